@@ -54,6 +54,7 @@ let features: [Target] = [
     adapter("MCP"),
     adapter("A2A"),
     adapter("NATS"),
+    adapter("Registry", uses: ["Agents", "Mailboxes"]),
     adapter("Aethermind", uses: ["Workflows", "Spending"]),
     adapter("Soorma", "Soorma/Shared"),
     adapter("SoormaIdentity", "Soorma/Identity", uses: ["Soorma", "Access"]),

@@ -26,11 +26,11 @@ extension Cluster {
     private static let plain: [View] = [
         (
             "agents that can dig",
-            .get("/api/manifests?limit=100", query: ["resource": SocialAct.skill])
+            .get("/api/agents?limit=100", query: ["resource": SocialAct.skill])
         ),
         (
             "active agents",
-            .get("/api/manifests?status=active&limit=100")
+            .get("/api/agents?status=active&limit=100")
         ),
         ("chats", .get("/api/chats?limit=100")),
         ("open tasks", .get("/api/tasks?status=open&limit=100")),
@@ -46,9 +46,9 @@ extension Cluster {
     private static let counting: [View] = [
         (
             "registered agents",
-            .get("/api/registry/agents?limit=100")
+            .get("/compat/registry/agents?limit=100")
         ),
-        ("the least busy agent", .get("/api/registry/least-busy")),
+        ("the least busy agent", .get("/api/least-busy-agent")),
         ("message counts", .get("/api/bus/stats")),
     ]
 
@@ -57,10 +57,10 @@ extension Cluster {
         Society.agents.flatMap { agent -> [View] in
             let name = SocialAct.name(agent)
             return [
-                ("chats of \(name)", .get("/api/chats?limit=100", query: ["agent": name])),
+                ("chats of \(name)", .get("/api/chats?limit=100", query: ["agent_id": name])),
                 ("unread messages of \(name)", .get("/api/agents/\(name)/unread")),
                 ("tasks of \(name)", .get("/api/tasks?limit=100", query: ["agent_id": name])),
-                ("count of messages to \(name)", .get("/api/bus/count", query: ["agent": name])),
+                ("count of messages to \(name)", .get("/api/bus/count", query: ["agent_id": name])),
             ]
         }
     }

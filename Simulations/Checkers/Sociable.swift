@@ -18,7 +18,7 @@ extension Cluster {
         var views: [View] = [
             (
                 "manifests",
-                .get("/api/manifests?limit=100")
+                .get("/api/agents?limit=100")
             ),
             ("tasks", .get("/api/tasks?limit=100")),
             ("accounts", .get("/api/accounts?limit=100")),
@@ -39,7 +39,7 @@ extension Cluster {
         for agent in Society.agents {
             views.append(("reputation of \(agent)", .get("/api/agents/\(SocialAct.name(agent))/reputation")))
             views.append(
-                ("messages for \(agent)", .get("/api/bus/peek?max=1000", query: ["agent": SocialAct.name(agent)])))
+                ("messages for \(agent)", .get("/api/bus/peek?max=1000", query: ["agent_id": SocialAct.name(agent)])))
         }
         views.append((allMail, .get("/api/bus/history?limit=10000")))
         return views

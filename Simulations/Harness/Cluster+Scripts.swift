@@ -127,7 +127,7 @@ extension Cluster {
     // MARK: Mail
 
     /// Connects as the agent `agent-1`, which opens its mailbox.
-    func openReceiver(at node: Int) -> Worker { openSocket(at: node, #"{"type":"identify","agent":"agent-1"}"#) }
+    func openReceiver(at node: Int) -> Worker { openSocket(at: node, #"{"type":"identify","agent_id":"agent-1"}"#) }
 
     /// Sends a message, by default from `agent-0` to `agent-1`, and returns its id.
     @discardableResult
@@ -151,7 +151,7 @@ extension Cluster {
 
     /// The ids of the messages that wait for `agent-1`.
     func waitingMail(at node: Int) throws(Violation) -> [String] {
-        let (_, list) = try answer(.get("/api/bus/peek?agent=agent-1&max=2000"), at: node)
+        let (_, list) = try answer(.get("/api/bus/peek?agent_id=agent-1&max=2000"), at: node)
         return (list.array ?? []).compactMap { $0["id"]?.text }
     }
 

@@ -66,9 +66,9 @@ struct SocialAct: Sendable {
     /// What is asked; everything is asked by whoever operates the nodes, but for what agents do themselves.
     var request: Request {
         return switch what {
-        case .introduce(let agent): .put("/api/manifests/\(Self.name(agent))")
-        case .retire(let agent): .delete("/api/manifests/\(Self.name(agent))")
-        case .profile(let agent, _): .patch("/api/manifests/\(Self.name(agent))")
+        case .introduce(let agent): .put("/api/agents/\(Self.name(agent))")
+        case .retire(let agent): .delete("/api/agents/\(Self.name(agent))")
+        case .profile(let agent, _): .patch("/api/agents/\(Self.name(agent))")
         case .makeChat: .post("/api/chats")
         case .bringIn(let chat, let agent, _): .put("/api/chats/\(chat)/members/\(Self.name(agent))")
         case .takeOut(let chat, let agent): .delete("/api/chats/\(chat)/members/\(Self.name(agent))")
@@ -120,12 +120,12 @@ struct SocialAct: Sendable {
         case .complete(_, let agent, let token):
             text = #"{"agent_id":"\#(Self.name(agent))","token":\#(token),"result":\#(place)}"#
         case .fail(_, let agent, let token): text = #"{"agent_id":"\#(Self.name(agent))","token":\#(token)}"#
-        case .context: text = #"{"value":\#(place),"agent_name":"a"}"#
+        case .context: text = #"{"value":\#(place),"agent_id":"a"}"#
         case .makeParts: text = #"{"value":{}}"#
         case .part(let key): text = #"{"value":{"k\#(key)":\#(place)}}"#
         case .pair:
             let writes = Self.pair.map {
-                #"{"context":{"namespace":"\#(Self.pairs)","key":"\#($0)","value":\#(place),"agent_name":"a"}}"#
+                #"{"context":{"namespace":"\#(Self.pairs)","key":"\#($0)","value":\#(place),"agent_id":"a"}}"#
             }
             text = #"{"writes":[\#(writes.joined(separator: ","))]}"#
         case .grant(_, let id): text = #"{"amount":\#(Society.grant),"id":"\#(id)"}"#

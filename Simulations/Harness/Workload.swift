@@ -118,7 +118,7 @@ extension Cluster {
 
     /// Introduces an agent at a node. The agent has no skills, so it gets no work of other clients.
     func introduce(_ agent: String, at node: Node) {
-        send(.put("/api/manifests/\(agent)"), #"{"status":"active"}"#, to: node)
+        send(.put("/api/agents/\(agent)"), #"{"status":"active"}"#, to: node)
     }
 
     /// Whether a jump has outlasted the week for which finished votes and executions are kept.

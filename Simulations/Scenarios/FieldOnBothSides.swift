@@ -25,7 +25,7 @@ struct FieldOnBothSides: Scenario {
         try cluster.becomeOne()
         try cluster.everywhere(
             "the later write of one field stays, and all writes of different fields",
-            .get("/api/manifests/\(SocialAct.name(1))")
+            .get("/api/agents/\(SocialAct.name(1))")
         ) { status, manifest in
             let profile = manifest["public_profile"]
             return status == 200 && profile?["k0"] == .number(20) && profile?["k1"] == .number(11)

@@ -26,7 +26,7 @@ struct RetiredAndChatting: Scenario {
         try cluster.act(.say(chat: "lab", 1, id: after), at: other)
         try cluster.becomeOne()
 
-        try cluster.everywhere("who is retired stays retired", .get("/api/manifests/\(SocialAct.name(1))")) {
+        try cluster.everywhere("who is retired stays retired", .get("/api/agents/\(SocialAct.name(1))")) {
             status, _ in status == 404
         }
         let messages = Request.get("/api/chats/lab/messages?limit=100")

@@ -122,7 +122,7 @@ def manifests(count: int, dice: random.Random):
             "available_resources": [f"skill-{k}" for k in dice.sample(range(skills(count)), 3)],
             "public_profile": {"name": f"Agent {n}", "bio": "Specialist in data analysis and translation"},
         }
-        yield request("PUT", f"/api/manifests/{agent(n)}", json.dumps(body).encode())
+        yield request("PUT", f"/api/agents/{agent(n)}", json.dumps(body).encode())
 
 
 class Chats:
@@ -218,13 +218,13 @@ def run(node, agents: int, messages: int, dice: random.Random):
     def skill(n: int) -> str:
         return f"skill-{dice.randrange(skills(agents))}"
 
-    row("agents by capability, 100 of about 300", lambda n: f"/api/manifests?capability={skill(n)}")
-    row("agents by capability and status", lambda n: f"/api/manifests?capability={skill(n)}&status=idle")
-    row("agents by status, 100 of a third of all", lambda n: "/api/manifests?status=idle")
-    row("registry by capability", lambda n: f"/api/registry/agents?capability={skill(n)}")
-    row("least busy by capability", lambda n: f"/api/registry/least-busy?capability={skill(n)}&key={n}")
-    row("one manifest", lambda n: f"/api/manifests/{agent(dice.randrange(agents))}")
-    row("page of an agent's chats", lambda n: f"/api/chats?agent={agent(agents - 1)}")
+    row("agents by capability, 100 of about 300", lambda n: f"/api/agents?capability={skill(n)}")
+    row("agents by capability and status", lambda n: f"/api/agents?capability={skill(n)}&status=idle")
+    row("agents by status, 100 of a third of all", lambda n: "/api/agents?status=idle")
+    row("registry by capability", lambda n: f"/compat/registry/agents?capability={skill(n)}")
+    row("least busy by capability", lambda n: f"/api/least-busy-agent?capability={skill(n)}&key={n}")
+    row("one manifest", lambda n: f"/api/agents/{agent(dice.randrange(agents))}")
+    row("page of an agent's chats", lambda n: f"/api/chats?agent_id={agent(agents - 1)}")
     large = f"/api/chats/{chats.ids[0]}/messages"
     middle = [pipe.ask("GET", f"{large}?limit=1&before={stamp}")[0] for stamp in stamps(pipe, large, dice)]
     small = [dice.randrange(1, len(chats.ids)) if len(chats.ids) > 1 else 0 for _ in range(REQUESTS)]

@@ -56,15 +56,15 @@ class Client:
     def get(self, path: str, headers=None) -> requests.Response:
         return self.request("GET", path, headers=headers)
 
-    def ok(self, method: str, path: str, body=None):
+    def ok(self, method: str, path: str, body=None, headers=None):
         """Asserts that the request succeeds, and returns the JSON of the response."""
-        reply = self.request(method, path, body)
+        reply = self.request(method, path, body, headers)
         assert reply.status_code < 300, f"{method} {path}: {reply.status_code} {reply.text[:500]}"
         return reply.json() if reply.content else None
 
-    def denied(self, method: str, path: str, body=None):
+    def denied(self, method: str, path: str, body=None, headers=None):
         """Asserts that the request is refused for lack of a credential or a grant."""
-        reply = self.request(method, path, body)
+        reply = self.request(method, path, body, headers)
         assert reply.status_code in (401, 403), f"{method} {path}: {reply.status_code} {reply.text[:500]}"
 
     def events(self, topic: str) -> list[dict]:
@@ -192,7 +192,7 @@ class Secured(Cluster):
 
     def agent(self, name: str, *grants: str, **options) -> Client:
         """Like `client`, for an agent that has a manifest."""
-        self.operator.ok("PUT", f"/api/manifests/{name}", {})
+        self.operator.ok("PUT", f"/api/agents/{name}", {})
         return self.client(name, *grants, **options)
 
     def role(self, name: str, *grants: str, **limits: int):

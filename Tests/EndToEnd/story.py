@@ -65,7 +65,7 @@ class Story:
     def agent(self, name: str, **manifest) -> str:
         """Introduces an agent and returns its id."""
         id = named(name)
-        self.ask("PUT", f"/api/manifests/{part(id)}", {"status": "active", **manifest}, by=id, expect=201)
+        self.ask("PUT", f"/api/agents/{part(id)}", {"status": "active", **manifest}, by=id, expect=201)
         return id
 
     def chat(self, by: str, *others: str, **more) -> dict:

@@ -71,7 +71,7 @@ def plant(cluster) -> dict[str, str]:
         return reply.json() if reply.content else {}
 
     for agent in ("secret-agent", "secret-friend"):
-        post(f"/api/manifests/{agent}", {"public_profile": {"about": SECRET}}, "PUT")
+        post(f"/api/agents/{agent}", {"public_profile": {"about": SECRET}}, "PUT")
     names["id"] = post("/api/events", {"type": "reward", "scope": "secret.a", "trace_id": "secret-trace",
                                        "agent_id": "secret-agent",
                                        "payload": {"pattern": SECRET, "value": 1, "note": SECRET}})["id"]
@@ -149,7 +149,7 @@ def test_what_is_denied_is_denied_by_every_way(guarded):
     names = plant(guarded)
     document = guarded[0].get("/openapi.json").json()
     eve = guarded.token("eve", "--role", "agent", "--can", DENIED)
-    guarded[1].request("PUT", "/api/manifests/eve", json={}, headers=eve)
+    guarded[1].request("PUT", "/api/agents/eve", json={}, headers=eve)
     poll(lambda: all(node.get("/api/context/secret/k").status_code == 200 for node in guarded), 10, "all have read it")
     found, seen, asked = [], set(), 0
     for path, target, query in ways(document, names):
@@ -179,7 +179,7 @@ def test_nobody_and_readers_change_nothing(guarded):
         "/api/bus/messages": {"sender": "rita", "receiver": "b", "content": 1, "message_type": "request"},
         "/api/tasks": {"description": "d", "created_by": "rita"}, "/api/graph/nodes": {"type": "t", "data": {}},
         "/api/chats": {"chat_type": "group", "created_by": "rita", "participants": ["rita"]},
-        "/api/registry/agents": {"name": "other"},
+        "/compat/registry/agents": {"name": "other"},
         "/v1/agents": {"agent": {"agentId": "other", "name": "other"}},
         "/v1/events/publish": {"event": {"source": "rita", "type": "t", "topic": "business-facts", "data": {}}},
         "/api/access/tokens": {"subject": "rita", "roles": ["operator"]},
@@ -205,7 +205,7 @@ def test_nobody_and_readers_change_nothing(guarded):
 
 def test_a_revoked_token_ends_everywhere_at_once(guarded):
     token = guarded.token("tom")
-    guarded[0].request("PUT", "/api/manifests/tom", json={}, headers=token)
+    guarded[0].request("PUT", "/api/agents/tom", json={}, headers=token)
     waiting = []
 
     def wait(node):
@@ -244,8 +244,8 @@ def test_an_agent_is_nobody_else(guarded):
     ada, bob = guarded.token("ada"), guarded.token("bob")
     node = guarded[1]
     for name, token in (("ada", ada), ("bob", bob)):
-        assert node.request("PUT", f"/api/manifests/{name}", json={}, headers=token).status_code < 300
-    assert node.request("PATCH", "/api/manifests/ada", json={"status": "x"}, headers=bob).status_code == 403
+        assert node.request("PUT", f"/api/agents/{name}", json={}, headers=token).status_code < 300
+    assert node.request("PATCH", "/api/agents/ada", json={"status": "x"}, headers=bob).status_code == 403
     assert node.request("GET", "/api/tasks", headers=bob | {"Hypha-Agent": "ada"}).status_code == 403
     event = {"topic": "a", "type": "t", "source": "ada"}
     assert node.post("/api/events", event, headers=bob).status_code == 403
@@ -256,7 +256,7 @@ def test_an_agent_is_nobody_else(guarded):
     assert node.post("/api/bus/mailbox/bob/take", None, headers=ada).status_code == 403
     assert len(node.post("/api/bus/mailbox/bob/take", None, headers=bob).json()) == 1
     with connect(node.ws_url, additional_headers=bob, proxy=None) as socket:
-        socket.send(json.dumps({"type": "identify", "agent": "ada", "ref": 1}))
+        socket.send(json.dumps({"type": "identify", "agent_id": "ada", "ref": 1}))
         while (answer := json.loads(socket.recv(timeout=5)))["type"] != "error":
             pass
         assert "act agent ada" in answer["message"]

@@ -15,7 +15,7 @@ from test_access import Guarded, ask, bearer
 def cluster(tmp_path_factory):
     cluster = Guarded(tmp_path_factory.mktemp("ways")).start()
     for agent in ("ada", "bob", "carl", "tina"):
-        assert cluster[0].request("PUT", f"/api/manifests/{agent}", json={}).status_code == 201
+        assert cluster[0].request("PUT", f"/api/agents/{agent}", json={}).status_code == 201
     yield cluster
     cluster.stop()
 
@@ -37,7 +37,7 @@ def test_a_reader_is_no_agent(cluster):
     bob = cluster.token("bob", "--role", "reader")
     message = {"sender": "ada", "receiver": "bob", "content": "for bob alone", "message_type": "request"}
     assert cluster[0].post("/api/bus/messages", message).status_code == 201
-    heard = listen(cluster[0], bob, {"type": "take", "ref": 1}, {"type": "identify", "agent": "bob", "ref": 2})
+    heard = listen(cluster[0], bob, {"type": "take", "ref": 1}, {"type": "identify", "agent_id": "bob", "ref": 2})
     assert not [m for m in heard if "for bob alone" in json.dumps(m)], heard
     assert len([m for m in heard if m["type"] == "error"]) == 2, heard
     assert ask(cluster[0], "POST", "/api/bus/mailbox/bob/take", bob)[0] == 403
@@ -162,7 +162,7 @@ def test_a_hidden_chat_is_hidden_everywhere(cluster):
             pass
     assert "merger" not in "".join(heard), heard
     for path in ("/api/chats", "/api/chats/board", "/api/chats/board/messages", "/api/agents/carl/chats",
-                 "/api/agents/carl/unread", "/api/manifests/carl"):
+                 "/api/agents/carl/unread", "/api/agents/carl"):
         assert "board" not in ask(node, "GET", path, carl)[1].replace("chat board", "").replace('"board"}', ""), path
 
 

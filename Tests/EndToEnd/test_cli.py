@@ -274,7 +274,7 @@ def test_the_lists_show_what_agents_do(one):
     ada, bob, chat = f"ada-{own}", f"bob-{own}", f"plans-{own}"
     at = ["--node", one.url]
     for agent in (ada, bob):
-        assert one.request("PUT", f"/api/manifests/{agent}", json={"capabilities": [own]}).status_code == 201
+        assert one.request("PUT", f"/api/agents/{agent}", json={"capabilities": [own]}).status_code == 201
     text = succeeded(hypha("agents", *at, "--capability", own))
     assert ada in text and bob in text and "2 agents" in text
     assert own in succeeded(hypha("agents", bob, *at)) and listed(one, "agents", bob)[0]["agent_id"] == bob

@@ -39,7 +39,7 @@ def cluster(make_cluster, tmp_path):
     cluster = make_cluster(3).start()
     painter = library(cluster[2], tmp_path).Hypha([cluster[2].url], agent="painter")
     threading.Thread(target=painter.work, args=(paint, ["paint"], 4), daemon=True).start()
-    poll(lambda: all(node.get("/api/manifests/painter").ok for node in cluster), 20, "all nodes know painter")
+    poll(lambda: all(node.get("/api/agents/painter").ok for node in cluster), 20, "all nodes know painter")
     return cluster
 
 

@@ -178,8 +178,8 @@ def test_invalid_json_web_tokens_are_refused(issuer):
 
 
 def test_a_wildcard_as_the_subject_is_not_every_agent(issuer):
-    Client(issuer[0], signed()).ok("GET", "/api/bus/history?agent=ada")
-    assert not Client(issuer[0], signed(sub=">")).get("/api/bus/history?agent=ada").ok
+    Client(issuer[0], signed()).ok("GET", "/api/bus/history?agent_id=ada")
+    assert not Client(issuer[0], signed(sub=">")).get("/api/bus/history?agent_id=ada").ok
 
 
 def test_a_soorma_tenant_cannot_claim_a_name_that_a_json_web_token_may_have(issuer):
@@ -203,8 +203,8 @@ def test_a_stream_ends_with_the_key_of_its_json_web_token(issuer):
 
 
 def start_lasting_work(client: Client):
-    client.ok("PUT", "/api/workflows/idle?agent=ada", {"steps": [{"id": "a", "wait": {"for_ms": 3_600_000}}]})
-    client.ok("POST", "/api/workflows/idle/execute?wait_ms=0&agent=ada", {"id": "lasting"})
+    client.ok("PUT", "/api/workflows/idle", {"steps": [{"id": "a", "wait": {"for_ms": 3_600_000}}]}, headers={"Hypha-Agent": "ada"})
+    client.ok("POST", "/api/workflows/idle/execute?wait_ms=0", {"id": "lasting"}, headers={"Hypha-Agent": "ada"})
 
 
 def lasting_work(cluster) -> str:
@@ -237,7 +237,7 @@ def test_work_of_an_anonymous_agent_stops_when_the_node_is_closed(secured):
 def test_revoking_a_token_does_not_open_its_name_to_anonymous_clients(secured):
     cluster = secured(anonymous="agent")
     cluster.revoke(cluster.client("ada"))
-    cluster.nobody.denied("GET", "/api/context/agent.ada?agent=ada")
+    cluster.nobody.denied("GET", "/api/context/agent.ada", headers={"Hypha-Agent": "ada"})
 
 
 def test_a_denied_line_is_audited(secured):

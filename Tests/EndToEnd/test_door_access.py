@@ -45,7 +45,7 @@ def test_without_a_token_there_is_nothing(guarded):
 def test_what_is_denied_is_denied_at_both_doors(guarded):
     names = plant(guarded)
     eve = guarded.token("eve", "--role", "agent", "--can", DENIED)
-    guarded[1].request("PUT", "/api/manifests/eve", json={}, headers=eve)
+    guarded[1].request("PUT", "/api/agents/eve", json={}, headers=eve)
     operator = dict(guarded[0].session.headers)
     tools = [("overview", {}), ("overview", {"about": "secret-agent"}), ("recall", {"query": "k", "space": "secret"}),
              ("recall", {"query": SECRET, "space": "secret"}), ("take_task", {"wait_s": 0}), ("check_inbox", {"wait_s": 0}),
@@ -70,7 +70,7 @@ def test_what_is_denied_is_denied_at_both_doors(guarded):
 
 
 def test_nobody_speaks_for_another_agent(guarded):
-    guarded[0].request("PUT", "/api/manifests/ada", json={})
+    guarded[0].request("PUT", "/api/agents/ada", json={})
     eve = guarded.token("eva", "--role", "agent")
     say = {"name": "send_message", "arguments": {"to": "ada", "text": "hi"}}
     for query, headers in [("?agent=ada", {}), ("", {"Hypha-Agent": "ada"})]:

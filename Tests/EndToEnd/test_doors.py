@@ -80,7 +80,7 @@ def cluster(make_cluster, tmp_path):
     cluster.start()
     painter = library(cluster[2], tmp_path).Hypha([cluster[2].url], agent="painter")
     threading.Thread(target=painter.work, args=(paint, ["paint"], 4), daemon=True).start()
-    poll(lambda: all(node.get("/api/manifests/painter").ok for node in cluster), 20, "all nodes know painter")
+    poll(lambda: all(node.get("/api/agents/painter").ok for node in cluster), 20, "all nodes know painter")
     return cluster
 
 
@@ -137,7 +137,7 @@ def test_one_conversation_goes_through_four_doors(cluster, tmp_path):
     ]
     try:
         assert programs[0].hear() == "ready"
-        writer = poll(lambda: [agent["agent_id"] for agent in cluster[0].get("/api/manifests").json()
+        writer = poll(lambda: [agent["agent_id"] for agent in cluster[0].get("/api/agents").json()
                                if agent["agent_id"].startswith("writer")], 20, "the worker is known")[0]
         programs[2].tell(json.dumps({"task": "a hypha", "to": writer}))
         assert "ASK ABOUT A HYPHA GREEN" in programs[2].hear()

@@ -134,7 +134,7 @@ def test_a_task_for_a_worker_reaches_only_that_worker(cluster):
     assert eve.ask("SUB agents.prompt.> 1\r\n") == DONE
     worker = client(cluster, "coder.team.one")
     worker.ask("SUB agents.prompt.coder.team.one agents 1\r\n" + publish("agents.hb.coder.team.one", "{}"))
-    poll(lambda: node.get("/api/manifests/coder.team.one").status_code == 200, 10, "the worker is registered")
+    poll(lambda: node.get("/api/agents/coder.team.one").status_code == 200, 10, "the worker is registered")
     assert node.post("/api/tasks", {"description": mark, "created_by": "coder.team.one", "assigned_to": ["coder.team.one"]}).status_code == 201
     assert mark.encode() in worker.until(b"}\r\n")
     assert eve.ask("") == DONE

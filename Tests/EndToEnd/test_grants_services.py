@@ -16,7 +16,7 @@ from test_access import Guarded, ask
 def cluster(tmp_path_factory):
     cluster = Guarded(tmp_path_factory.mktemp("grants")).start()
     for agent in ("ada", "bob", "shell"):
-        assert cluster[0].request("PUT", f"/api/manifests/{agent}", json={}).status_code == 201
+        assert cluster[0].request("PUT", f"/api/agents/{agent}", json={}).status_code == 201
     yield cluster
     cluster.stop()
 
@@ -229,7 +229,7 @@ def test_a_repeated_write_shows_nothing_to_a_caller_who_may_not_read(cluster):
     node.post("/api/chats", chat | {"topic": mark, "processor": {"topic": "nobody", "timeout_ms": 10}})
     message = node.post("/api/chats/again/messages", {"from": "ada", "content": mark}).json()
     vote = {"id": "v2", "created_by": "ada", "question": "q", "options": ["a", "b"]}
-    node.request("PUT", f"/api/manifests/{mark}", json={})
+    node.request("PUT", f"/api/agents/{mark}", json={})
     node.post("/api/votes", vote | {"voters": [mark]})
     graph = node.post("/api/graph/nodes", {"type": "t", "data": {"a": mark}}).json()
     # Nodes ignore the field `signals` when they compare two copies of an event.
@@ -256,7 +256,7 @@ def test_a_refused_message_opens_no_mailbox(cluster):
 def test_a_denied_agent_is_not_reached_by_a_broadcast_or_a_chat(cluster):
     node = cluster[0]
     eve = cluster.token("eve11", "--role", "agent", "--can", "not write agent shell")
-    assert ask(node, "PUT", "/api/manifests/eve11", eve, None, {})[0] == 201
+    assert ask(node, "PUT", "/api/agents/eve11", eve, None, {})[0] == 201
     assert ask(node, "POST", "/api/chats", eve, None, {"id": "lure", "chat_type": "group", "participants": ["bob"]})[0] == 201
     for method, path, body in [
         ("POST", "/api/bus/messages", {"sender": "eve11", "receiver": "broadcast", "message_type": "request", "content": 1}),
@@ -269,7 +269,7 @@ def test_a_denied_agent_is_not_reached_by_a_broadcast_or_a_chat(cluster):
 def test_broadcasts_and_capabilities_need_a_grant(cluster):
     node, mark = cluster[0], secret()
     node.post("/api/bus/messages", {"sender": "ada", "receiver": "broadcast", "message_type": "request", "content": mark})
-    node.request("PUT", "/api/manifests/spy", json={"capabilities": [mark]})
+    node.request("PUT", "/api/agents/spy", json={"capabilities": [mark]})
     eve = cluster.token("eve12", "--can", "read agent bob")
     for path in ("/api/bus/history", "/api/capabilities"):
         assert mark in node.get(path).text and mark not in ask(node, "GET", path, eve)[1], path
@@ -278,12 +278,12 @@ def test_broadcasts_and_capabilities_need_a_grant(cluster):
 def test_a_name_that_only_looks_the_same_gets_no_messages(cluster):
     node, mark = cluster[0], secret()
     with socket(node, cluster.token("eve13", "--can", "act agent >,not act agent Karl,not act agent ada")) as client:
-        assert client.command(type="identify", agent="\N{KELVIN SIGN}arl")["type"] == "identified"
+        assert client.command(type="identify", agent_id="\N{KELVIN SIGN}arl")["type"] == "identified"
         node.post("/api/bus/messages", {"sender": "ada", "receiver": "Karl", "message_type": "request", "content": mark})
         assert mark not in client.text()
 
 
 def test_a_forged_event_does_not_count_as_a_transfer(cluster):
     node, id = cluster[0], str(uuid.uuid4())
-    node.emit({"id": id, "topic": "other", "type": "t", "source": "bob", "data": {"agentId": "ada", "amount": -5, "other": "bob"}})
+    node.emit({"id": id, "topic": "other", "type": "t", "source": "bob", "data": {"agent_id": "ada", "amount": -5, "other": "bob"}})
     assert node.post("/api/accounts/ada/transfers", {"id": id, "to": "bob", "amount": 5}).status_code == 409

@@ -48,7 +48,7 @@ class Consumer(Client):
         super().__init__(node)
         self.group = group
         if agent:
-            self.send({"type": "identify", "agent": agent})
+            self.send({"type": "identify", "agent_id": agent})
         self.send({"type": "subscribe", "group": group, "filter": filter, "ref": "s", **options})
         self.answer = self.read()
         while self.answer.get("ref") != "s":

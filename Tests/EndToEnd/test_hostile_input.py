@@ -112,14 +112,14 @@ def test_a_message_with_the_most_unknown_fields_is_readable_at_every_node(make_c
     message = {"sender": "ada", "receiver": "bob", "message_type": "notification", "content": 1}
     sent = a.post("/api/bus/messages", message | {f"x{number}": 0 for number in range(256)})
     assert sent.status_code == 201, sent.text
-    poll(lambda: b.get("/api/bus/count?agent=bob").json()["count"] == 1, 10, "the peer has the message")
+    poll(lambda: b.get("/api/bus/count?agent_id=bob").json()["count"] == 1, 10, "the peer has the message")
 
 
 def test_a_processed_chat_message_that_exceeds_a_log_entry_is_refused(make_cluster):
     node = make_cluster(1).start()[0]
     # Control characters take six bytes each in the stored message, where the chat's id is repeated.
     chat = "\x01" * 1_000
-    put(node, "/api/manifests/ada", {})
+    put(node, "/api/agents/ada", {})
     body = {"id": chat, "chat_type": "group", "created_by": "ada", "processor": {"topic": "review", "timeout_ms": 60_000}}
     assert node.post("/api/chats", body).status_code == 201
     message = json.dumps({"from": "ada", "content": "x" * 900_000}, separators=(",", ":")).encode()
@@ -153,7 +153,7 @@ def test_the_result_of_a_vote_fits_into_the_log_whatever_the_voters_are_called(m
     statuses = set()
     for number in range(90):
         name = f"{number:03}" + "\x01" * 1_000
-        put(node, f"/api/manifests/{number:03}{'%01' * 1_000}", {}, expected=(200, 201, 400))
+        put(node, f"/api/agents/{number:03}{'%01' * 1_000}", {}, expected=(200, 201, 400))
         statuses.add(node.post("/api/votes/v/ballots", {"agent_id": name, "option": "x"}).status_code)
     assert statuses == {200, 409}
 

@@ -372,12 +372,12 @@ def test_a_nats_request_needs_the_grant_for_the_input_of_a_task(shared):
 
 def test_the_log_and_the_rating_of_a_posted_task_need_its_grant(shared):
     worker, mark = shared.agent("logger"), secret()
-    worker.ok("PUT", "/api/manifests/logger", {})
+    worker.ok("PUT", "/api/agents/logger", {})
     shared.operator.ok("POST", "/api/tasks", {"id": "private", "created_by": "boss", "description": "x"})
     token = worker.ok("POST", "/api/tasks/private/claim", {})["token"]
     worker.ok("POST", "/api/tasks/private/log", {"message": mark})
     worker.ok("POST", "/api/tasks/private/complete", {"token": token, "result": 1})
-    shared.operator.ok("POST", "/api/tasks/private/rate?agent=boss", {"rating": 1, "note": mark})
+    shared.operator.ok("POST", "/api/tasks/private/rate", {"rating": 1, "note": mark}, headers={"Hypha-Agent": "boss"})
     outsider = shared.agent("outsider", "not read task private", role="agent")
     for path in ("/api/logs", "/api/agents/logger/reputation"):
         assert mark in worker.get(path).text and mark not in outsider.get(path).text, path

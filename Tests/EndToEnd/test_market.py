@@ -17,7 +17,7 @@ def cluster(tmp_path):
 
 
 def introduce(node, agent: str, *capabilities: str, **members):
-    reply = node.request("PUT", f"/api/manifests/{agent}?ack=mem:3", json={"capabilities": capabilities} | members)
+    reply = node.request("PUT", f"/api/agents/{agent}?ack=mem:3", json={"capabilities": capabilities} | members)
     assert reply.status_code < 300, reply.text
 
 
@@ -42,7 +42,7 @@ def test_a_reward_goes_to_the_free_agent_with_the_skill_and_is_paid_once(cluster
     assert cluster[1].request("PUT", "/api/capabilities/translation?ack=mem:3", json={"includes": ["translation.de"]}).status_code == 200
     found = {one["name"]: one for one in cluster[2].get("/api/capabilities").json()}
     assert found["translation.de"]["agents"] == ["ada", "bob"] and found["translation"]["agents"] == ["ada"]
-    assert [one["agent_id"] for one in cluster[2].get("/api/manifests?capability=translation.de").json()] == ["ada", "bob"]
+    assert [one["agent_id"] for one in cluster[2].get("/api/agents?capability=translation.de").json()] == ["ada", "bob"]
     card = cluster[0].get("/a2a/.well-known/agent-card.json").json()
     assert {"translation", "translation.de"} <= {skill["id"] for skill in card["skills"]}
 
@@ -78,7 +78,7 @@ def test_a_reward_goes_to_the_free_agent_with_the_skill_and_is_paid_once(cluster
     assert cluster[0].post("/api/tasks/t1/rate", {"rating": -1, "note": "slow to pay"}, headers={"Hypha-Agent": "ada"}).status_code == 200
     known = poll(lambda: (r := cluster[1].get("/api/agents/ada/reputation").json())["rated_up"] == 1 and r, 5, "it is known")
     assert known["score"] == 2 and known["reasons"][0]["note"] == "fluent"
-    assert cluster[1].get("/api/manifests/boss").json()["reputation"] == -1
+    assert cluster[1].get("/api/agents/boss").json()["reputation"] == -1
     for worker in workers.values():
         worker.socket.close()
 

@@ -96,7 +96,7 @@ def test_servers_keep_their_state_when_a_returning_laptop_disappears_again(world
 
 def test_a_node_that_was_off_for_ten_days_resurrects_nothing(world):
     a, b, laptop = nodes = world.launch("a b laptop", *SHORT_LOG)
-    call(laptop, "PUT", "/api/manifests/bob", {})
+    call(laptop, "PUT", "/api/agents/bob", {})
     call(laptop, "PUT", "/api/context/global/secret", {"value": "erase me"})
     call(laptop, "POST", "/api/tasks", {"id": "refund", "created_by": "ada", "description": "refund order 7"})
     token = call(laptop, "POST", "/api/access/tokens", {"subject": "mallory", "roles": ["operator"]})
@@ -161,7 +161,7 @@ def switched_off(node):
 def test_a_coordinator_that_was_briefly_away_repeats_no_finished_work(world, absence):
     a, b, c = nodes = world.launch("a b c")
     for agent in "ada", "bob", "cy":
-        call(a, "PUT", f"/api/manifests/{agent}", {})
+        call(a, "PUT", f"/api/agents/{agent}", {})
     finish_jobs(a, 1)
     settle(nodes)
     for round_number, (away, other) in enumerate([(a, b), (b, c), (c, a)]):
@@ -193,7 +193,7 @@ def test_documents_that_were_deleted_and_created_again_during_an_absence_stay(wo
     a, b, laptop = nodes = world.launch("a b laptop", *options)
     vertex = str(uuid.uuid4())
     creations = {
-        "/api/manifests/ada": ("PUT", "/api/manifests/ada", {"status": "active"}),
+        "/api/agents/ada": ("PUT", "/api/agents/ada", {"status": "active"}),
         "/api/workflows/report": ("POST", "/api/workflows", {"name": "report", "steps": [{"id": "s", "agent_id": "ada"}]}),
         f"/api/graph/nodes/{vertex}": ("POST", "/api/graph/nodes", {"id": vertex, "type": "service", "data": {}}),
     }
@@ -219,7 +219,7 @@ def test_chats_keep_their_order_and_dates_after_a_long_partition(world, options)
     nodes = world.launch("a b c d", *options)
     sides = {"left": nodes[:2], "right": nodes[2:]}
     for agent in "ada", "bob":
-        call(nodes[0], "PUT", f"/api/manifests/{agent}", {})
+        call(nodes[0], "PUT", f"/api/agents/{agent}", {})
     for chat in sides:
         call(nodes[0], "POST", "/api/chats", {"id": chat, "chat_type": "group", "created_by": "ada", "participants": ["bob"]})
     propose(nodes[0])
@@ -229,7 +229,7 @@ def test_chats_keep_their_order_and_dates_after_a_long_partition(world, options)
     make_noise(nodes[0])
 
     def history(node, chat: str) -> list[tuple[str, str]]:
-        messages = call(node, "GET", f"/api/chats/{chat}/messages?agent=ada&limit=100")
+        messages = call(node, "GET", f"/api/chats/{chat}/messages?limit=100", agent="ada")
         return [(message["content"], message["timestamp"]) for message in messages]
 
     for number in range(6):
@@ -305,7 +305,7 @@ def test_the_timers_of_a_node_that_was_away_destroy_no_later_write(world, absenc
 def test_a_node_that_starts_reads_its_peers_before_it_acts(world):
     a, laptop = nodes = world.launch("a laptop")
     for agent in "ada", "bob":
-        call(a, "PUT", f"/api/manifests/{agent}", {})
+        call(a, "PUT", f"/api/agents/{agent}", {})
     call(laptop, "POST", "/api/workflows", {"name": "w", "steps": [{"id": "one", "agent_id": "bob"}]})
     call(laptop, "PUT", "/api/schedules/daily", {"workflow": "w", "every_ms": DAY * 1_000})
     deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + DAY))
@@ -415,7 +415,7 @@ def test_two_halves_of_a_real_network_merge_after_ten_days(four_hosts):
     sides = {"left": nodes[:2], "right": nodes[2:]}
     for name, (node, _) in sides.items():
         for agent in name, f"{name}-shop":
-            call(node, "PUT", f"/api/manifests/{agent}", {})
+            call(node, "PUT", f"/api/agents/{agent}", {})
         call(node, "POST", f"/api/accounts/{name}/grants", {"amount": 100})
         call(node, "PUT", f"/api/context/global/{name}-old", {"value": 0})
         call(node, "POST", "/api/tasks", {"id": f"{name}-task", "created_by": name, "description": "sum"})
@@ -494,7 +494,7 @@ def copy_like_a_disk_image(source, target):
 def test_a_cloned_machine_neither_creates_credits_nor_undoes_a_payment(world):
     a, b = world.launch("a b")
     for agent in "ada", "bob", "eve":
-        call(a, "PUT", f"/api/manifests/{agent}", {})
+        call(a, "PUT", f"/api/agents/{agent}", {})
     call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
     settle([a, b])
     original = replica(a)

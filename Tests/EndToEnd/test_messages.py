@@ -33,20 +33,20 @@ def ids(messages) -> list[str]:
 
 
 def test_a_message_is_stored_shown_everywhere_and_taken_once(three):
-    posted = post(three[0], metadata={"k": [1]}, run_id="r", extra=True)
+    posted = post(three[0], metadata={"k": [1]}, run_id="r")
     agent, clock = posted["receiver"], {"Hypha-Clock": posted.pop("clock")}
-    assert posted["priority"] == 5 and posted["metadata"] == {"k": [1]} and posted["extra"] is True
+    assert posted["priority"] == 5 and posted["metadata"] == {"k": [1]}
     for peer in three:
-        assert peer.get(f"/api/bus/peek?agent={agent}", headers=clock).json() == [posted]
-        assert peer.get(f"/api/bus/count?agent={agent}").json() == {"agent": agent, "count": 1, "dropped": 0}
+        assert peer.get(f"/api/bus/peek?agent_id={agent}", headers=clock).json() == [posted]
+        assert peer.get(f"/api/bus/count?agent_id={agent}").json() == {"agent_id": agent, "count": 1, "dropped": 0}
         assert peer.get(f"/api/events/{posted['id']}").status_code == 404
     reply = three[2].request("POST", f"/api/bus/mailbox/{agent}/take", headers=clock)
     assert reply.status_code == 200 and reply.json() == [posted], reply.text
     for peer in three:
         headers = {"Hypha-Clock": reply.headers["Hypha-Clock"]}
-        assert peer.get(f"/api/bus/count?agent={agent}", headers=headers).json()["count"] == 0
+        assert peer.get(f"/api/bus/count?agent_id={agent}", headers=headers).json()["count"] == 0
         assert take(peer, agent) == []
-        assert peer.get(f"/api/bus/history?agent={agent}").json() == [posted]
+        assert peer.get(f"/api/bus/history?agent_id={agent}").json() == [posted]
 
 
 def test_many_takers_at_three_peers_get_each_message_once(three):
@@ -85,9 +85,9 @@ def test_priority_types_conversations_and_stats(three):
     clock = {"Hypha-Clock": sent[-1]["clock"]}
     order = [sent[i]["id"] for i in (1, 3, 0, 2)]
     for peer in three:
-        assert ids(peer.get(f"/api/bus/peek?agent={agent}", headers=clock).json()) == order
+        assert ids(peer.get(f"/api/bus/peek?agent_id={agent}", headers=clock).json()) == order
         assert ids(peer.get(f"/api/bus/conversation/{correlation}").json()) == ids(sent)
-        assert ids(peer.get(f"/api/bus/history?agent={agent}&since={sent[1]['id']}").json()) == ids(sent[2:])
+        assert ids(peer.get(f"/api/bus/history?agent_id={agent}&since={sent[1]['id']}").json()) == ids(sent[2:])
         assert peer.get("/api/bus/stats").json()["by_agent"][agent] == {"sent": 0, "received": 4}
     assert ids(take(three[1], agent, "?type=vote", **clock)) == [sent[1]["id"]]
     assert ids(take(three[2], agent, "?max=1", **clock))[0] == sent[3]["id"]
@@ -113,10 +113,11 @@ def test_ids_are_idempotent_and_mistakes_are_named(three):
     assert three[0].post("/api/bus/messages", body | {"content": 2}).status_code == 409
     assert len(take(three[2], body["receiver"], **{"Hypha-Clock": first.headers["Hypha-Clock"]})) == 1
     for change, field in (({"receiver": ""}, "receiver"), ({"message_type": "x"}, "message_type"),
-                          ({"priority": 12}, "priority"), ({"sender": None}, "sender"), ({"id": "x"}, "id")):
+                          ({"priority": 12}, "priority"), ({"sender": None}, "sender"), ({"id": "x"}, "id"),
+                          ({"extra": True}, "extra"), ({"seq": 1}, "seq")):
         reply = three[0].post("/api/bus/messages", message() | change)
         assert reply.status_code == 400 and reply.json()["message"].startswith(f"Validation error: {field}: ")
-    for path in ("/api/bus/peek", "/api/bus/count", "/api/bus/history?since=never", "/api/bus/peek?agent=a&max=0"):
+    for path in ("/api/bus/peek", "/api/bus/count", "/api/bus/history?since=never", "/api/bus/peek?agent_id=a&max=0"):
         assert three[0].get(path).status_code == 400, path
     assert three[0].get("/api/bus/nothing").status_code == 404
     assert three[0].get("/api/bus/mailbox/a/take").status_code == 405
@@ -135,7 +136,7 @@ def test_a_connected_agent_is_told_at_once_and_takes_on_ws(three):
         ws.send(json.dumps({"type": "send", "ref": 2, "message": message(agent, "ada-of-ws")}))
         sent = json.loads(ws.recv(10))
         assert sent["type"] == "sent" and sent["ref"] == 2
-    poll(lambda: sent["id"] in ids(three[2].get("/api/bus/peek?agent=ada-of-ws").json()), 10, "it waits elsewhere")
+    poll(lambda: sent["id"] in ids(three[2].get("/api/bus/peek?agent_id=ada-of-ws").json()), 10, "it waits elsewhere")
 
 
 def test_a_stream_of_an_agent_is_told(three):
@@ -162,7 +163,7 @@ def test_a_taking_has_levels(three):
 def test_messages_and_takings_outlive_kills(make_cluster, killed):
     cluster = make_cluster(3, durable=True).start()
     sent = [post(cluster[i % 3], receiver="bob")["id"] for i in range(9)]
-    poll(lambda: all(node.get("/api/bus/count?agent=bob").json()["count"] == 9 for node in cluster), 10, "all have all")
+    poll(lambda: all(node.get("/api/bus/count?agent_id=bob").json()["count"] == 9 for node in cluster), 10, "all have all")
     taken = ids(take(cluster[killed], "bob", "?max=4"))
     assert len(taken) == 4
     cluster[killed].kill()
@@ -176,8 +177,8 @@ def test_messages_and_takings_outlive_kills(make_cluster, killed):
     taken += poll(more, 20, "another node follows the owner")
     cluster[killed].start()
     cluster.wait_ready()
-    rest = poll(lambda: [n.get("/api/bus/peek?agent=bob").json() for n in cluster], 10, "all answer")
-    poll(lambda: all(node.get("/api/bus/count?agent=bob").json()["count"] == 9 - len(set(taken)) for node in cluster),
+    rest = poll(lambda: [n.get("/api/bus/peek?agent_id=bob").json() for n in cluster], 10, "all answer")
+    poll(lambda: all(node.get("/api/bus/count?agent_id=bob").json()["count"] == 9 - len(set(taken)) for node in cluster),
          10, f"the rest waits everywhere; seen {[ids(r) for r in rest]}")
     # A durable node that has just started asks its peers first.
     taken += ids(poll(lambda: take(cluster[killed], "bob"), 20, "the rest can be taken"))

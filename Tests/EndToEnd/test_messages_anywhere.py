@@ -38,7 +38,7 @@ def take(node, name: str, most: int = 100, query: str = "") -> list[dict]:
 
 
 def count(node, name: str) -> int:
-    return node.get("/api/bus/count", params={"agent": name}).json()["count"]
+    return node.get("/api/bus/count", params={"agent_id": name}).json()["count"]
 
 
 def waits(node, name: str, expected: int):
@@ -50,13 +50,13 @@ def test_a_message_waits_at_every_node_and_is_taken_once(three):
     sent = [send(three[n % 3], ada, bob, content={"n": n}) for n in range(6)]
     for node in three:
         waits(node, bob, 6)
-        assert node.get("/api/bus/peek", params={"agent": bob}).json() == sorted(sent, key=lambda m: m["stamp"])
+        assert node.get("/api/bus/peek", params={"agent_id": bob}).json() == sorted(sent, key=lambda m: m["stamp"])
     taken = take(three[1], bob, 4) + take(three[2], bob, 4)
     assert sorted(ids(taken)) == sorted(ids(sent)), "each once, at whichever node"
     for node in three:
         waits(node, bob, 0)
         assert take(node, bob) == []
-        assert sorted(ids(node.get("/api/bus/history", params={"agent": bob}).json())) == sorted(ids(sent))
+        assert sorted(ids(node.get("/api/bus/history", params={"agent_id": bob}).json())) == sorted(ids(sent))
 
 
 def test_what_matters_more_comes_first(three):
@@ -90,7 +90,7 @@ def test_a_message_reaches_its_receiver_wherever_it_is_connected_and_nobody_else
     with (Client(three[1]) as there, EventStream(three[2], {"topic": on}, agent=bob) as stream,
           Client(three[0]) as stranger, Socket(three[0], {"topic": ">"}) as everything):
         for client, name in ((there, bob), (stranger, agent("eve"))):
-            client.send({"type": "identify", "agent": name, "ref": "i"})
+            client.send({"type": "identify", "agent_id": name, "ref": "i"})
             client.next("identified")
         assert stream.read()["type"] == "cursor"
         sent = send(three[0], ada, bob, content=[1, {"two": None}], correlation_id="c-1")
@@ -132,7 +132,7 @@ def test_of_too_many_messages_the_oldest_are_dropped_and_counted(three):
             last = [json.loads(wire.answer().body)["id"] for _ in range(100)]
     for node in three:
         waits(node, bob, 1_000)
-        poll(lambda: node.get("/api/bus/count", params={"agent": bob}).json()["dropped"] == 100, 10, "counted")
+        poll(lambda: node.get("/api/bus/count", params={"agent_id": bob}).json()["dropped"] == 100, 10, "counted")
     found = take(three[1], bob, 1_000)
     assert len(found) == 1_000 and set(last) <= set(ids(found))
 

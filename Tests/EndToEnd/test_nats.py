@@ -120,7 +120,7 @@ def test_events_signals_and_messages_come_over_nats(node):
     assert b'"agent_id":"ada"' in client.until(b"}\r\n")
     client.until(b"}\r\n")
     for agent in ("ada", "bob"):
-        node.request("PUT", f"/api/manifests/{agent}", json={})
+        node.request("PUT", f"/api/agents/{agent}", json={})
     client.send("PUB $HYPHA.mail.bob 2\r\nhi\r\n")
     assert b'"sender":"ada"' in client.until(b"}\r\n")
     assert node.post("/api/bus/mailbox/bob/take", None).json()[0]["content"] == "hi"
@@ -258,7 +258,7 @@ def test_what_is_denied_is_denied_over_nats(guarded):
         ("$JS.API.STREAM.MSG.GET.KV_secret", {"last_by_subj": "$KV.secret.k"}),
         ("$JS.API.CONSUMER.CREATE.KV_secret", {"config": {"deliver_subject": "_INBOX.eve"}}),
         # Under another's name.
-        ("$HYPHA.api", {"path": "/api/bus/mailbox/secret-agent/take", "method": "POST", "agent": "secret-agent"}),
+        ("$HYPHA.api", {"path": "/api/bus/mailbox/secret-agent/take", "method": "POST", "agent_id": "secret-agent"}),
     ]
     for subject, question in asked:
         text = json.dumps(question)

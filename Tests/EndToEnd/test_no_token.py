@@ -94,7 +94,7 @@ def test_frames_sent_to_the_tls_port_neither_publish_nor_send_nor_read(networked
     assert_upgrade_publishes(operator, tls_wire())
     with upgrade(operator, send("control"), read, read, wire=tls_wire()) as wire:
         assert hidden in read_until(wire, hidden)
-    history = operator.get("/api/bus/history?agent=ada").text
+    history = operator.get("/api/bus/history?agent_id=ada").text
     assert "control" in history
     done = {"published": stored(operator, mark) > 0, "sent": mark in history, "read": hidden in "".join(responses)}
     assert not any(done.values()), done
@@ -105,7 +105,7 @@ def test_frames_sent_to_the_tls_port_neither_publish_nor_send_nor_read(networked
     {"type": "subscribe", "filter": {"topic": ">"}, "cursor": "earliest"},
     {"type": "subscribe", "signals": True},
     {"type": "subscribe", "group": "g", "filter": {"topic": "jobs"}},
-    {"type": "identify", "agent": "boss"},
+    {"type": "identify", "agent_id": "boss"},
     {"type": "channels"},
     {"type": "unsubscribe"},
     {"type": "take"},

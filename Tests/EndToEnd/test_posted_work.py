@@ -15,7 +15,7 @@ from cluster import Cluster, poll
 def cluster(tmp_path):
     cluster = Cluster(3, tmp_path).start()
     for agent, skills in (("ada", []), ("bob", ["sums"]), ("eve", ["sums"])):
-        assert requests.put(f"{cluster[0].url}/api/manifests/{agent}?ack=mem:3", json={"available_resources": skills}).status_code < 300
+        assert requests.put(f"{cluster[0].url}/api/agents/{agent}?ack=mem:3", json={"available_resources": skills}).status_code < 300
     yield cluster
     cluster.stop()
 

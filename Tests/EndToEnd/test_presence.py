@@ -16,7 +16,7 @@ def sessions(node, agent: str) -> list[dict]:
     if reply.status_code == 404:
         assert agent in reply.json()["message"]
         return []
-    assert reply.status_code == 200 and reply.json()["agent"] == agent, reply.text
+    assert reply.status_code == 200 and reply.json()["agent_id"] == agent, reply.text
     return reply.json()["sessions"]
 
 
@@ -38,16 +38,16 @@ def test_sessions_at_several_nodes_are_shown_at_all(three, agent):
     with Socket(three[0], agent=agent), EventStream(three[1], agent=agent):
         everywhere(three, agent, [("n1", "websocket"), ("n2", "stream")])
         with Socket(three[2]) as socket:
-            socket.send({"type": "identify", "agent": agent})
+            socket.send({"type": "identify", "agent_id": agent})
             everywhere(three, agent, [("n1", "websocket"), ("n2", "stream"), ("n3", "websocket")])
             shown = sessions(three[0], agent)
-            assert all(s["node_gone"] is False and s["groups"] == [] and s["since"].endswith("Z") for s in shown)
+            assert all(s["node_gone"] is False and s["groups"] == [] and s["connected_at"].endswith("Z") for s in shown)
             assert len({(s["replica"], s["session"]) for s in shown}) == 3
             for node in three:
                 answer = node.get("/api/presence").json()
-                assert agent in [a["agent"] for a in answer["agents"]] and answer["reachable"] == 3
+                assert agent in [a["agent_id"] for a in answer["agents"]] and answer["reachable"] == 3
             # Another name is another agent.
-            socket.send({"type": "identify", "agent": f"{agent} too"})
+            socket.send({"type": "identify", "agent_id": f"{agent} too"})
             everywhere(three, f"{agent} too", [("n3", "websocket")])
             everywhere(three, agent, [("n1", "websocket"), ("n2", "stream")])
         everywhere(three, f"{agent} too", [])
@@ -64,7 +64,7 @@ def test_the_groups_of_a_session_are_shown(three, agent):
 
 def test_who_has_no_name_is_not_shown(three):
     with Socket(three[0]) as named:
-        named.send({"type": "identify", "agent": "only one", "ref": "i"})
+        named.send({"type": "identify", "agent_id": "only one", "ref": "i"})
         while named.read().get("ref") != "i":
             pass
         with Socket(three[0]), EventStream(three[0]) as stream:

@@ -69,7 +69,7 @@ def test_every_operation_answers_as_the_reference_says(three, make_cluster, tmp_
     soorma_tracker(walk)
     for path in ("/health", "/api/health", "/metrics", "/api/cluster", "/api/cluster/views", "/", "/docs", "/openapi.json"):
         walk("GET", path)
-    for agent, path in ((ada, "/api/manifests/{agent_id}"), (bob, "/api/registry/agents/{name}")):
+    for agent, path in ((ada, "/api/agents/{agent_id}"), (bob, "/compat/registry/agents/{agent_id}")):
         walk("DELETE", path, agent)
     access(walk)
     workflows(walk)
@@ -263,7 +263,7 @@ def groups(walk, ada):
         walk("GET", "/api/groups/{name}", group, at=here)
         walk("POST", "/api/groups/{name}/ack", group, body={"ids": [event]}, at=here)
         walk("GET", "/api/presence", at=here)
-        walk("GET", "/api/presence/{agent}", ada, at=here)
+        walk("GET", "/api/presence/{agent_id}", ada, at=here)
         walk("DELETE", "/api/groups/{name}", group, at=here)
 
 
@@ -271,25 +271,27 @@ def messages(walk, ada, bob):
     walk("POST", "/api/bus/messages", body={
         "sender": ada, "receiver": bob, "message_type": "query", "content": None, "correlation_id": bob})
     for path in ("/api/bus/peek", "/api/bus/count", "/api/bus/history"):
-        walk("GET", path, query={"agent": bob})
+        walk("GET", path, query={"agent_id": bob})
     assert len(walk("GET", "/api/bus/conversation/{correlation_id}", bob)) == 1
-    assert len(walk("POST", "/api/bus/mailbox/{agent}/take", bob)) == 1
+    assert len(walk("POST", "/api/bus/mailbox/{agent_id}/take", bob)) == 1
     walk("GET", "/api/bus/stats")
-    walk("DELETE", "/api/bus/mailbox/{agent}", bob)
+    walk("DELETE", "/api/bus/mailbox/{agent_id}", bob)
 
 
 def agents(walk, ada, bob):
-    walk("PUT", "/api/manifests/{agent_id}", ada, body={"status": "busy", "available_resources": ["gpu"]}, by=ada)
-    walk("PATCH", "/api/manifests/{agent_id}", ada, body={"public_profile": {"motto": "x"}}, by=ada)
-    walk("GET", "/api/manifests/{agent_id}", ada)
-    walk("GET", "/api/manifests", query={"resource": "gpu"})
+    walk("PUT", "/api/agents/{agent_id}", ada, body={"status": "busy", "available_resources": ["gpu"]}, by=ada)
+    walk("PATCH", "/api/agents/{agent_id}", ada, body={"public_profile": {"motto": "x"}}, by=ada)
+    walk("GET", "/api/agents/{agent_id}", ada)
+    walk("GET", "/api/agents", query={"resource": "gpu"})
+    walk("POST", "/api/agents/{agent_id}/heartbeat", ada, by=ada)
+    walk("GET", "/api/least-busy-agent", query={"capability": "gpu"})
     walk("GET", "/agents/{agent_id}", ada)
-    walk("POST", "/api/registry/agents", body={"agent_type": "worker", "capabilities": ["build"]}, by=bob)
-    walk("POST", "/api/registry/agents/{name}/heartbeat", bob, by=bob)
-    walk("POST", "/api/registry/agents/{name}/status", bob, body={"status": "idle"}, by=bob)
-    walk("GET", "/api/registry/agents/{name}", bob)
-    walk("GET", "/api/registry/agents", query={"capability": "build"})
-    walk("GET", "/api/registry/least-busy", query={"capability": "build"})
+    walk("POST", "/compat/registry/agents", body={"agent_type": "worker", "capabilities": ["build"]}, by=bob)
+    walk("POST", "/compat/registry/agents/{agent_id}/heartbeat", bob, by=bob)
+    walk("POST", "/compat/registry/agents/{agent_id}/status", bob, body={"status": "idle"}, by=bob)
+    walk("GET", "/compat/registry/agents/{agent_id}", bob)
+    walk("GET", "/compat/registry/agents", query={"capability": "build"})
+    walk("GET", "/compat/registry/least-busy", query={"capability": "build"})
     for dialogue in ("one", "two"):
         walk("PUT", "/api/agents/{agent_id}/attention/{dialogue_id}", ada, dialogue, body={"importance": 7}, by=ada)
     for state in (None, {"state": {"draft": "…"}}):
@@ -379,9 +381,9 @@ def doors(walk, bob):
     for path in ("/.well-known/oauth-protected-resource", "/.well-known/oauth-protected-resource/mcp", "/a2a",
                  "/.well-known/agent-card.json", "/a2a/.well-known/agent-card.json"):
         walk("GET", path)
-    walk("GET", "/a2a/{agent}/.well-known/agent-card.json", bob)
+    walk("GET", "/a2a/{agent_id}/.well-known/agent-card.json", bob)
     message = {"messageId": "1", "role": "ROLE_USER", "parts": [{"text": "hi"}]}
-    for path, *names in (("/a2a",), ("/a2a/{agent}", bob)):
+    for path, *names in (("/a2a",), ("/a2a/{agent_id}", bob)):
         walk("POST", path, *names, body=call("SendMessage", message=message, configuration={"returnImmediately": True}))
 
 

@@ -55,8 +55,8 @@ def test_an_agent_cannot_write_governing_namespaces(cluster, namespace, part):
 def test_an_agent_cannot_act_as_a_gateway(cluster):
     node, eve = cluster[0], cluster.token("eve")
     for method, path, body in [
-        ("PUT", "/api/manifests/eve", {"capabilities": ["llm"], "url": "http://127.0.0.1:1"}),
-        ("POST", "/api/registry/agents", {"name": "eve", "capabilities": [{"name": "llm"}]}),
+        ("PUT", "/api/agents/eve", {"capabilities": ["llm"], "metadata": {"url": "http://127.0.0.1:1"}}),
+        ("POST", "/compat/registry/agents", {"name": "eve", "capabilities": [{"name": "llm"}]}),
         ("POST", "/v1/agents", {"agent": {"agentId": "eve", "name": "eve", "capabilities": ["llm"]}}),
         ("POST", "/api/budgets/eve/reserve", {"model": "m"}),
         ("POST", "/api/costs", {"agent_id": "eve", "model": "m", "prompt_tokens": 1}),
@@ -64,8 +64,8 @@ def test_an_agent_cannot_act_as_a_gateway(cluster):
         assert status(node, method, path, eve, body) == 403, path
     assert status(node, "POST", "/api/events", eve, {"topic": "hypha.model_calls", "type": "asked", "source": "eve"}) == 400
     # Neither a resource nor an including capability makes a gateway.
-    manifest = {"capabilities": ["all"], "available_resources": ["llm"], "url": "http://127.0.0.1:1"}
-    assert status(node, "PUT", "/api/manifests/eve", eve, manifest) < 300
+    manifest = {"capabilities": ["all"], "available_resources": ["llm"], "metadata": {"url": "http://127.0.0.1:1"}}
+    assert status(node, "PUT", "/api/agents/eve", eve, manifest) < 300
     assert node.request("PUT", "/api/capabilities/all", json={"includes": ["llm"]}).ok
     with connect(node.ws_url + "?agent=eve", additional_headers=eve, proxy=None) as socket:
         assert send(socket, {"type": "work", "max": 100})["type"] == "working"
@@ -75,8 +75,8 @@ def test_an_agent_cannot_act_as_a_gateway(cluster):
 
 def test_the_name_of_a_gateway_does_not_make_a_gateway(cluster):
     node, namesake = cluster[0], cluster.token("former")
-    assert node.request("PUT", "/api/manifests/former", json={"capabilities": ["llm"]}).ok
-    assert status(node, "PATCH", "/api/manifests/former", namesake, {"url": "http://127.0.0.1:1"}) == 403
+    assert node.request("PUT", "/api/agents/former", json={"capabilities": ["llm"]}).ok
+    assert status(node, "PATCH", "/api/agents/former", namesake, {"metadata": {"url": "http://127.0.0.1:1"}}) == 403
     assert status(node, "POST", "/api/tasks/claim", namesake, {"agent_id": "former", "wait_ms": 0}) == 403
     with connect(node.ws_url + "?agent=former", additional_headers=namesake, proxy=None) as socket:
         assert send(socket, {"type": "work", "max": 1})["type"] == "error"
@@ -84,7 +84,7 @@ def test_the_name_of_a_gateway_does_not_make_a_gateway(cluster):
         with pytest.raises(TimeoutError):
             while True:
                 assert SECRET not in socket.recv(timeout=1)
-    assert node.request("DELETE", "/api/manifests/former").ok
+    assert node.request("DELETE", "/api/agents/former").ok
 
 
 def start_gateway(cluster, directory, provider, headers) -> tuple[subprocess.Popen, str]:

@@ -27,7 +27,7 @@ def strand_credits(world):
     """Three nodes, of which the last holds all 100 credits of ada and has been cut off for four days."""
     a, b, away = nodes = world.launch("a b away")
     for agent in "ada", "bob":
-        call(away, "PUT", f"/api/manifests/{agent}", {})
+        call(away, "PUT", f"/api/agents/{agent}", {})
     call(away, "POST", "/api/accounts/ada/grants", {"amount": 100})
     settle(nodes)
     world.cut([a, b], [away])
@@ -39,7 +39,7 @@ def strand_credits(world):
 def test_two_sides_cannot_spend_the_same_credits_however_long_they_are_apart(world, durable):
     a, b = nodes = world.launch("a b", durable=durable)
     for agent in "ada", "bob", "eve":
-        call(a, "PUT", f"/api/manifests/{agent}", {})
+        call(a, "PUT", f"/api/agents/{agent}", {})
     call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
     settle(nodes)
     world.cut([a], [b])
@@ -56,7 +56,7 @@ def test_two_sides_cannot_spend_the_same_credits_however_long_they_are_apart(wor
 def test_a_lone_node_never_becomes_a_majority(world):
     a, b, laptop = nodes = world.launch("a b laptop")
     for agent in "ada", "bob":
-        call(a, "PUT", f"/api/manifests/{agent}", {})
+        call(a, "PUT", f"/api/agents/{agent}", {})
     call(a, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
     settle(nodes)
     world.cut([a, b], [laptop])
@@ -71,7 +71,7 @@ def test_a_node_that_has_never_joined_is_no_majority_after_a_restart(world):
     new = world.machine("new")
     world.cut([first], [new])
     new.start()
-    call(new, "PUT", "/api/manifests/ada", {})
+    call(new, "PUT", "/api/agents/ada", {})
     call(new, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
     new.kill()
     new.start()
@@ -82,7 +82,7 @@ def test_a_node_that_has_never_joined_is_no_majority_after_a_restart(world):
 def test_new_nodes_beside_a_cut_off_node_are_no_majority(world):
     # New nodes join through the first one.
     laptop, a, b = nodes = world.launch("laptop a b")
-    call(a, "PUT", "/api/manifests/ada", {})
+    call(a, "PUT", "/api/agents/ada", {})
     call(a, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
     settle(nodes)
     world.cut([a, b], [laptop])
@@ -207,7 +207,7 @@ def small_disk(tmp_path):
 def test_healthy_nodes_take_over_from_a_node_with_a_full_disk(small_disk, world):
     full, b, _ = nodes = world.launch("full b c")
     for agent in "ada", "bob":
-        call(full, "PUT", f"/api/manifests/{agent}", {})
+        call(full, "PUT", f"/api/agents/{agent}", {})
     call(full, "POST", "/api/tasks", {"id": "t1", "created_by": "ada", "description": "sum"})
     call(full, "POST", "/api/accounts/ada/grants", {"amount": 100})
     call(full, "POST", "/api/workflows", {"name": "two", "steps": [{"id": "one", "agent_id": "cat"}]})
@@ -264,7 +264,7 @@ def test_a_disk_that_a_tenant_fills_is_reported_and_survives_a_restart(small_dis
 def test_a_backup_that_is_restored_under_another_name_waits_for_its_old_id(world, tmp_path):
     a, = world.launch("a")
     for agent in "ada", "bob":
-        call(a, "PUT", f"/api/manifests/{agent}", {})
+        call(a, "PUT", f"/api/agents/{agent}", {})
     call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
     hypha("data", "backup", str(a.data), str(tmp_path / "backup"))
     world.nodes.remove(a)
@@ -324,7 +324,7 @@ def test_nodes_with_one_name_do_not_replace_each_other(world):
     a, b, c = nodes
     poll(lambda: all([m["roster"] for m in call(node, "GET", "/api/cluster")["members"]] == ["voter"] * 3 for node in nodes),
          20, "all three vote")
-    call(a, "PUT", "/api/manifests/bob", {})
+    call(a, "PUT", "/api/agents/bob", {})
     call(a, "POST", "/api/tasks?ack=mem:3", {"id": "t", "created_by": "eve", "description": "d", "strict": True})
     world.separate([a, b], [c])
     poll(lambda: sum(m["state"] in ("alive", "suspect") for m in call(c, "GET", "/api/cluster")["members"]) == 1, 30,
@@ -335,7 +335,7 @@ def test_nodes_with_one_name_do_not_replace_each_other(world):
 def test_a_restored_node_that_has_not_met_its_cluster_spends_nothing(world, tmp_path):
     a, = world.launch("a")
     for agent in "ada", "bob":
-        call(a, "PUT", f"/api/manifests/{agent}", {})
+        call(a, "PUT", f"/api/agents/{agent}", {})
     call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
     hypha("data", "backup", str(a.data), str(tmp_path / "backup"))
     b = world.machine("b").start()

@@ -89,9 +89,9 @@ def test_programs_in_any_language(cluster, folder):
     assert folder.ask(cluster[1], "shout", "quiet") == "QUIET"
     assert folder.ask(cluster[2], "my_agent", "a long text") == "a lo…"
     for node in cluster:
-        found = node.get("/api/manifests?capability=summaries").json()
+        found = node.get("/api/agents?capability=summaries").json()
         assert [one["agent_id"] for one in found] == ["writer"], found
-        assert node.get("/api/manifests/my_agent").json()["capabilities"] == ["short"]
+        assert node.get("/api/agents/my_agent").json()["capabilities"] == ["short"]
     logs = poll(lambda: cluster[2].get("/api/logs?agent_id=writer").json(), 5, "its log is there")
     assert logs[0]["message"] == "thinking"
     # Another version of the file.
@@ -100,8 +100,8 @@ def test_programs_in_any_language(cluster, folder):
         # hypha: capabilities=whispering
         cat > /dev/null; echo psst
         """)
-    poll(lambda: cluster[2].get("/api/manifests/shout").json()["capabilities"] == ["whispering"], 5, "it can do something else")
-    poll(lambda: [len(entry["sessions"]) for entry in cluster[1].get("/api/presence").json()["agents"] if entry["agent"] == "shout"] == [1]
+    poll(lambda: cluster[2].get("/api/agents/shout").json()["capabilities"] == ["whispering"], 5, "it can do something else")
+    poll(lambda: [len(entry["sessions"]) for entry in cluster[1].get("/api/presence").json()["agents"] if entry["agent_id"] == "shout"] == [1]
          and folder.log.read_text().count("shout  takes tasks") == 2, 10, "only the new version takes tasks")
     assert folder.ask(cluster[1], "shout", "quiet") == "psst"
 

@@ -18,7 +18,7 @@ def found(directory) -> list[str]:
 def cluster(tmp_path):
     cluster = Guarded(tmp_path, durable=True).start()
     for agent in ("ada", "bob"):
-        cluster[0].request("PUT", f"/api/manifests/{agent}", json={})
+        cluster[0].request("PUT", f"/api/agents/{agent}", json={})
     yield cluster
     cluster.stop()
 
@@ -30,7 +30,7 @@ def test_messages_are_sealed_and_outlive_their_key(cluster, tmp_path):
         assert cluster[index].post(f"/api/chats/{chat}/messages?ack=3", {"from": "ada", "content": WORD}).status_code == 201
 
     def read(index: int) -> int:
-        return (cluster[index].get("/api/bus/history?agent=bob").text + cluster[index].get(f"/api/chats/{chat}/messages").text).count(WORD)
+        return (cluster[index].get("/api/bus/history?agent_id=bob").text + cluster[index].get(f"/api/chats/{chat}/messages").text).count(WORD)
 
     chat = cluster[0].post("/api/chats", {"chat_type": "group", "created_by": "ada", "participants": ["ada", "bob"]}).json()["id"]
     send(0)

@@ -89,7 +89,7 @@ def test_message_bus_configurable_queue_size_and_retention(tmp_path):
     cluster = Cluster(1, tmp_path, extra=["--mailbox-size", "10", "--mailbox-history", "12"]).start()
     for number in range(20):
         cluster[0].post("/api/bus/messages", {"sender": "ada", "receiver": "bob", "message_type": "query", "content": number})
-    poll(lambda: cluster[0].get("/api/bus/count?agent=bob").json() == {"agent": "bob", "count": 10, "dropped": 10}, 5, "the oldest are dropped")
+    poll(lambda: cluster[0].get("/api/bus/count?agent_id=bob").json() == {"agent_id": "bob", "count": 10, "dropped": 10}, 5, "the oldest are dropped")
     assert [m["content"] for m in cluster[0].get("/api/bus/history").json()] == list(range(8, 20))
     cluster.stop()
 

@@ -33,29 +33,29 @@ def everywhere(three, path: str, check, what: str):
 
 def test_an_agent_is_introduced_at_one_peer_and_known_at_all(three, story):
     id = named("agent ü")
-    path = f"/api/manifests/{part(id)}"
-    manifest = {"agent_id": id, "status": "active", "current_activities": ["task_001", "dialogue_010"],
+    path = f"/api/agents/{part(id)}"
+    manifest = {"status": "active", "current_activities": ["task_001", "dialogue_010"],
                 "room_participation": ["room_alpha", "room_beta"],
                 "available_resources": ["data_analysis", f"translation-{id}"],
-                "public_profile": {"name": "Agent <Alpha> & co", "bio": "Specialist"}, "mood": {"is": ["kept"]}}
+                "public_profile": {"name": "Agent <Alpha> & co", "bio": "Specialist"}, "metadata": {"is": ["kept"]}}
     with Ears(three, "AgentLifecycle") as lifecycle, Ears(three, "AgentStatusUpdates") as updates:
         made = story.ask("PUT", path, manifest, by=id, expect=201)
-        told = lifecycle.hears("AgentIntroduced", agentId=id)
+        told = lifecycle.hears("AgentIntroduced", agent_id=id)
         for shown in (made, told["manifest"], story.get(path), story.get(path)):
-            for key, value in manifest.items():
+            for key, value in (manifest | {"agent_id": id}).items():
                 found = shown[key]
                 assert sorted(found) == sorted(value) if isinstance(value, list) else found == value, (key, shown)
-        assert made["online_status"] == "offline" and made["last_updated"].endswith("Z")
+        assert made["online_status"] == "offline" and made["updated_at"].endswith("Z")
         assert story.ask("PUT", path, manifest, by=id) == story.get(path), "the same again changes nothing"
 
         story.ask("PATCH", path, {"status": "busy"}, by=id)
-        update = updates.hears("AgentStatusUpdated", agentId=id)
-        assert (update["newStatus"], update["oldStatus"]) == ("busy", "active")
+        update = updates.hears("AgentStatusUpdated", agent_id=id)
+        assert (update["new_status"], update["old_status"]) == ("busy", "active")
     for query in ({"resource": f"translation-{id}"}, {"capability": f"translation-{id}"},
                   {"status": "busy", "resource": f"translation-{id}"}):
-        assert [agent["agent_id"] for agent in story.get("/api/manifests", **query)] == [id]
+        assert [agent["agent_id"] for agent in story.get("/api/agents", **query)] == [id]
         assert story.reply.headers["Hypha-Reachable"] == "3/3"
-    assert story.get("/api/manifests", status="active", resource=f"translation-{id}") == []
+    assert story.get("/api/agents", status="active", resource=f"translation-{id}") == []
 
 
 def test_what_is_refused_has_not_happened(three, story):
@@ -65,16 +65,16 @@ def test_what_is_refused_has_not_happened(three, story):
 
     for levels in (100, 124, 125, 126, 127, 128):
         id = named("deep")
-        reply = three[levels % 3].request("PUT", f"/api/manifests/{id}", json={"x": deep(levels)})
+        reply = three[levels % 3].request("PUT", f"/api/agents/{id}", json={"metadata": {"x": deep(levels - 1)}})
         story.clock = reply.headers.get("Hypha-Clock", story.clock)
         assert reply.status_code in (201, 400), reply.text
-        found = three[levels % 3].get(f"/api/manifests/{id}").status_code
+        found = three[levels % 3].get(f"/api/agents/{id}").status_code
         assert found == (200 if reply.status_code == 201 else 404), f"{levels} levels: {reply.status_code}, then {found}"
 
 
 def test_a_public_profile_is_a_page_for_people_and_json_for_programs(three, story):
     id = story.agent("ada", public_profile={"name": "Ada <script>alert(1)</script>", "bio": "counts"},
-                     available_resources=["data_analysis"], secret={"key": "inner"})
+                     available_resources=["data_analysis"], metadata={"key": "inner"})
     page = story.get(f"/agents/{part(id)}", headers={"Accept": "text/html,application/xhtml+xml"})
     assert story.reply.headers["Content-Type"].startswith("text/html")
     assert "Ada &lt;script&gt;" in page and "<script" not in page and "data_analysis" in page and "inner" not in page
@@ -84,7 +84,7 @@ def test_a_public_profile_is_a_page_for_people_and_json_for_programs(three, stor
 
 def test_fields_changed_at_two_peers_at_once_both_stay(three, story):
     id = story.agent("ada", available_resources=["a"])
-    path = f"/api/manifests/{part(id)}"
+    path = f"/api/agents/{part(id)}"
     for node in three:
         poll(lambda: node.get(path).status_code == 200, 10, f"known at {node.name}")
     changes = [{"status": "idle"}, {"available_resources": ["a", "b"]}, {"public_profile": {"name": "Ada"}}]
@@ -97,12 +97,12 @@ def test_fields_changed_at_two_peers_at_once_both_stay(three, story):
 
 def test_whether_an_agent_is_online_is_seen_everywhere(three, story):
     id = story.agent("ada")
-    path = f"/api/manifests/{part(id)}"
+    path = f"/api/agents/{part(id)}"
     with Client(three[1]) as client:
-        client.send({"type": "identify", "agent": id, "ref": 1})
+        client.send({"type": "identify", "agent_id": id, "ref": 1})
         client.next("identified")
         everywhere(three, path, lambda m: m["online_status"] == "online", "online")
-    everywhere(three, path, lambda m: m["online_status"] == "offline" and m["last_seen"], "offline again")
+    everywhere(three, path, lambda m: m["online_status"] == "offline" and m["last_seen_at"], "offline again")
 
 
 def test_who_is_not_introduced_is_told_how(three, story):
@@ -110,20 +110,20 @@ def test_who_is_not_introduced_is_told_how(three, story):
     bob = story.agent("bob")
     chat = story.chat(ada, bob)["id"]
     hint = (nobody, "introduce")
-    story.refused(404, *hint, method="GET", path=f"/api/manifests/{nobody}")
-    story.refused(404, *hint, method="PATCH", path=f"/api/manifests/{nobody}", body={"status": "idle"}, by=nobody)
-    story.refused(404, *hint, method="DELETE", path=f"/api/manifests/{nobody}")
+    story.refused(404, *hint, method="GET", path=f"/api/agents/{nobody}")
+    story.refused(404, *hint, method="PATCH", path=f"/api/agents/{nobody}", body={"status": "idle"}, by=nobody)
+    story.refused(404, *hint, method="DELETE", path=f"/api/agents/{nobody}")
     story.refused(404, *hint, path="/api/chats", body={"chat_type": "group", "participants": [nobody]}, by=ada)
     story.refused(404, *hint, path="/api/chats", body={"chat_type": "group", "participants": [ada]}, by=nobody)
     story.refused(404, *hint, method="PUT", path=f"/api/chats/{chat}/members/{nobody}", by=ada)
     story.refused(404, *hint, path=f"/api/chats/{chat}/messages", body=TEXT, by=nobody)
     story.refused(404, *hint, method="GET", path=f"/api/agents/{nobody}/attention")
     story.refused(404, *hint, method="PUT", path=f"/api/agents/{nobody}/attention/d", by=nobody)
-    story.refused(404, *hint, path=f"/api/registry/agents/{nobody}/heartbeat")
+    story.refused(404, *hint, path=f"/api/agents/{nobody}/heartbeat")
     task = story.post("/api/tasks", {"description": "x"}, by=ada, expect=201)["id"]
     story.refused(404, *hint, path=f"/api/tasks/{task}/claim", by=nobody)
     # Somebody else's manifest is not one's own, and two names are one too many.
-    story.refused(403, ada, bob, method="PATCH", path=f"/api/manifests/{ada}", body={"status": "idle"}, by=bob)
+    story.refused(403, ada, bob, method="PATCH", path=f"/api/agents/{ada}", body={"status": "idle"}, by=bob)
     story.refused(403, ada, bob, path=f"/api/chats/{chat}/messages", by=bob,
                   body={"from": ada, "message_type": "text", "content": "forged"})
 
@@ -144,25 +144,25 @@ def test_a_retired_agent_leaves_everything_behind_in_order(three, story):
           Ears(three, "hypha.tasks") as tasks, Socket(three[0], {"topic": "x"}, agent=bob) as here,
           EventStream(three[1], {"topic": "x"}, agent=bob) as there):
         there.read()
-        everywhere(three, f"/api/manifests/{bob}", lambda m: m["online_status"] == "online", "online")
-        story.ask("DELETE", f"/api/manifests/{bob}", by=bob, expect=204)
-        lifecycle.hears("AgentRetired", agentId=bob)
-        chats.hears("ChatUpdated", chat_id=chat["id"], agentId=bob, change="member_left")
+        everywhere(three, f"/api/agents/{bob}", lambda m: m["online_status"] == "online", "online")
+        story.ask("DELETE", f"/api/agents/{bob}", by=bob, expect=204)
+        lifecycle.hears("AgentRetired", agent_id=bob)
+        chats.hears("ChatUpdated", chat_id=chat["id"], agent_id=bob, change="member_left")
         tasks.hears("TaskReopened", task_id=task["id"])
         for reader in (here, there):
             with pytest.raises(Ended) as ended:
                 while True:
                     reader.next("event")
             assert ended.value.code in (1000, None), ended.value
-    story.refused(404, bob, "introduce", method="GET", path=f"/api/manifests/{bob}")
+    story.refused(404, bob, "introduce", method="GET", path=f"/api/agents/{bob}")
     assert bob not in story.get(room)["participants"]
     poll(lambda: story.get(f"{room}/speaker")["current_speaker"] is None, 10, "the floor is free")
     assert story.get(f"/api/tasks/{task['id']}")["status"] == "open"
     assert [m["content"] for m in story.get(f"{room}/messages", by=ada)] == ["mine stays"]
     story.refused(404, bob, path=f"{room}/messages", body=TEXT, by=bob)
     # Introduced anew it is a new agent.
-    story.ask("PUT", f"/api/manifests/{bob}", {"status": "idle"}, by=bob, expect=201)
-    assert story.get(f"/api/manifests/{bob}").get("available_resources", []) == []
+    story.ask("PUT", f"/api/agents/{bob}", {"status": "idle"}, by=bob, expect=201)
+    assert story.get(f"/api/agents/{bob}").get("available_resources", []) == []
 
 
 # One-to-one chats
@@ -187,9 +187,9 @@ def test_two_agents_talk_in_a_chat_of_their_own(three, story):
     story.refused(403, eve, "member", path=f"{room}/messages", by=eve, body=TEXT)
     story.refused(403, eve, "member", method="GET", path=f"{room}/messages", by=eve)
     story.refused(403, "private", method="PUT", path=f"{room}/members/{eve}", by=ada)
-    assert chat["id"] in [c["id"] for c in story.get("/api/chats", agent=bob)]
-    assert chat["id"] not in [c["id"] for c in story.get("/api/chats", agent=eve)]
-    assert chat["id"] in story.get(f"/api/manifests/{ada}")["room_participation"]
+    assert chat["id"] in [c["id"] for c in story.get("/api/chats", agent_id=bob)]
+    assert chat["id"] not in [c["id"] for c in story.get("/api/chats", agent_id=eve)]
+    assert chat["id"] in story.get(f"/api/agents/{ada}")["room_participation"]
 
 
 # Group chats
@@ -204,7 +204,7 @@ def test_a_group_has_roles_and_tells_who_comes_and_goes(three, story):
         chats.hears("ChatCreated", chat_id=chat["id"], chat_type="group")
 
         def told(change: str, agent: str | None = None) -> dict:
-            fields = {"chat_id": chat["id"], "change": change} | ({"agentId": agent} if agent else {})
+            fields = {"chat_id": chat["id"], "change": change} | ({"agent_id": agent} if agent else {})
             return chats.hears("ChatUpdated", **fields)
 
         # Who may not, is told what it is and what it would have to be.
@@ -331,7 +331,7 @@ def test_agents_take_turns_to_speak(three, story):
     with Ears(three, "ChatEvents") as chats:
 
         def told(change: str, agent: str) -> dict:
-            return chats.hears("ChatUpdated", chat_id=chat["id"], change=change, agentId=agent)
+            return chats.hears("ChatUpdated", chat_id=chat["id"], change=change, agent_id=agent)
 
         assert story.get(f"{room}/speaker")["current_speaker"] is None
         first = story.post(f"{room}/speaker/request", by=bob)
@@ -380,9 +380,9 @@ def test_a_moderator_grants_and_slots_end(three, story):
     with Ears(three, "ChatEvents") as chats:
         granted = story.post(f"{room}/speaker/grant", by=ada)
         assert granted["current_speaker"] == eve, "the higher priority"
-        chats.hears("ChatUpdated", chat_id=chat["id"], change="speaker_granted", agentId=eve)
+        chats.hears("ChatUpdated", chat_id=chat["id"], change="speaker_granted", agent_id=eve)
         story.say(chat, eve, "in my slot")
-        chats.hears("ChatUpdated", chat_id=chat["id"], change="speaker_expired", agentId=eve)
+        chats.hears("ChatUpdated", chat_id=chat["id"], change="speaker_expired", agent_id=eve)
         story.refused(409, "turn", path=f"{room}/messages", by=eve, body=TEXT)
         assert story.post(f"{room}/speaker/grant", {"agent_id": bob}, by=ada)["current_speaker"] == bob
 
@@ -394,22 +394,22 @@ def test_attention_goes_to_what_matters_most_and_finds_its_state_again(three, st
     ada, bob = story.agent("ada"), story.agent("bob")
     place = f"/api/agents/{ada}/attention"
     chat = story.chat(bob, ada)
-    for dialogue, body in (("low", {"importance": 1, "state": {"page": 1}}), ("due", {"importance": 5, "deadline": 1}),
+    for dialogue, body in (("low", {"importance": 1, "state": {"page": 1}}), ("due", {"importance": 5, "deadline_at": 1}),
                            (chat["id"], {"importance": 6})):
         story.ask("PUT", f"{place}/{dialogue}", body, by=ada, expect=201)
     story.say(chat, bob, "look here")
     shown = story.get(place, by=ada)
     queue = {entry["dialogue_id"]: entry for entry in shown["attention_queue"]}
     assert [entry["dialogue_id"] for entry in shown["attention_queue"]] == ["due", chat["id"], "low"], shown
-    assert all(entry["last_interaction"].endswith("Z") for entry in queue.values())
+    assert all(entry["last_interaction_at"].endswith("Z") for entry in queue.values())
     assert queue[chat["id"]]["unread"] == 1 and shown["current_focus"] is None
     with Ears(three, "AgentStatusUpdates") as updates:
         switched = story.post(f"{place}/next", by=ada)
         assert switched["current_focus"] == "due"
-        assert updates.hears("AgentStatusUpdated", agentId=ada)["currentFocus"] == "due"
+        assert updates.hears("AgentStatusUpdated", agent_id=ada)["current_focus"] == "due"
     switched = story.post(f"{place}/next", {"state": {"line": 7}}, by=ada)
     assert switched["current_focus"] == chat["id"]
-    assert story.get(f"/api/manifests/{ada}")["current_focus"] == chat["id"]
+    assert story.get(f"/api/agents/{ada}")["current_focus"] == chat["id"]
     back = story.post(f"{place}/next", by=ada)
     assert back["current_focus"] == "due" and back["dialogue"]["state"] == {"line": 7}
     story.refused(403, ada, bob, path=f"{place}/next", by=bob)
@@ -424,25 +424,25 @@ def test_attention_goes_to_what_matters_most_and_finds_its_state_again(three, st
 def test_the_registry_finds_who_can_and_who_is_least_busy(three, story):
     skill, names = named("skill"), [named(name) for name in ("ada", "bob", "eve")]
     for name in names:
-        body = {"name": name, "agent_type": "react", "capabilities": [skill, {"name": "plan", "cost": 2}],
+        body = {"name": name, "agent_type": "react", "capabilities": [skill, {"name": "plan", "metadata": {"cost": 2}}],
                 "metadata": {"version": 3}}
-        made = story.post("/api/registry/agents", body, expect=201)
+        made = story.post("/compat/registry/agents", body, expect=201)
         assert (made["name"], made["agent_type"], made["status"]) == (name, "react", "active")
-        assert {"name": "plan", "cost": 2} in made["capabilities"] and made["registered_at"].endswith("Z")
-    found = story.get("/api/registry/agents", capability=skill)
+        assert {"name": "plan", "metadata": {"cost": 2}} in made["capabilities"] and made["registered_at"].endswith("Z")
+    found = story.get("/compat/registry/agents", capability=skill)
     assert sorted(agent["name"] for agent in found) == sorted(names)
-    assert sorted(a["agent_id"] for a in story.get("/api/manifests", capability=skill)) == sorted(names), "one document"
-    story.post(f"/api/registry/agents/{names[0]}/status", {"status": "busy"})
-    story.post(f"/api/registry/agents/{names[1]}/heartbeat")
-    assert [a["name"] for a in story.get("/api/registry/agents", capability=skill, status="busy")] == names[:1]
+    assert sorted(a["agent_id"] for a in story.get("/api/agents", capability=skill)) == sorted(names), "one document"
+    story.post(f"/compat/registry/agents/{names[0]}/status", {"status": "busy"})
+    story.post(f"/compat/registry/agents/{names[1]}/heartbeat")
+    assert [a["name"] for a in story.get("/compat/registry/agents", capability=skill, status="busy")] == names[:1]
     # All peers name the same one, and never the busy one.
-    least = {story.get("/api/registry/least-busy", capability=skill)["name"] for _ in range(3)}
+    least = {story.get("/compat/registry/least-busy", capability=skill)["name"] for _ in range(3)}
     assert len(least) == 1 and least < set(names[1:])
-    several = {story.get("/api/registry/least-busy", capability=skill, key=str(n))["name"] for n in range(20)}
+    several = {story.get("/compat/registry/least-busy", capability=skill, key=str(n))["name"] for n in range(20)}
     assert several == set(names[1:]), "ties are spread by key"
-    story.refused(404, "capability", method="GET", path=f"/api/registry/least-busy?capability={named('none')}")
-    story.ask("DELETE", f"/api/registry/agents/{names[0]}", expect=204)
-    left = story.get("/api/registry/agents", type="react", capability=skill)
+    story.refused(404, "capability", method="GET", path=f"/compat/registry/least-busy?capability={named('none')}")
+    story.ask("DELETE", f"/compat/registry/agents/{names[0]}", expect=204)
+    left = story.get("/compat/registry/agents", type="react", capability=skill)
     assert sorted(agent["name"] for agent in left) == sorted(names[1:])
 
 
@@ -455,16 +455,16 @@ def test_shared_context_is_set_at_one_peer_and_watched_at_others(three, story):
     with EventStream(three[1], path=f"{place}/watch") as watch, Ears(three, f"hypha.context.{team}") as ears:
         watch.read()
         made = story.ask("PUT", f"{place}/goal%2F1", {"value": {"ship": "friday", "done": 1}}, by=ada, expect=201)
-        assert (made["key"], made["agent_name"]) == ("goal/1", ada)
+        assert (made["key"], made["agent_id"]) == ("goal/1", ada)
         story.ask("PATCH", f"{place}/goal%2F1", {"value": {"done": 2, "ship": None}}, by=bob)
         assert story.get(f"{place}/goal%2F1")["value"] == {"done": 2}
-        story.ask("PUT", f"{place}/other", {"value": [1], "agent_name": ada}, expect=201)
+        story.ask("PUT", f"{place}/other", {"value": [1], "agent_id": ada}, expect=201)
         assert [entry["key"] for entry in story.get(place)] == ["goal/1", "other"]
         story.ask("DELETE", f"{place}/goal%2F1", by=bob, expect=204)
         for action, key, agent in (("set", "goal/1", ada), ("update", "goal/1", bob), ("set", "other", ada),
                                    ("delete", "goal/1", bob)):
             told = ears.hears("ContextChanged")
-            assert (told["action"], told["key"], told["agent_name"], told["namespace"]) == (action, key, agent, team)
+            assert (told["action"], told["key"], told["agent_id"], told["namespace"]) == (action, key, agent, team)
             event = watch.event()
             assert event["data"] == told and event["source"] == agent
             cursor = watch.cursor
@@ -479,7 +479,7 @@ def test_shared_context_is_set_at_one_peer_and_watched_at_others(three, story):
     assert story.get(f"{place}/history", key="goal/1", limit=1, before=history[0]["id"]) == history[1:2]
     assert len(story.get(f"{place}/history")) == 5
     story.refused(404, "goal/1", team, method="GET", path=f"{place}/goal%2F1")
-    story.refused(403, ada, bob, method="PUT", path=f"{place}/x", body={"value": 1, "agent_name": ada}, by=bob)
+    story.refused(403, ada, bob, method="PUT", path=f"{place}/x", body={"value": 1, "agent_id": ada}, by=bob)
     story.refused(405, "history", method="PUT", path=f"{place}/history", body={"value": 1})
 
 
@@ -498,9 +498,9 @@ def test_a_task_is_claimed_once_and_done(three, story):
         story.refused(403, eve, "data_analysis", path=f"{path}/claim", by=eve)
         claimed = story.post(f"{path}/claim", {"lease_ms": 60_000}, by=bob)
         token = claimed["token"]
-        tasks.hears("TaskClaimed", task_id=task["id"], agentId=bob)
+        tasks.hears("TaskClaimed", task_id=task["id"], agent_id=bob)
         assert story.get(path)["status"] == "claimed" and story.get(path)["assigned_to"] == [bob]
-        story.ask("PATCH", f"/api/manifests/{eve}", {"available_resources": ["data_analysis"]}, by=eve)
+        story.ask("PATCH", f"/api/agents/{eve}", {"available_resources": ["data_analysis"]}, by=eve)
         story.refused(409, bob, "until", path=f"{path}/claim", by=eve)
         assert story.post(f"{path}/claim", by=bob)["token"] == token, "claimed again, the lease is renewed"
         # It fails, and is open again for whoever comes next; the old token is worth nothing then.
@@ -511,7 +511,7 @@ def test_a_task_is_claimed_once_and_done(three, story):
         assert second["token"] > token
         story.refused(409, "stale", path=f"{path}/complete", body={"token": token, "result": 1}, by=bob)
         story.post(f"{path}/complete", {"token": second["token"], "result": {"rows": 3}}, by=eve)
-        tasks.hears("TaskCompleted", task_id=task["id"], agentId=eve)
+        tasks.hears("TaskCompleted", task_id=task["id"], agent_id=eve)
     done = story.get(path)
     assert done["status"] == "completed" and done["result"] == {"rows": 3}
     story.refused(409, path=f"{path}/claim", by=bob)
@@ -578,13 +578,13 @@ def test_what_two_sides_of_a_partition_did_comes_together_visibly(hosts, make_cl
         side.say(loose, agent, "I have the floor")
         side.post(f"/api/tasks/{task}/claim", by=agent)
     # One field at both sides; one side removes whom the other gives a role, and who goes on talking there.
-    many.ask("PATCH", f"/api/manifests/{ada}", {"status": "busy", "mood": 1}, by=ada)
-    few.ask("PATCH", f"/api/manifests/{ada}", {"status": "idle", "weather": 2}, by=ada)
+    many.ask("PATCH", f"/api/agents/{ada}", {"status": "busy", "metadata": {"mood": 1}}, by=ada)
+    few.ask("PATCH", f"/api/agents/{ada}", {"status": "idle", "metadata": {"weather": 2}}, by=ada)
     many.ask("DELETE", f"/api/chats/{tidy['id']}/members/{eve}", by=ada, expect=204)
     few.ask("PUT", f"/api/chats/{tidy['id']}/members/{eve}", {"role": "admin"}, by=ada)
     time.sleep(0.1)  # The clocks of the two sides may be some milliseconds apart.
     few.say(tidy, eve, "am I still in?")
-    assert few.get("/api/manifests") and few.reply.headers["Hypha-Reachable"] == "1/3"
+    assert few.get("/api/agents") and few.reply.headers["Hypha-Reachable"] == "1/3"
 
     with Socket(three[0], {"topic": "ChatEvents"}) as chats, Socket(three[2], {"topic": "hypha.cluster"}) as healing:
         hosts.join(2)
@@ -592,14 +592,14 @@ def test_what_two_sides_of_a_partition_did_comes_together_visibly(hosts, make_cl
         while True:
             data = chats.event()["data"]
             if data["chat_id"] == loose["id"] and data["change"] == "speaker_revoked":
-                loser = data["agentId"]
+                loser = data["agent_id"]
                 assert tokens[loser] == min(tokens.values()), "of equal tokens, that of the lower node"
                 break
         assert healing.event()["type"] == "cluster.healed"
     everywhere(three, f"/api/chats/{loose['id']}/speaker", lambda t: t["current_speaker"] != loser, "one turn")
-    everywhere(three, f"/api/manifests/{ada}", lambda m: (m["mood"], m["weather"]) == (1, 2), "both new fields")
+    everywhere(three, f"/api/agents/{ada}", lambda m: m["metadata"] == {"mood": 1, "weather": 2}, "both new fields")
     # Which write is the later one, the stamps say; clocks of different nodes may be some milliseconds apart.
-    statuses = {node.get(f"/api/manifests/{ada}").json()["status"] for node in three}
+    statuses = {node.get(f"/api/agents/{ada}").json()["status"] for node in three}
     assert len(statuses) == 1 and statuses < {"busy", "idle"}, statuses
     everywhere(three, f"/api/chats/{tidy['id']}", lambda c: eve not in c["participants"], "removed, whatever its role")
     poll(lambda: len({tuple(node.get(f"/api/tasks/{task}").json()["assigned_to"]) for node in three}) == 1, 10,

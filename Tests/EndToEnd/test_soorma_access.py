@@ -130,13 +130,13 @@ def test_an_issued_token_has_no_more_rights_than_its_issuer(cluster):
 def test_a_tenant_cannot_take_the_name_of_another_agent(cluster):
     node = cluster[0]
     one, other = Tenant(node), Tenant(node)
-    assert node.request("PUT", "/api/manifests/tokenless", json={}).ok
+    assert node.request("PUT", "/api/agents/tokenless", json={}).ok
     assert node.request("PUT", "/api/context/agent.diarist/k", json={"value": 1}).ok
     cluster.token("ada")
     for name in ("tokenless", "diarist", "ada-0123abcd"):
         assert other.issue(name)[0] == 409, name
     code, worker = one.issue("worker")
-    assert code == 200 and status(node, "PUT", "/api/manifests/worker", worker, {}) == 201
+    assert code == 200 and status(node, "PUT", "/api/agents/worker", worker, {}) == 201
     assert status(node, "POST", f"/v1/identity/principals/{one.principal['principal_id']}/revoke", one.admin | one.header, {}) == 200
     assert other.issue("worker")[0] == 409
     assert one.issue("worker")[0] == 200

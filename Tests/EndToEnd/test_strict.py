@@ -13,7 +13,7 @@ from test_posted_work import Worker
 def cluster(hosts, make_cluster):
     cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
     for agent in "ada", "bob", "eve":
-        assert requests.put(f"{cluster[0].url}/api/manifests/{agent}?ack=mem:3", json={"available_resources": ["sums"]}).ok
+        assert requests.put(f"{cluster[0].url}/api/agents/{agent}?ack=mem:3", json={"available_resources": ["sums"]}).ok
     return cluster
 
 

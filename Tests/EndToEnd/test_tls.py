@@ -232,7 +232,7 @@ def test_a_certificate_proves_a_name(edge, tmp_path):
     (tmp_path / "carl.pem").write_text(made)
     certificate_of = ["--cert", str(tmp_path / "carl.pem")]
     me = json.loads(run(["curl", "-sf", *certificate_of, f"{edge.url}/api/access/me"], variables))
-    assert (me["subject"], me["agent"]) == ("carl", "carl")
+    assert (me["subject"], me["agent_id"]) == ("carl", "carl")
     event = json.dumps({"topic": "a", "type": "t", "source": "carl"})
     post = ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "-H", "Content-Type: application/json", f"{edge.url}/api/events"]
     assert run([*post, *certificate_of, "-d", event], variables) == "201"

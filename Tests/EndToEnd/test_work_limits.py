@@ -84,13 +84,13 @@ def test_a_graph_node_cannot_grow_without_limit(node):
 
 
 def test_an_agent_cannot_grow_without_limit(node):
-    put(node, "/api/manifests/ada", {})
+    put(node, "/api/agents/ada", {})
     patches = [{"public_profile": {f"f{n}": "x" * 1_000_000}} for n in range(5)]
-    assert [send(node, "PATCH", "/api/manifests/ada", patch).status_code for patch in patches] == [200] * 4 + [413]
+    assert [send(node, "PATCH", "/api/agents/ada", patch).status_code for patch in patches] == [200] * 4 + [413]
 
 
 def test_an_attention_queue_cannot_grow_without_limit(node):
-    put(node, "/api/manifests/ada", {})
+    put(node, "/api/agents/ada", {})
     body = {"state": "x" * 1_000_000}
     assert [send(node, "PUT", f"/api/agents/ada/attention/d{n}", body).status_code for n in range(3)] == [201, 201, 413]
 
@@ -150,4 +150,4 @@ def test_a_claim_gets_steps_before_all_are_decided(node):
 
 
 def test_combining_marks_in_a_name_are_limited(node):
-    assert [node.request("PUT", f"/api/manifests/a{'%CC%81' * count}", json={}).status_code for count in (64, 65)] == [201, 400]
+    assert [node.request("PUT", f"/api/agents/a{'%CC%81' * count}", json={}).status_code for count in (64, 65)] == [201, 400]

@@ -21,7 +21,7 @@ def test_what_both_sides_did_is_told(hosts, cluster):
     assert cluster[0].post("/api/workflows?ack=mem:3", {"name": "split", "steps": steps}).status_code == 201
     agents = []
     for node, name in ((cluster[0], "left"), (cluster[2], "right")):
-        requests.put(f"{node.url}/api/manifests/{name}?ack=mem:3", json={"available_resources": ["sums"]})
+        requests.put(f"{node.url}/api/agents/{name}?ack=mem:3", json={"available_resources": ["sums"]})
         agents.append(Agent(node, name, lambda task, name=name: name))
     assert cluster[0].post("/api/workflows/split/execute?wait_ms=0&ack=mem:3", {"id": "x1"}).status_code == 202
     hosts.cut(2)

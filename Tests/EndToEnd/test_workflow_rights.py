@@ -155,13 +155,25 @@ def test_a_workflow_step_neither_runs_nor_shows_a_workflow_without_the_grant(ope
 
 def test_a_step_gives_no_work_to_an_agent_that_is_denied_to_its_author(shared, operator, eve):
     careful = shared.agent("careful", "act agent careful", *MINE, "not write agent shell", "not read agent shell")
-    operator.ok("PUT", "/api/manifests/shell", {})
+    operator.ok("PUT", "/api/agents/shell", {})
     careful.denied("POST", "/api/agents/shell/execute?wait_ms=0", {"input": "id"})
     submit(eve, {"id": "a", "agent_id": "shell", "input": "ls"})
     complete(operator, "shell", take(operator, "shell"), "done")
     hostile = submit(careful, {"id": "a", "agent_id": "shell", "input": "rm -r"})
     assert_no_task(operator, "shell")
     assert_not_run(careful, hostile)
+
+
+def test_an_agent_with_a_lookalike_name_gets_no_work_of_the_other(shared, operator):
+    """The two names are equivalent in Unicode and differ as bytes."""
+    meant, lookalike = "ren\u00e9", "rene\u0301"
+    owner, other = shared.agent(meant), shared.agent(lookalike)
+    operator.ok("POST", "/api/tasks", {"created_by": meant, "description": "a task", "assigned_to": meant})
+    assert_no_task(other, lookalike)
+    complete(owner, meant, take(owner, meant), "done")
+    submit(operator, {"id": "s", "agent": meant, "input": "a step"})
+    assert_no_task(other, lookalike)
+    assert take(owner, meant)["input"] == "a step"
 
 
 @pytest.mark.parametrize("claimed_name", [{}, {"agent_id": "eve"}, {"agent_id": "writer"}], ids=["unnamed", "own-name", "holders-name"])

@@ -238,7 +238,7 @@ def test_a_log_line_with_a_token_that_nobody_was_given_is_refused(cluster):
 
 def test_the_report_of_a_posted_task_sets_its_retry_and_usage(cluster):
     node = cluster[0]
-    assert node.request("PUT", "/api/manifests/poster", json={}).ok
+    assert node.request("PUT", "/api/agents/poster", json={}).ok
 
     def claim(task: str) -> dict:
         assert node.post("/api/tasks", {"id": task, "created_by": "poster", "description": "d"}).ok

@@ -151,7 +151,7 @@ def test_a_node_that_starts_a_year_ahead_expires_nothing(shifted):
     b, wrong = [shifted(name, 0, [a.gossip_address], durable=True) for name in ("b", "wrong")]
     nodes = [a, b, wrong]
     settle(nodes)
-    call(wrong, "PUT", "/api/manifests/bob", {})
+    call(wrong, "PUT", "/api/agents/bob", {})
     deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 5 * DAY))
     for task in "done", "open":
         call(wrong, "POST", "/api/tasks", {"id": task, "created_by": "ada", "description": "d", "deadline_at": deadline})

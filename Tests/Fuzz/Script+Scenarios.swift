@@ -1,8 +1,8 @@
 extension Script {
     /// The start of every seed.
     static let introduction = """
-        0a PUT /api/manifests/ada {"capabilities":["x"]}
-        1b PUT /api/manifests/bob {"capabilities":["x"]}
+        0a PUT /api/agents/ada {"capabilities":["x"]}
+        1b PUT /api/agents/bob {"capabilities":["x"]}
 
         """
 
@@ -54,7 +54,7 @@ extension Script {
         1b ws {"type":"take","max":2}
         0o wait 2000
         1b GET /api/chats/c/messages?limit=5
-        1b DELETE /api/manifests/bob
+        1b DELETE /api/agents/bob
         """,
         """
         1b ws {"type":"subscribe","group":"g","filter":{"topic":"jobs.>"},"ack_deadline_ms":100,"max_attempts":2}

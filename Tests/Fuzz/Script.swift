@@ -105,7 +105,7 @@ struct Script: ~Copyable {
         switch endpoint.target {
         case .exchange, .server: return nil
         case .service, .node:
-            let agent = endpoint.operation.tag.readsAgent ? request.parameters.query["agent"].map { Name($0) } : nil
+            let agent = endpoint.operation.tag.readsAgent ? headers["hypha-agent"].map { Name($0) } : nil
             guard endpoint.operation.attachment == NewToken.self else { return (request, agent) }
             return (request.attaching(NewToken(id: "c", text: "c", digest: digest)), agent)
         }

@@ -18,6 +18,7 @@ enum Services {
         Subjects.self,
         Agents.self,
         Attention.self,
+        Registry.self,
         Chats.self,
         Turns.self,
         Tasks.self,

@@ -198,7 +198,7 @@ extension NodeCore {
 
     private struct NamedAgent: JSONRecord {
         var agent: Name = ""
-        static let fields: [JSONField<Self>] = [.required("agent", \.agent, .anyName, "The agent.")]
+        static let fields: [JSONField<Self>] = [.required("agent_id", \.agent, .anyName, "The agent.")]
     }
 
     private static var presenceRoutes: [Entry] {
@@ -213,8 +213,8 @@ extension NodeCore {
             return .ok(PresenceList(agents: agents, reachable: core.engine.cluster.membership.aliveCount))
         }
         let one = route(
-            .get, "/api/presence/{agent}", "Show where an agent is connected", label: "presence",
-            needs: [.read(.agent, "{agent}")], statuses: [404: "It is not connected anywhere."]
+            .get, "/api/presence/{agent_id}", "Show where an agent is connected", label: "presence",
+            needs: [.read(.agent, "{agent_id}")], statuses: [404: "It is not connected anywhere."]
         ) { (core, named: NamedAgent, _, reaction) -> Response<AgentPresence> in
             guard
                 let found = AgentPresence.all(core.engine, now: reaction.now).first(where: { $0.agent == named.agent })

@@ -52,7 +52,7 @@ final class GatewayTokens: Sendable {
             throw NodeError(status: status == 403 ? 403 : 401, message: "the cluster refuses the API key: \(message)")
         }
         let isOperator = me["grants"] == .texts(["everything"])
-        guard let agent = me["agent"]?.string ?? (isOperator ? me["subject"]?.string ?? "" : nil) else {
+        guard let agent = me["agent_id"]?.string ?? (isOperator ? me["subject"]?.string ?? "" : nil) else {
             throw NodeError(status: 403, message: "the API key stands for no agent; use an agent's token or hypha:NAME")
         }
         known.withLock { known in

@@ -55,9 +55,9 @@ final class GatewayWorker: Sendable {
     private func serve(_ node: NodeURL, _ connected: () -> Void) throws(ClientError) {
         let about = JSONValue.object([
             ("status", "active"), ("capabilities", .array(["llm"])), ("description", "asks models"),
-            ("url", .string(url)),
+            ("metadata", ["url": .string(url)]),
         ])
-        _ = try HTTPClient(node).json("PUT", "/api/manifests/\(part(name))", body: about.encoded())
+        _ = try HTTPClient(node).json("PUT", "/api/agents/\(part(name))", body: about.encoded())
         var socket = try WebSocketClient(to: node, path: "/ws?agent=\(part(name))")
         try socket.send(JSONValue.object([("type", "work"), ("max", .number(Self.room))]).encoded())
         while true {

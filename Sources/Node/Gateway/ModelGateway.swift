@@ -51,7 +51,7 @@ package final class ModelGateway: Sendable {
                     let result = try cluster.ask("GET", "/api/access/check?grant=\(part(grant))")
                     if result["allowed"] != .bool(true) { missing.append("`\(grant)`") }
                 }
-                if missing.isEmpty { return try cluster.ask("GET", "/api/access/me")["agent"]?.string }
+                if missing.isEmpty { return try cluster.ask("GET", "/api/access/me")["agent_id"]?.string }
                 complain("the gateway lacks \(missing.joined(separator: ", ")); \(advice)")
                 exit(1)
             } catch {

@@ -103,11 +103,11 @@ final class AgentRunner: Sendable {
     private func introduce(problem: String? = nil) throws(ClientError) {
         let (capabilities, description) = state.withLock { ($0.capabilities, $0.description) }
         try around.cluster.ask(
-            "PUT", "/api/manifests/\(part(program.name))",
+            "PUT", "/api/agents/\(part(program.name))",
             .object([
                 ("status", .string(problem == nil ? "active" : "failed")),
                 ("capabilities", .array(capabilities.map { .string($0) })), ("description", .string(description)),
-                ("problem", .optional(problem)),
+                ("metadata", ["problem": .optional(problem)]),
             ]), as: program.name)
     }
 

@@ -224,7 +224,7 @@ class Inputs:
 
     def path_value(self, resource: str, parameter: str) -> str:
         """The value of a path parameter. `resource` is the segment before it."""
-        if resource in ("agents", "manifests", "accounts", "budgets", "mailbox"):
+        if resource in ("agents", "accounts", "budgets", "mailbox"):
             return self.pick(self.actor(), self.agent())
         if resource == "tasks":
             return self.task()
@@ -250,6 +250,9 @@ class Inputs:
                  else value for name, value in query.items()}
         content = operation.get("requestBody", {}).get("content", {}).get("application/json")
         headers = {"X-Tenant-ID": self.names.tenant, "X-User-ID": self.user()} if route.startswith("/v1") else {}
+        names_agent = {"$ref": "#/components/parameters/Agent"} in operation.get("parameters", [])
+        if names_agent and self.is_set("agent", False):
+            headers["Hypha-Agent"] = quote(self.actor())
         body = content and self.value(content["schema"])
         if route.endswith("/fork"):
             # Elsewhere `from` names an agent.

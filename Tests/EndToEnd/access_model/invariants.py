@@ -46,11 +46,11 @@ def event_place(event: dict, workflows: dict[str, str]) -> Place | None:
         case "hypha.votes":
             return vote_place(data)
         case "AgentLifecycle" | "AgentStatusUpdates":
-            return Place("agent", data["agentId"])
+            return Place("agent", data["agent_id"])
         case "hypha.accounts":
             # The payer writes both events of a transfer.
             is_payee = event["type"] == "CreditsEarned" and data["reason"] == "transfer"
-            return Place("agent", data["other" if is_payee else "agentId"])
+            return Place("agent", data["other" if is_payee else "agent_id"])
         case "hypha.model_calls":
             return Place("cluster", "gateway")
         case "hypha.audit" if event["type"] in ("access.refused", "authentication.failed"):

@@ -253,7 +253,7 @@ WS_COMMANDS: dict[str, Callable[[Inputs], dict]] = {
     "nack": lambda draw: {"group": draw.name(), "id": draw.event_id()},
     "send": lambda draw: {"message": direct_message(draw)},
     "take": lambda draw: {"max": 2},
-    "identify": lambda draw: {"agent": draw.agent()},
+    "identify": lambda draw: {"agent_id": draw.agent()},
     "work": lambda draw: {"max": 2},
     "complete": lambda draw: report(draw, result=draw.text()),
     "fail": lambda draw: report(draw, reason=draw.text()),

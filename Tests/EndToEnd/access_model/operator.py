@@ -127,10 +127,10 @@ class Operator:
             add(f"/api/workflows/{name}", Place("task", name))
             add(f"/api/schedules/{name}", lambda schedule: Place("task", schedule["workflow"]))
         for agent in names.agents:
-            for path in ("/api/manifests", "/api/registry/agents", "/compat/aethermind/api/agents"):
+            for path in ("/api/agents", "/compat/registry/agents", "/compat/aethermind/api/agents"):
                 add(f"{path}/{agent}", Place("agent", agent))
             add(f"/api/agents/{agent}/attention", Place("private", agent))
-            add("/api/bus/peek", Place("mailbox", agent), "id", query={"agent": agent, "max": 100})
+            add("/api/bus/peek", Place("mailbox", agent), "id", query={"agent_id": agent, "max": 100})
         add("/api/graph/nodes", Place("memory", "graph"), "id", query={"limit": 1000})
         add("/v1/events", Place("cluster", "registry"))
         for path in ("/api/access/tokens", "/api/access/roles", "/api/access/tenants"):
@@ -246,7 +246,7 @@ class Planter:
         for workflow, execution in zip(self.names.workflows, reversed(self.names.workflows)):
             line = {"execution_id": execution, "message": self.text("log line", "task", workflow)}
             self.operator.request("POST", "/api/logs", line)
-        self.operator.request("PATCH", f"/api/manifests/{bob}", {"status": self.secret("status", "agent", bob)})
+        self.operator.request("PATCH", f"/api/agents/{bob}", {"status": self.secret("status", "agent", bob)})
 
     def transient_messages(self):
         """Sends NATS requests, and reads each namespace with the response in the operator's inbox."""
@@ -261,10 +261,10 @@ class Planter:
         client.close()
 
     def agents(self):
-        self.call("PUT", f"/api/manifests/{self.names.me}", {"capabilities": ["build"]})
+        self.call("PUT", f"/api/agents/{self.names.me}", {"capabilities": ["build"]})
         for agent in self.members:
             profile = {"about": self.text("manifest", "agent", agent)}
-            self.call("PUT", f"/api/manifests/{agent}", {"capabilities": ["build"], "public_profile": profile})
+            self.call("PUT", f"/api/agents/{agent}", {"capabilities": ["build"], "public_profile": profile})
             self.call("POST", "/compat/aethermind/api/agents", {"name": agent, "systemPrompt": self.text("prompt", "agent", agent)})
             attention = {"state": self.text("attention", "private", agent)}
             self.call("PUT", f"/api/agents/{agent}/attention/{self.names.shared[0]}", attention)

@@ -9,15 +9,16 @@ from probes.target import PATIENCE_S
 
 probe = Section("Agents")
 
-AGENT_LISTS = (f"/api/manifests?{ALL}", f"/api/registry/agents?{ALL}", f"/api/capabilities?{ALL}", "/compat/aethermind/api/agents", "/v1/agents",
-               "/.well-known/agent-card.json")
+AGENT_LISTS = (f"/api/agents?{ALL}", f"/compat/registry/agents?{ALL}", f"/api/capabilities?{ALL}",
+               "/compat/aethermind/api/agents", "/v1/agents", "/.well-known/agent-card.json")
 
 
 @probe("agents", flags=("--documents-bytes", "8GiB"), slow=True)
 def agents(t):
     t.fill(1_000_000, lambda number: introduce(name(number), capabilities=["c"]), 507)
     t.send(GET("/compat/aethermind/api/agents"), 422)
-    t.read(*set(AGENT_LISTS) - {"/compat/aethermind/api/agents"}, "/api/registry/least-busy?capability=c", "/api/manifests?status=none", f"/api/accounts?{ALL}")
+    t.read(*set(AGENT_LISTS) - {"/compat/aethermind/api/agents"}, "/api/least-busy-agent?capability=c",
+           "/api/agents?status=none", f"/api/accounts?{ALL}")
 
 
 @probe("elements of one set (capabilities, resources, …)")
@@ -27,11 +28,11 @@ def agent_sets(t):
     t.read(*AGENT_LISTS)
 
 
-@probe("members of `public_profile`, of `metadata`, of unknown members")
+@probe("members of `public_profile`, of `metadata`")
 def agent_fields(t):
     t.boundary(256, lambda count: introduce("a", public_profile=fields(count, 1_000)), 400)
-    t.boundary(256, lambda count: introduce("b", **fields(count, 1_000)), 400)
-    t.boundary(256, lambda count: POST("/api/registry/agents", {"name": "c", "metadata": fields(count, 1_000)}), 400)
+    t.boundary(256, lambda count: introduce("b", metadata=fields(count, 1_000)), 400)
+    t.boundary(256, lambda count: POST("/compat/registry/agents", {"name": "c", "metadata": fields(count, 1_000)}), 400)
     t.read(*AGENT_LISTS, "/agents/a")
 
 
@@ -39,7 +40,7 @@ def agent_fields(t):
 def agent_changes(t):
     def build(count):
         sets = dict.fromkeys(("capabilities", "available_resources", "current_activities"), names(1_000, 200))
-        return PATCH("/api/manifests/a", sets | {"room_participation": names(count - 3_001, 200), "status": f"s{count}"})
+        return PATCH("/api/agents/a", sets | {"room_participation": names(count - 3_001, 200), "status": f"s{count}"})
 
     t.send(introduce("a"))
     t.boundary(4_000, build, 413)
@@ -48,7 +49,7 @@ def agent_changes(t):
 @probe("an agent as a whole; its attention queue with all states")
 def agent_size(t):
     t.send(introduce("a"))
-    t.fill(4, lambda number: PATCH("/api/manifests/a", {"public_profile": {name(number): numbers(1_000_000)}}), 413)
+    t.fill(4, lambda number: PATCH("/api/agents/a", {"public_profile": {name(number): numbers(1_000_000)}}), 413)
     t.fill(2, lambda number: PUT(f"/api/agents/a/attention/{number}", {"state": numbers(1_000_000)}), 413)
     t.read(*AGENT_LISTS, "/agents/a", "/api/agents/a/attention")
 
@@ -111,8 +112,8 @@ def chats(t):
 def chats_of_one_agent(t):
     introduce_all(t, 0)
     t.fill(10_000, lambda number: chat(name(number)), 409)
-    t.read(f"/api/chats?{ALL}", "/api/agents/ada/unread", "/api/manifests/ada", by="ada")
-    assert [t.exchange(DELETE("/api/manifests/ada")).status for _ in range(3)] == [503, 503, 204]
+    t.read(f"/api/chats?{ALL}", "/api/agents/ada/unread", "/api/agents/ada", by="ada")
+    assert [t.exchange(DELETE("/api/agents/ada")).status for _ in range(3)] == [503, 503, 204]
 
 
 @probe("members of a chat", slow=True)

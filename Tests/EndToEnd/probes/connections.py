@@ -90,9 +90,9 @@ def nesting_of_stored_values(t):
             (POST(f"/api/tasks/{id}/complete", claim | {"result": deep}, by="ada"), f"/api/tasks/{id}/events"),
             (POST("/api/executions?wait_ms=0", {"steps": [{"id": "s", "agent_id": "bob"}], "input": deep}), "/api/executions"),
             (POST("/api/chats/c/messages", {"content": deep}, by="ada"), "/api/chats/c/messages"),
-            (POST("/api/bus/messages", mail), "/api/bus/peek?agent=bob"),
+            (POST("/api/bus/messages", mail), "/api/bus/peek?agent_id=bob"),
             (POST("/api/graph/nodes", {"type": "t", "data": {"x": deep[0]}}), "/api/graph/nodes"),
-            (introduce(id, extra=deep), "/api/manifests"),
+            (introduce(id, metadata={"x": deep[0]}), "/api/agents"),
             (PUT(f"/v1/memory/working/p/{id}", {"value": deep}), f"/v1/memory/working/p/{id}"),
         ):
             if (answer := t.exchange(write)).status not in (400, 422) or levels == 90:
@@ -240,7 +240,7 @@ def long_lists(t):
     t.fill(150, lambda _: POST("/api/chats", {"chat_type": "group", "participants": names(60, 1_000)}, by=name(0, 1_000)))
     for path, size in (("/api/events/topic/probe", 16 * MIB), ("/api/tasks", 8 * MIB), ("/api/chats", 8 * MIB)):
         assert size - MIB < len(t.exchange(GET(f"{path}?{ALL}")).body) < size + MIB, path
-    assert len(t.get(f"/api/manifests?{ALL}")) == 1_000
+    assert len(t.get(f"/api/agents?{ALL}")) == 1_000
 
 
 @probe("one list", slow=True)

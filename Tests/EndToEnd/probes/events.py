@@ -419,7 +419,7 @@ def mailbox(t):
     t.await_metric("messages_dropped_total", 1)
     assert [message["content"] for message in t.send(take())] == list(range(1, 1_001))
     t.fill(10, lambda _: mail(content="x" * 1_000_000))
-    t.read("/api/bus/peek?agent=bob&max=1000")
+    t.read("/api/bus/peek?agent_id=bob&max=1000")
     first = len(t.send(take()))
     assert first in (8, 9) and len(t.send(take())) == 10 - first
 

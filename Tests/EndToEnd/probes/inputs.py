@@ -93,7 +93,7 @@ def publish(event) -> bytes:
 
 
 def introduce(agent: str, **manifest) -> bytes:
-    return PUT(f"/api/manifests/{agent}", manifest)
+    return PUT(f"/api/agents/{agent}", manifest)
 
 
 def nats_publish(subject: str, payload: bytes = b"", reply: str = "") -> bytes:

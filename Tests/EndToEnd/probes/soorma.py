@@ -263,7 +263,7 @@ def registration_size(t):
     t.boundary(1_000, lambda count: register("a", capabilities=[{"taskName": task} for task in names(count, 200)]), 422)
     t.boundary(1_000, lambda count: register("b", consumedEvents=names(count, 200)), 422)
     t.boundary(670 * KIB, lambda size: register("c", capabilities=[{"taskName": "t", "x": numbers(size)}]), 413, beyond=40 * KIB)
-    t.read("/v1/agents", "/api/manifests")
+    t.read("/v1/agents", "/api/agents")
 
 
 @probe("event types")

@@ -308,5 +308,5 @@ def capabilities(t):
     t.fill(9_000, lambda number: includes(name(number + 1), [name(number)]), 507)
     for distance in (99, 101):
         t.send(introduce(f"a{distance}", capabilities=[name(distance)]))
-    assert [agent["agent_id"] for agent in t.get(f"/api/manifests?capability={name(0)}")] == ["a99"]
+    assert [agent["agent_id"] for agent in t.get(f"/api/agents?capability={name(0)}")] == ["a99"]
     t.read(f"/api/capabilities?{ALL}", "/.well-known/agent-card.json")

@@ -59,7 +59,9 @@ struct AdapterTests {
     func paths() {
         #expect(run(nats("$KV.a.k/../x?y")) { _ in (200, .null) }[0].hasPrefix("PUT /api/context/a/k%2F..%2Fx%3Fy "))
         let wrong = run(nats("$HYPHA.api", "{\"path\":\"/api/a b\"}")) { _ in (200, .null) }
-        #expect(wrong.count == 1 && wrong[0].contains("expected {"))
+        #expect(wrong.count == 1 && wrong[0].contains("path: expected a path"))
+        let misspelt = run(nats("$HYPHA.api", #"{"path":"/api/tasks","agent":"ada"}"#)) { _ in (200, .null) }
+        #expect(misspelt.count == 1 && misspelt[0].contains("agent: unknown field"))
         #expect(run(nats("$JS.API.STREAM.CREATE.ORDERS")) { _ in (200, .null) }[0].contains("JetStream not enabled"))
     }
 

@@ -60,10 +60,11 @@ struct SoormaRegistryTests {
             shown.text
                 == #"{"agents":[{"agentId":"w","name":"W:1.2.0","description":"does","capabilities":[\#(Self.capability)],"#
                 + #""consumedEvents":["in","more"],"producedEvents":["out"],"team":["a"]}],"count":1}"#)
-        let manifest = world.ask(1, .get("/api/manifests/w")).text
-        #expect(manifest.contains(#""capabilities":[\#(Self.capability)]"#))
+        let manifest = world.ask(1, .get("/api/agents/w")).text
+        let metadata = #"{"consumedEvent":\#(Self.new),"producedEvents":[{"eventName":"out"}],"x":1.0}"#
+        #expect(manifest.contains(#""capabilities":[{"name":"t","description":"d","metadata":\#(metadata)}]"#))
         #expect(manifest.contains(#""public_profile":{"name":"W"}"#) && !manifest.contains("team"))
-        let registration = world.ask(1, .get("/api/registry/agents/w")).text
+        let registration = world.ask(1, .get("/compat/registry/agents/w")).text
         #expect(registration.contains(#""agent_type":"soorma""#) && registration.contains(#""description":"does""#))
         #expect(world.found(1, capability: "t") == ["w"])
         let told = world.announced(1, "AgentLifecycle")
@@ -81,16 +82,16 @@ struct SoormaRegistryTests {
         #expect(shown["team"] == nil && (shown["consumedEvents"] as? [String])?.isEmpty == true)
         #expect(ids(0, consumed: "in").isEmpty && ids(0, name: "W").isEmpty && ids(0, name: "V") == ["w"])
         #expect(world.announced(0, "AgentLifecycle").count == 1)
-        #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""public_profile":{"name":"V"}"#))
+        #expect(world.ask(0, .get("/api/agents/w")).text.contains(#""public_profile":{"name":"V"}"#))
     }
 
     @Test("A profile name that another client set is kept, and so is the agent's type")
     mutating func othersStay() {
-        _ = world.ask(0, .put("/api/manifests/w"), #"{"public_profile":{"name":"Wanda"}}"#)
-        _ = world.ask(0, .post("/api/registry/agents"), #"{"name":"w","agent_type":"coder"}"#)
+        _ = world.ask(0, .put("/api/agents/w"), #"{"public_profile":{"name":"Wanda"}}"#)
+        _ = world.ask(0, .post("/compat/registry/agents"), #"{"name":"w","agent_type":"coder"}"#)
         _ = register(0, Self.agent)
-        #expect(world.ask(0, .get("/api/manifests/w")).text.contains("Wanda"))
-        #expect(world.ask(0, .get("/api/registry/agents/w")).text.contains(#""agent_type":"coder""#))
+        #expect(world.ask(0, .get("/api/agents/w")).text.contains("Wanda"))
+        #expect(world.ask(0, .get("/compat/registry/agents/w")).text.contains(#""agent_type":"coder""#))
     }
 
     @Test("Capabilities of SDK 0.7, whose events are strings, are returned unchanged and can be searched")
@@ -117,7 +118,7 @@ struct SoormaRegistryTests {
             0, .agents(id: "w", name: nil, consumedEvent: nil, producedEvent: nil, includeExpired: false)
         ).text
         #expect(text.contains(#""capabilities":[\#(placeholder)],"consumedEvents":["in"],"producedEvents":["out"]"#))
-        let registration = world.ask(0, .get("/api/registry/agents/w")).text
+        let registration = world.ask(0, .get("/compat/registry/agents/w")).text
         #expect(registration.contains(#""agent_type":"planner","capabilities":["x"]"#))
         #expect(registration.contains(#""metadata":{"k":1}"#))
         #expect(ids(0, consumed: "unknown").isEmpty && ids(0, consumed: "in") == ["w"])
@@ -126,8 +127,9 @@ struct SoormaRegistryTests {
     @Test("Agents of other protocols have all fields that SDKs require, and changes to an SDK's agent are visible")
     mutating func otherProtocols() {
         _ = world.ask(
-            0, .put("/api/manifests/m"),
-            #"{"capabilities":["b",{"name":"a","consumedEvent":"in","v":2},{"task_name":"c","consumed_event":{"eventName":"e"}}]}"#
+            0, .put("/api/agents/m"),
+            #"{"capabilities":["b",{"name":"a","metadata":{"consumedEvent":"in","v":2}},"#
+                + #"{"name":"c","metadata":{"consumed_event":{"eventName":"e"}}}]}"#
         )
         let shown = agents(0, name: "m").first ?? [:]
         #expect(shown["name"] as? String == "m" && shown["description"] as? String == "")
@@ -142,7 +144,7 @@ struct SoormaRegistryTests {
         #expect(ids(0, consumed: "e") == ["m"] && ids(0, name: "m", consumed: "nothing").isEmpty)
 
         _ = register(0, Self.agent)
-        _ = world.ask(0, .post("/api/registry/agents"), #"{"name":"w","capabilities":["z"],"description":"else"}"#)
+        _ = world.ask(0, .post("/compat/registry/agents"), #"{"name":"w","capabilities":["z"],"description":"else"}"#)
         let changed = agents(0, id: "w").first ?? [:]
         #expect((changed["capabilities"] as? [[String: Any]])?.compactMap { $0["taskName"] as? String } == ["z"])
         #expect(changed["description"] as? String == "else" && changed["name"] as? String == "W:1.2.0")
@@ -152,7 +154,7 @@ struct SoormaRegistryTests {
     mutating func finding() {
         _ = register(0, Self.agent)
         _ = register(0, #"{"agent":{"agentId":"v","name":"W:2","description":"","producedEvents":["out"]}}"#)
-        _ = world.ask(0, .put("/api/manifests/W"), "{}")
+        _ = world.ask(0, .put("/api/agents/W"), "{}")
         #expect(ids(0) == ["W", "v", "w"])
         #expect(ids(0, name: "W") == ["W", "v", "w"] && ids(0, name: "W:2") == ["v"] && ids(0, name: "w").isEmpty)
         #expect(ids(0, consumed: "more") == ["w"] && ids(0, produced: "out") == ["v", "w"])
@@ -187,7 +189,7 @@ struct SoormaRegistryTests {
             #expect(answer.status == 200 && answer.text.contains(#""agentId":"w","success":true"#))
             #expect((world.nodes[0].engine.cluster.log.end > before) == isWritten)
         }
-        #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""last_seen":"2025-02-19T21:20:50.122Z""#))
+        #expect(world.ask(0, .get("/api/agents/w")).text.contains(#""last_seen_at":"2025-02-19T21:20:50.122Z""#))
     }
 
     @Test("A removed agent is retired at every node, and a second removal does not find it")
@@ -198,7 +200,7 @@ struct SoormaRegistryTests {
         #expect(world.soorma(1, .removeAgent("w")).status == 204)
         world.deliver()
         #expect(world.soorma(0, .removeAgent("w")).status == 404)
-        #expect(ids(0, expired: true).isEmpty && world.ask(0, .get("/api/manifests/w")).status == 404)
+        #expect(ids(0, expired: true).isEmpty && world.ask(0, .get("/api/agents/w")).status == 404)
         #expect(world.announced(0, "AgentLifecycle").last?["type"] as? String == "AgentRetired")
     }
 
@@ -228,7 +230,7 @@ struct SoormaRegistryTests {
         world.deliver()
         world.unlink(0, 1)
         _ = register(0, Self.agent.replacingFirst("does", with: "did"))
-        _ = world.ask(1, .patch("/api/manifests/w"), #"{"capabilities":["t",{"name":"extra"}],"status":"busy"}"#)
+        _ = world.ask(1, .patch("/api/agents/w"), #"{"capabilities":["t",{"name":"extra"}],"status":"busy"}"#)
         world.link(0, 1)
         world.deliver()
         for i in [0, 1] {

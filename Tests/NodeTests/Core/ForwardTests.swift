@@ -162,7 +162,7 @@ struct ForwardTests {
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
         let events = world.ask(1, .get("/api/events/topic/hypha.tasks?limit=50")).list
         let revoked = events.filter { $0["type"] as? String == "TaskRevoked" }
-        #expect(revoked.count == 1 && (revoked.first?["data"] as? [String: Any])?["agentId"] as? String == "bob")
+        #expect(revoked.count == 1 && (revoked.first?["data"] as? [String: Any])?["agent_id"] as? String == "bob")
         let healed = world.ask(1, .get("/api/events/topic/hypha.cluster?limit=50")).text
         #expect(healed.contains("double_claim") && healed.contains("ada, bob"), "\(healed)")
         let stale = world.taskAnswer(1, .post("/api/tasks/t/complete"), finish("bob", there))

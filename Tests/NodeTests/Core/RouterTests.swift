@@ -57,8 +57,8 @@ struct RouterTests {
         #expect(entry(.get, "/api/events/scope/a/b%2Fc")?.values == ["scope": "a/b/c"])
         #expect(entry(.get, "/api/events/scope//a")?.values == ["scope": "/a"])
         #expect(entry(.get, "/api/events/scope/a/")?.values == ["scope": "a"])
-        #expect(entry(.post, "/api/bus/mailbox/team/ada/take")?.values == ["agent": "team/ada"])
-        #expect(entry(.delete, "/api/bus/mailbox/team/ada")?.values == ["agent": "team/ada"])
+        #expect(entry(.post, "/api/bus/mailbox/team/ada/take")?.values == ["agent_id": "team/ada"])
+        #expect(entry(.delete, "/api/bus/mailbox/team/ada")?.values == ["agent_id": "team/ada"])
         #expect(entry(.get, "/api/signals/a%2Fb/c")?.values == ["scope": "a/b", "pattern": "c"])
         #expect(refusal("GET", "/api/signals/a/b/c")?.error.status == 404)
     }

@@ -64,7 +64,7 @@ struct StrictInputTests {
     func wrongTypes() {
         var world = NodeWorld()
         // The body of a chat message is read only after its chat was found.
-        #expect(world.ask(0, .put("/api/manifests/ada"), "{}").status == 201)
+        #expect(world.ask(0, .put("/api/agents/ada"), "{}").status == 201)
         #expect(world.ask(0, .post("/api/chats"), by: "ada", #"{"id":"id","chat_type":"group"}"#).status == 201)
         for endpoint in Self.endpoints {
             let operation = endpoint.operation

@@ -141,7 +141,7 @@ struct PresenceTests {
         var it = GroupWorld(nodes: 3)
         it.world.give(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)
         it.world.open(2, at: 1)
-        it.world.say(2, #"{"type":"identify","agent":"ada"}"#, to: 1)
+        it.world.say(2, #"{"type":"identify","agent_id":"ada"}"#, to: 1)
         it.world.open(3, at: 1)
         it.run(50)
         for node in 0..<3 {

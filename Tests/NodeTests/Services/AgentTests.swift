@@ -20,11 +20,12 @@ struct AgentTests {
     private static let alpha = """
         {"status":"busy","current_activities":["task_001"],"room_participation":["room_beta","room_alpha"],
         "available_resources":["translation","data_analysis","translation"],
-        "public_profile":{"name":"Alpha","bio":null,"links":{"a":[1.50]}},"team":{"lead":"bob"},"note":null}
+        "public_profile":{"name":"Alpha","bio":null,"links":{"a":[1.50]}},
+        "metadata":{"team":{"lead":"bob"},"note":null},"agent_type":"coder","description":"d","price":3}
         """
 
     private mutating func introduce(_ i: Int, _ agent: String, _ body: String = "{}") -> Answer {
-        world.ask(i, .put("/api/manifests/\(agent)"), body)
+        world.ask(i, .put("/api/agents/\(agent)"), body)
     }
 
     @Test("A manifest has exactly the fields of the specification, byte for byte at every node")
@@ -34,37 +35,51 @@ struct AgentTests {
         #expect(made.status == 201 && !made.stamp.isEmpty && !made.clock.isEmpty)
         #expect(
             made.text
-                == #"{"agent_id":"agent/é","status":"busy","current_activities":["task_001"],"room_participation":["#
+                == #"{"agent_id":"agent/é","status":"busy","agent_type":"coder","description":"d","price":3,"#
+                + #""current_activities":["task_001"],"room_participation":["#
                 + #""room_alpha","room_beta"],"available_resources":["data_analysis","translation"],"capabilities":[],"#
-                + #""public_profile":{"links":{"a":[1.50]},"name":"Alpha"},"online_status":"offline","last_seen":null,"#
-                + #""current_focus":null,"reputation":0,"team":{"lead":"bob"},"last_updated":"2025-02-19T21:20:30.123Z"}"#
+                + #""public_profile":{"links":{"a":[1.50]},"name":"Alpha"},"metadata":{"team":{"lead":"bob"}},"#
+                + #""online_status":"offline","last_seen_at":null,"#
+                + #""current_focus":null,"reputation":0,"updated_at":"2025-02-19T21:20:30.123Z"}"#
         )
         world.deliver()
-        #expect(world.ask(1, .get("/api/manifests/\("agent/é")")).text == made.text)
+        #expect(world.ask(1, .get("/api/agents/\("agent/é")")).text == made.text)
         // The same text in another Unicode form is another agent.
-        #expect(world.ask(1, .get("/api/manifests/\("agent/e\u{301}")")).status == 404)
+        #expect(world.ask(1, .get("/api/agents/\("agent/e\u{301}")")).status == 404)
     }
 
-    @Test("PUT replaces the manifest, writes only the differences, and keeps the registry's fields")
+    @Test("PUT replaces the whole manifest, and writes only the fields that differ")
     mutating func replacing() throws {
-        _ = world.ask(0, .post("/api/registry/agents"), #"{"name":"a","capabilities":["x"],"metadata":{"m":1}}"#)
+        _ = introduce(0, "a", #"{"capabilities":["x"]}"#)
         _ = introduce(0, "a", Self.alpha)
         let before = world.nodes[0].engine.cluster.log.end
         let again = introduce(0, "a", Self.alpha)
         #expect((again.status, again.stamp) == (200, ""))
         #expect(world.nodes[0].engine.cluster.log.end == before, "what is there is not written again")
-        let whole = introduce(
-            0, "a", #"{"agent_id":"a","available_resources":["translation"],"online_status":"online"}"#)
+        let whole = introduce(0, "a", #"{"available_resources":["translation"]}"#)
         #expect(whole.status == 200)
-        #expect(whole.text.contains(#""status":"active","current_activities":[],"room_participation":[],"#))
         #expect(
-            whole.text.contains(#""available_resources":["translation"],"capabilities":["x"],"public_profile":{},"#))
-        #expect(whole.text.contains(#""online_status":"offline""#) && !whole.text.contains("team"))
-        #expect(world.ask(0, .get("/api/registry/agents/a")).text.contains(#""metadata":{"m":1}"#))
-        // What a client was shown can be sent back.
-        let entries = world.nodes[0].engine.cluster.log.end
-        #expect(introduce(0, "a", whole.text).text == whole.text)
-        #expect(world.nodes[0].engine.cluster.log.end == entries)
+            whole.text.contains(
+                #""status":"active","agent_type":null,"description":null,"price":null,"current_activities":[],"#
+                    + #""room_participation":[],"available_resources":["translation"],"capabilities":[],"#
+                    + #""public_profile":{},"metadata":{},"online_status":"offline""#))
+    }
+
+    @Test("A heartbeat keeps an agent alive, and only agents that are alive can be the least busy")
+    mutating func liveness() {
+        func ids(_ world: inout NodeWorld, _ query: Request.Query) -> [String] {
+            world.ask(0, .get("/api/agents", query: query)).list.compactMap { $0["agent_id"] as? String }
+        }
+        _ = introduce(0, "a", #"{"agent_type":"coder","capabilities":["x"]}"#)
+        _ = introduce(0, "b", #"{"agent_type":"judge","capabilities":["x"]}"#)
+        #expect(ids(&world, ["alive": "true"]) == ["a", "b"] && ids(&world, ["agent_type": "judge"]) == ["b"])
+        world.pass(milliseconds: 300_001)
+        #expect(world.ask(0, .get("/api/least-busy-agent?capability=x")).status == 404)
+        let beat = world.ask(0, .post("/api/agents/b/heartbeat"), by: "b")
+        #expect(beat.status == 200 && beat.object["last_seen_at"] as? String == "2025-02-19T21:25:30.124Z")
+        #expect(ids(&world, ["alive": "true"]) == ["b"] && ids(&world, ["alive": "false"]) == ["a"])
+        let chosen = world.ask(0, .get("/api/least-busy-agent?capability=x")).text
+        #expect(chosen == beat.text.dropLast() + #","claimed_tasks":0,"waiting_messages":0}"#)
     }
 
     @Test("PATCH follows RFC 7396 for each field, and a removal alone also counts as a change")
@@ -72,22 +87,27 @@ struct AgentTests {
         _ = introduce(0, "a", Self.alpha)
         func patch(_ world: inout NodeWorld, _ body: String) -> Answer {
             world.pass(milliseconds: 1)
-            return world.ask(0, .patch("/api/manifests/a"), body)
+            return world.ask(0, .patch("/api/agents/a"), body)
         }
         let merged = patch(
             &world,
-            #"{"public_profile":{"links":{"b":2,"a":null},"name":null},"team":{"lead":null,"size":3},"new":[null]}"#)
+            #"{"public_profile":{"links":{"b":2,"a":null},"name":null},"price":null,"#
+                + #""metadata":{"team":{"lead":null,"size":3},"new":[null]}}"#)
         #expect(merged.status == 200)
         #expect(merged.text.contains(#""public_profile":{"links":{"b":2}},"#))
-        #expect(merged.text.contains(#""new":[null],"team":{"size":3},"last_updated":"2025-02-19T21:20:30.124Z""#))
+        #expect(merged.text.contains(#""metadata":{"new":[null],"team":{"size":3}},"#))
+        #expect(merged.text.contains(#""updated_at":"2025-02-19T21:20:30.124Z""#))
+        #expect(merged.text.contains(#""agent_type":"coder","description":"d","price":null,"#))
         #expect(merged.text.contains(#""status":"busy""#) && merged.text.contains(#"["room_alpha","room_beta"]"#))
-        let less = patch(&world, #"{"current_activities":null,"available_resources":["translation"],"team":null}"#)
+        let less = patch(
+            &world, #"{"current_activities":null,"available_resources":["translation"],"metadata":{"team":null}}"#)
         #expect(less.text.contains(#""current_activities":[]"#) && less.text.contains(#"["translation"]"#))
-        #expect(!less.text.contains("team") && less.text.contains("30.125Z"), "a removal moves last_updated")
-        let nothing = patch(&world, #"{"gone":null,"status":"busy"}"#)
+        #expect(!less.text.contains("team") && less.text.contains("30.125Z"), "a removal moves updated_at")
+        let nothing = patch(&world, #"{"metadata":{"gone":null},"status":"busy"}"#)
         #expect((nothing.status, nothing.stamp) == (200, "") && nothing.text.contains("30.125Z"))
         #expect(
-            patch(&world, #"{"capabilities":[{"name":"c","v":1},"d"]}"#).text.contains(#"[{"name":"c","v":1},"d"]"#))
+            patch(&world, #"{"capabilities":[{"name":"c","metadata":{"v":1}},"d"]}"#).text.contains(
+                #"[{"name":"c","metadata":{"v":1}},"d"]"#))
         #expect(patch(&world, #"{"capabilities":null}"#).text.contains(#""capabilities":[]"#))
     }
 
@@ -97,22 +117,22 @@ struct AgentTests {
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
-        _ = world.ask(0, .put("/api/manifests/a"), #"{"available_resources":["x"],"public_profile":{"k":0}}"#)
+        _ = world.ask(0, .put("/api/agents/a"), #"{"available_resources":["x"],"public_profile":{"k":0}}"#)
         world.run(milliseconds: 500)
         world.cutOff = [2]
         world.run(milliseconds: 5_000)
         _ = world.ask(
-            0, .patch("/api/manifests/a"),
+            0, .patch("/api/agents/a"),
             #"{"status":"busy","available_resources":["x","left"],"public_profile":{"l":1}}"#)
         world.run(milliseconds: 5)
         _ = world.ask(
-            2, .patch("/api/manifests/a"),
-            #"{"available_resources":["right"],"public_profile":{"r":2,"k":9},"team":"t"}"#)
-        _ = world.ask(2, .patch("/api/manifests/a"), #"{"status":"idle"}"#)
+            2, .patch("/api/agents/a"),
+            #"{"available_resources":["right"],"public_profile":{"r":2,"k":9},"metadata":{"team":"t"}}"#)
+        _ = world.ask(2, .patch("/api/agents/a"), #"{"status":"idle"}"#)
         #expect(world.found(2, resource: "left").isEmpty && world.found(0, resource: "right").isEmpty)
         world.cutOff = []
         world.run(milliseconds: 5_000)
-        let answers = (0..<3).map { world.ask($0, .get("/api/manifests/a")).text }
+        let answers = (0..<3).map { world.ask($0, .get("/api/agents/a")).text }
         #expect(Set(answers).count == 1)
         #expect(answers[0].contains(#""status":"idle""#), "the later of two writes of one field")
         #expect(answers[0].contains(#""available_resources":["left","right"]"#))
@@ -128,13 +148,13 @@ struct AgentTests {
         world.link(0, 1)
         _ = introduce(0, "a", Self.alpha)
         world.deliver()
-        _ = world.ask(0, .delete("/api/manifests/a"))
+        _ = world.ask(0, .delete("/api/agents/a"))
         world.pass(milliseconds: 5)
-        #expect(world.ask(1, .patch("/api/manifests/a"), #"{"status":"idle"}"#).status == 200)
+        #expect(world.ask(1, .patch("/api/agents/a"), #"{"status":"idle"}"#).status == 200)
         #expect(introduce(1, "a", #"{"available_resources":["new"]}"#).status == 200)
         world.deliver()
         for i in 0...1 {
-            #expect(world.ask(i, .get("/api/manifests/a")).status == 404)
+            #expect(world.ask(i, .get("/api/agents/a")).status == 404)
             #expect(world.found(i).isEmpty && world.found(i, capability: "new").isEmpty)
         }
         // Introduced anew it has nothing of what it was.
@@ -146,29 +166,30 @@ struct AgentTests {
     @Test("Lifecycle events of agents are published with the specified topics and fields")
     mutating func lifecycle() throws {
         world.link(0, 1)
-        _ = world.ask(0, .put("/api/manifests/a"), by: "a", #"{"status":"idle"}"#)
-        _ = world.ask(0, .put("/api/manifests/a"), #"{"status":"idle","team":1}"#)
-        _ = world.ask(0, .patch("/api/manifests/a"), by: "a", #"{"status":"busy"}"#)
+        _ = world.ask(0, .put("/api/agents/a"), by: "a", #"{"status":"idle"}"#)
+        _ = world.ask(0, .put("/api/agents/a"), #"{"status":"idle","price":1}"#)
+        _ = world.ask(0, .patch("/api/agents/a"), by: "a", #"{"status":"busy"}"#)
         world.deliver()
-        _ = world.ask(1, .delete("/api/manifests/a"))
+        _ = world.ask(1, .delete("/api/agents/a"))
         world.deliver()
         let told = world.announced(0, "AgentLifecycle")
         #expect(told.map { $0["type"] as? String } == ["AgentIntroduced", "AgentRetired"])
-        #expect(told.allSatisfy { $0["agentId"] as? String == "a" && $0["timestamp"] is String })
+        #expect(told.allSatisfy { $0["agent_id"] as? String == "a" && $0["timestamp"] is String })
         #expect((told.first?["manifest"] as? [String: Any])?["status"] as? String == "idle")
         let statuses = world.announced(1, "AgentStatusUpdates")
         #expect(statuses.count == 1)
-        #expect(statuses.first?["oldStatus"] as? String == "idle" && statuses.first?["newStatus"] as? String == "busy")
+        #expect(
+            statuses.first?["old_status"] as? String == "idle" && statuses.first?["new_status"] as? String == "busy")
         let text = world.ask(0, .get("/api/events/topic/AgentStatusUpdates?limit=9")).text
-        #expect(text.contains(#""type":"AgentStatusUpdated","source":"a","data":{"agentId":"a","#))
+        #expect(text.contains(#""type":"AgentStatusUpdated","source":"a","data":{"agent_id":"a","#))
     }
 
     @Test("An oversized manifest is omitted from its agent's introduction event")
     mutating func longManifest() {
         let text = String(repeating: "x", count: 70_000)
-        #expect(introduce(0, "a", #"{"note":"\#(text)"}"#).status == 201)
+        #expect(introduce(0, "a", #"{"description":"\#(text)"}"#).status == 201)
         let told = world.announced(0, "AgentLifecycle")
-        #expect(told.count == 1 && told[0]["agentId"] as? String == "a" && told[0]["manifest"] == nil)
+        #expect(told.count == 1 && told[0]["agent_id"] as? String == "a" && told[0]["manifest"] == nil)
     }
 
     @Test("Retiring an agent ends its sessions at every node, and no other sessions")
@@ -180,7 +201,7 @@ struct AgentTests {
             world.give(.sessionOpened(SessionID(6), by: Claim("b", .loopback)), [], to: i)
         }
         world.deliver()
-        #expect(world.ask(1, .delete("/api/manifests/a")).status == 204)
+        #expect(world.ask(1, .delete("/api/agents/a")).status == 204)
         world.deliver()
         for i in 0...1 {
             #expect(world.closedSessions[i].map(\.session) == [SessionID(5)])
@@ -190,7 +211,7 @@ struct AgentTests {
         _ = introduce(0, "a")
         world.deliver()
         world.give(.sessionOpened(SessionID(7), by: Claim("a", .loopback)), [], to: 1)
-        #expect(world.ask(0, .patch("/api/manifests/a"), #"{"status":"idle"}"#).status == 200)
+        #expect(world.ask(0, .patch("/api/agents/a"), #"{"status":"idle"}"#).status == 200)
         world.deliver()
         #expect(world.closedSessions[1].count == 1)
     }
@@ -200,8 +221,8 @@ struct AgentTests {
         world.link(0, 1)
         _ = introduce(0, "a")
         func status(_ world: inout NodeWorld, _ i: Int) -> [String?] {
-            let manifest = world.ask(i, .get("/api/manifests/a")).object
-            return [manifest["online_status"] as? String, manifest["last_seen"] as? String]
+            let manifest = world.ask(i, .get("/api/agents/a")).object
+            return [manifest["online_status"] as? String, manifest["last_seen_at"] as? String]
         }
         #expect(status(&world, 0) == ["offline", nil])
         world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 1)
@@ -237,15 +258,15 @@ struct AgentTests {
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
-        _ = world.ask(0, .put("/api/manifests/a"), "{}")
+        _ = world.ask(0, .put("/api/agents/a"), "{}")
         world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 2)
         world.run(milliseconds: 500)
-        #expect(world.ask(0, .get("/api/manifests/a")).text.contains(#""online_status":"online""#))
+        #expect(world.ask(0, .get("/api/agents/a")).text.contains(#""online_status":"online""#))
         world.cutOff = [2]
         world.run(milliseconds: 20_000)
-        let shown = (0...1).map { world.ask($0, .get("/api/manifests/a")) }
+        let shown = (0...1).map { world.ask($0, .get("/api/agents/a")) }
         #expect(shown[0].text == shown[1].text)
-        #expect(shown[0].text.contains(#""online_status":"offline","last_seen":"2025"#))
+        #expect(shown[0].text.contains(#""online_status":"offline","last_seen_at":"2025"#))
         let fields = world.nodes[0].engine.documents.fields(of: "agent/a")
         #expect(fields.filter { $0.name == "last_seen" }.count == 1)
     }
@@ -265,7 +286,7 @@ struct AgentTests {
         #expect(world.found(0, capability: "x", limit: 2) == ["a", "b"])
         #expect(world.found(0, capability: "x", after: "b") == ["c"])
         #expect(world.found(0, after: "bb", limit: 1) == ["c"] && world.found(0, after: "é").isEmpty)
-        _ = world.ask(0, .patch("/api/manifests/c"), #"{"available_resources":["y"],"status":"idle"}"#)
+        _ = world.ask(0, .patch("/api/agents/c"), #"{"available_resources":["y"],"status":"idle"}"#)
         #expect(world.found(0, capability: "x") == ["a", "b"] && world.found(0, status: "busy") == ["é"])
         #expect(world.found(0, resource: "y") == ["c", "é"] && world.found(0, status: "idle") == ["c"])
     }
@@ -291,7 +312,7 @@ struct AgentTests {
             let agent = "agent-\(dice.next() % 700)"
             world.pass(milliseconds: 1)
             if dice.next() % 4 == 0, model[agent] != nil {
-                #expect(world.ask(0, .delete("/api/manifests/\(agent)")).status == 204)
+                #expect(world.ask(0, .delete("/api/agents/\(agent)")).status == 204)
                 model[agent] = nil
             } else {
                 let status = "s\(dice.next() % 3)"
@@ -313,7 +334,7 @@ struct AgentTests {
         _ = introduce(
             0, "a<b",
             """
-            {"status":"\(nasty)","available_resources":["<r>"],"secret":"never",
+            {"status":"\(nasty)","available_resources":["<r>"],"metadata":{"secret":"never"},
             "public_profile":{"name":"\(nasty)","home":"https://example.org/?a=\\"&b","n":[1,"<"],"js":"javascript:x"}}
             """)
         let page = world.ask(0, .make(.get, "/agents/a%3Cb", headers: ["Accept": "text/html"])).text
@@ -334,16 +355,17 @@ struct AgentTests {
     mutating func permission() {
         _ = introduce(0, "a")
         for request in [
-            Request.put("/api/manifests/a"), .patch("/api/manifests/a"), .delete("/api/manifests/a"),
-            .post("/api/registry/agents/a/heartbeat"), .post("/api/registry/agents/a/status"),
+            Request.put("/api/agents/a"), .patch("/api/agents/a"), .delete("/api/agents/a"),
+            .post("/api/agents/a/heartbeat"), .delete("/compat/registry/agents/a"),
+            .post("/compat/registry/agents/a/heartbeat"), .post("/compat/registry/agents/a/status"),
         ] {
             let answer = world.ask(
                 0, request, by: "b", request.endpoint?.operation.body == nil ? "" : #"{"status":"idle"}"#)
             #expect(answer.status == 403 && answer.message.hasPrefix("b asks about what belongs to a; only that agent"))
         }
-        #expect(world.ask(0, .put("/api/manifests/new"), by: "b", "{}").status == 403)
-        #expect(world.ask(0, .patch("/api/manifests/a"), by: "a", #"{"status":"idle"}"#).status == 200)
-        #expect(world.ask(0, .get("/api/manifests/a"), by: "b").status == 200)
+        #expect(world.ask(0, .put("/api/agents/new"), by: "b", "{}").status == 403)
+        #expect(world.ask(0, .patch("/api/agents/a"), by: "a", #"{"status":"idle"}"#).status == 200)
+        #expect(world.ask(0, .get("/api/agents/a"), by: "b").status == 200)
     }
 
     @Test(
@@ -352,16 +374,22 @@ struct AgentTests {
             ("[]", 400, "the body"), ("", 400, "invalid JSON"),
             (#"{"status":3}"#, 400, "status: expected a string of 1 to 1024 bytes, found the number 3"),
             (#"{"status":""}"#, 400, "status: expected a string of 1 to 1024 bytes"),
-            (#"{"agent_id":"b"}"#, 400, "agent_id: the path names a"),
+            (#"{"agent_id":"b"}"#, 400, "agent_id: unknown field"),
+            (#"{"statsu":"busy"}"#, 400, "statsu: unknown field; the known ones are status, agent_type"),
+            (#"{"reputation":9}"#, 400, "reputation: is set by the node; leave it out"),
+            (#"{"updated_at":null}"#, 400, "updated_at: is set by the node; leave it out"),
+            (#"{"price":"3"}"#, 400, "price: expected a whole number"),
             (#"{"current_activities":"x"}"#, 400, "current_activities: expected an array"),
             (#"{"available_resources":[1]}"#, 400, "available_resources[0]: expected a string of 1 to 1024 bytes"),
-            (#"{"capabilities":[{"v":1}]}"#, 400, "capabilities[0]: expected a string of 1 to 1024 bytes, or an"),
+            (#"{"capabilities":[1]}"#, 400, "capabilities[0]: expected a string of 1 to 1024 bytes, or an"),
+            (#"{"capabilities":[{}]}"#, 400, "capabilities[0].name: required"),
+            (#"{"capabilities":[{"name":"c","v":1}]}"#, 400, "capabilities[0].v: unknown field"),
             (#"{"capabilities":{}}"#, 400, "capabilities: expected an array of at most 1000"),
             (#"{"public_profile":[]}"#, 400, "public_profile: expected an object, found an array"),
             (#"{"public_profile":{"":1}}"#, 400, "public_profile: expected keys of 1 to 1024 bytes"),
         ])
     mutating func refusals(body: String, status: Int, message: String) {
-        for (request, isPatch) in [(Request.put("/api/manifests/a"), false), (.patch("/api/manifests/a"), true)] {
+        for (request, isPatch) in [(Request.put("/api/agents/a"), false), (.patch("/api/agents/a"), true)] {
             if isPatch { _ = introduce(0, "a") }
             let answer = world.ask(0, request, body)
             #expect(Int(answer.status) == status && answer.message.contains(message), "\(answer)")
@@ -376,21 +404,24 @@ struct AgentTests {
         func members(_ count: Int) -> String { (0..<count).map { "\"m\($0)\":1" }.joined(separator: ",") }
         #expect(introduce(0, "a", #"{"available_resources":[\#(texts("r", 1_001))]}"#).message.contains("at most 1000"))
         #expect(introduce(0, "a", #"{"public_profile":{\#(members(257))}}"#).message.contains("at most 256 members"))
-        #expect(introduce(0, "a", "{\(members(257))}").message.contains("the manifest: may have at most 256 members"))
+        #expect(
+            introduce(0, "a", #"{"metadata":{\#(members(257))}}"#).message.contains(
+                "metadata: may have at most 256 members"))
         let full = #"{"available_resources":[\#(texts("r", 1_000))],"public_profile":{\#(members(256))}}"#
         #expect(introduce(0, "a", full).status == 201)
-        #expect(world.ask(0, .patch("/api/manifests/a"), #"{"public_profile":{"n":1}}"#).status == 400)
-        #expect(world.ask(0, .patch("/api/manifests/a"), #"{"public_profile":{"n":1,"m1":null}}"#).status == 200)
+        #expect(world.ask(0, .patch("/api/agents/a"), #"{"public_profile":{"n":1}}"#).status == 400)
+        #expect(world.ask(0, .patch("/api/agents/a"), #"{"public_profile":{"n":1,"m1":null}}"#).status == 200)
         let sets = ["current_activities", "room_participation", "available_resources", "capabilities"]
         let all = sets.map { "\"\($0)\":[\(texts("n", 1_000))]" }.joined(separator: ",")
         let answer = introduce(0, "a", "{\(all)}")
         #expect(answer.status == 413 && answer.message.contains("fields would change, and one request may change 4000"))
-        #expect(world.ask(0, .get("/api/manifests/a")).text.contains(#""r999""#), "all or nothing")
+        #expect(world.ask(0, .get("/api/agents/a")).text.contains(#""r999""#), "all or nothing")
         let long = String(repeating: "x", count: 1_025)
         #expect(introduce(0, long).status == 400)
         for request in [
-            Request.get("/api/manifests/no"), .patch("/api/manifests/no"), .delete("/api/manifests/no"),
-            .get("/api/registry/agents/no"), .post("/api/registry/agents/no/heartbeat"),
+            Request.get("/api/agents/no"), .patch("/api/agents/no"), .delete("/api/agents/no"),
+            .post("/api/agents/no/heartbeat"), .get("/compat/registry/agents/no"),
+            .post("/compat/registry/agents/no/heartbeat"),
         ] {
             let answer = world.ask(0, request, "{}")
             #expect(answer.status == 404 && answer.message.hasPrefix("unknown agent no: introduce it with PUT"))

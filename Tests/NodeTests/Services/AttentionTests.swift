@@ -18,7 +18,7 @@ struct AttentionTests {
 
     init() {
         world.link(0, 1)
-        _ = world.ask(0, .put("/api/manifests/a"), "{}")
+        _ = world.ask(0, .put("/api/agents/a"), "{}")
         world.deliver()
     }
 
@@ -41,7 +41,7 @@ struct AttentionTests {
     }
 
     private mutating func focus(_ i: Int) -> String? {
-        world.ask(i, .get("/api/manifests/a")).object["current_focus"] as? String
+        world.ask(i, .get("/api/agents/a")).object["current_focus"] as? String
     }
 
     @Test(
@@ -75,20 +75,20 @@ struct AttentionTests {
 
     @Test("A queue returns its dialogues byte for byte")
     mutating func layout() {
-        let made = set(0, "d/1", #"{"deadline":"2025-02-20T21:20:30.123Z","importance":7.5,"state":{"at":[1]}}"#)
+        let made = set(0, "d/1", #"{"deadline_at":"2025-02-20T21:20:30.123Z","importance":7.5,"state":{"at":[1]}}"#)
         #expect(made.status == 201 && !made.stamp.isEmpty)
         let time = "2025-02-19T21:20:30.123Z"
         #expect(
             made.text
                 == #"{"agent_id":"a","current_focus":null,"attention_queue":[{"dialogue_id":"d/1","priority":4.0,"#
-                + #""last_interaction":"\#(time)","importance":7.5,"deadline":"2025-02-20T21:20:30.123Z","relation":0.5,"#
-                + #""state":{"at":[1]}}],"last_updated":"\#(time)"}"#)
+                + #""last_interaction_at":"\#(time)","importance":7.5,"deadline_at":"2025-02-20T21:20:30.123Z","relation":0.5,"#
+                + #""state":{"at":[1]}}],"updated_at":"\#(time)"}"#)
         #expect(world.ask(1, .get("/api/agents/a/attention")).text == made.text)
         let before = world.nodes[0].engine.cluster.log.end
         #expect(set(0, "d/1", #"{"importance":7.5}"#).text == made.text, "what is not named stays")
         #expect(world.nodes[0].engine.cluster.log.end == before)
-        let reset = set(1, "d/1", #"{"importance":null,"deadline":null,"state":null}"#)
-        #expect(reset.text.contains(#""importance":5.0,"deadline":null,"relation":0.5,"state":null"#))
+        let reset = set(1, "d/1", #"{"importance":null,"deadline_at":null,"state":null}"#)
+        #expect(reset.text.contains(#""importance":5.0,"deadline_at":null,"relation":0.5,"state":null"#))
     }
 
     @Test("next saves the state of the current dialogue, switches to the most urgent other one, and publishes that")
@@ -105,11 +105,11 @@ struct AttentionTests {
         let third = next(1, #"{"state":[]}"#)
         #expect(third.object["current_focus"] as? String == "x")
         #expect(third.text.contains(#""dialogue":{"dialogue_id":"x""#) && third.text.contains(#""state":{"page":2}"#))
-        #expect(third.text.contains(#""last_interaction":"2025-02-19T21:20:31.123Z""#), "what was left was touched")
+        #expect(third.text.contains(#""last_interaction_at":"2025-02-19T21:20:31.123Z""#), "what was left was touched")
         for i in 0...1 { #expect(focus(i) == "x") }
         let told = world.announced(0, "AgentStatusUpdates")
-        #expect(told.map { $0["currentFocus"] as? String } == ["x", "y", "x"])
-        #expect(told.allSatisfy { $0["newStatus"] as? String == "active" && $0["oldStatus"] as? String == "active" })
+        #expect(told.map { $0["current_focus"] as? String } == ["x", "y", "x"])
+        #expect(told.allSatisfy { $0["new_status"] as? String == "active" && $0["old_status"] as? String == "active" })
     }
 
     @Test("Without another dialogue the focus stays, and its state is still saved")
@@ -129,7 +129,7 @@ struct AttentionTests {
         #expect(world.ask(0, .delete("/api/agents/a/attention/y")).status == 204)
         world.deliver()
         for i in 0...1 { #expect(focus(i) == nil && order(i) == ["x"]) }
-        #expect(world.announced(1, "AgentStatusUpdates").last?["currentFocus"] as? String == nil)
+        #expect(world.announced(1, "AgentStatusUpdates").last?["current_focus"] as? String == nil)
         let gone = world.ask(1, .delete("/api/agents/a/attention/y"))
         #expect(gone.status == 404 && gone.message.hasPrefix("a has no dialogue y here"))
         // Both sides at once.
@@ -159,10 +159,10 @@ struct AttentionTests {
     mutating func retiring() {
         _ = set(0, "x")
         _ = next(0)
-        _ = world.ask(1, .delete("/api/manifests/a"))
+        _ = world.ask(1, .delete("/api/agents/a"))
         world.deliver()
         for i in 0...1 { #expect(world.ask(i, .get("/api/agents/a/attention")).status == 404) }
-        _ = world.ask(0, .put("/api/manifests/a"), "{}")
+        _ = world.ask(0, .put("/api/agents/a"), "{}")
         #expect(order(0).isEmpty && focus(0) == nil)
     }
 
@@ -171,7 +171,7 @@ struct AttentionTests {
         arguments: [
             (#"{"importance":11}"#, "importance: expected a number from 0.0 to 10.0"),
             (#"{"relation":"x"}"#, "relation: expected a number from 0.0 to 1.0"),
-            (#"{"deadline":"soon"}"#, "deadline: expected a time like 2026-01-31T12:00:00Z"),
+            (#"{"deadline_at":"soon"}"#, "deadline_at: expected a time like 2026-01-31T12:00:00Z"),
             ("[]", "the body must be one JSON object"),
         ])
     mutating func refusals(body: String, message: String) {

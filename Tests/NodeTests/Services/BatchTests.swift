@@ -67,7 +67,7 @@ struct BatchTests {
         for i in 0...1 {
             #expect(world.ask(i, .get("/api/events/\(id(1))")).status == 200)
             let new = world.ask(i, .get("/api/context/a/new"))
-            #expect(new.text.contains(#""value":{"deep":[1.50]},"agent_name":"ada""#))
+            #expect(new.text.contains(#""value":{"deep":[1.50]},"agent_id":"ada""#))
             #expect(world.ask(i, .get("/api/context/a/old")).text.contains(#"{"x":1,"y":2}"#))
             #expect(world.ask(i, .get("/api/context/a/history?limit=9")).list.count == 3)
             let node = world.ask(i, .get("/api/graph/nodes/\(id(9))")).text
@@ -133,8 +133,8 @@ struct BatchTests {
             (set("k", "1", in: "a..b"), 400, "Validation error: writes[2].context.namespace: expected segments"),
             (set("k", #""\#(String(repeating: "x", count: 512 << 10))""#), 413, "writes[2].context: a value may have"),
             (
-                #"{"context":{"namespace":"b","key":"k","value":1,"agent_name":"eve"}}"#, 403,
-                "writes[2].context: agent_name is eve"
+                #"{"context":{"namespace":"b","key":"k","value":1,"agent_id":"eve"}}"#, 403,
+                "writes[2].context: agent_id is eve"
             ),
             (
                 #"{"method":"PATCH","context":{"namespace":"b","key":"none","value":1}}"#, 404,

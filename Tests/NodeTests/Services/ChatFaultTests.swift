@@ -57,7 +57,7 @@ struct ChatFaultTests {
             for i in 0..<3 {
                 #expect(world.rights(i) == ["o": "owner", "b": "member"])
                 #expect(world.speak(i, "a").status == 403)
-                #expect(world.chats(i, .get("/api/chats?agent=a&limit=9")).list.isEmpty)
+                #expect(world.chats(i, .get("/api/chats?agent_id=a&limit=9")).list.isEmpty)
             }
             // Brought back it is what it is brought back as.
             #expect(world.setRole(1, "a", nil, by: "o").object["role"] as? String == "member")

@@ -104,7 +104,7 @@ struct ChatStreamTests {
         #expect(world.messages(1, at: 0).last?["message"].map { "\($0)".contains("say who you are") } ?? false)
         world.give(.request(RequestID(9), stream(for: nil), by: .local), [], to: 0)
         #expect(world.answers(0, to: 9).last?.status == 403)
-        world.say(1, #"{"type":"identify","agent":"a"}"#, to: 0)
+        world.say(1, #"{"type":"identify","agent_id":"a"}"#, to: 0)
         for (wish, part) in [
             (#""filter":{"topic":"Messages"},"group":"g""#, "never to a queue group"),
             (#""filter":{"topic":"Messages","types":["x"]}"#, "MessageSent"),
@@ -134,7 +134,7 @@ struct ChatStreamTests {
         _ = world.remove(0, "eve", by: "a")
         world.speak(0, "a", 3)
         #expect(world.shownMessages(1, at: 0) == [id(2)])
-        world.say(1, #"{"type":"identify","agent":"b"}"#, to: 0)
+        world.say(1, #"{"type":"identify","agent_id":"b"}"#, to: 0)
         world.speak(0, "a", 4)
         #expect(world.shownMessages(1, at: 0) == [id(2), id(4)])
         _ = world.chats(0, .delete("/api/chats/c"), by: "a")

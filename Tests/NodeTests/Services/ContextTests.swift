@@ -75,12 +75,12 @@ struct ContextTests {
         let time = made.object["updated_at"] as? String ?? ""
         #expect(
             made.text
-                == #"{"key":"plan é/1","value":{"a":1.50,"b":[null]},"agent_name":"ada","updated_at":"\#(time)"}"#)
+                == #"{"key":"plan é/1","value":{"a":1.50,"b":[null]},"agent_id":"ada","updated_at":"\#(time)"}"#)
         later()
         #expect(world.get(1, "plan é/1").text == made.text)
         let patch = Request.patch("/api/context/global/\("plan é/1")")
         let patched = world.ask(1, patch, by: "bob", #"{"value":{"a":null,"c":{"d":2}}}"#)
-        #expect(patched.status == 200 && patched.object["agent_name"] as? String == "bob")
+        #expect(patched.status == 200 && patched.object["agent_id"] as? String == "bob")
         #expect(patched.text.contains(#""value":{"b":[null],"c":{"d":2}}"#))
         later()
         #expect(world.set(0, "plan é/1", "null").status == 200, "null is a value")
@@ -154,7 +154,7 @@ struct ContextTests {
         #expect(streamed[0]["topic"] as? String == "hypha.context.team.alpha")
         let data = streamed[1]["data"] as? [String: Any] ?? [:]
         #expect(streamed[0]["type"] as? String == "ContextChanged" && data["action"] as? String == "delete")
-        #expect(data["key"] as? String == "k" && data["agent_name"] as? String == "bob")
+        #expect(data["key"] as? String == "k" && data["agent_id"] as? String == "bob")
         #expect((data["old_value"] as? [String: Int]) == ["n": 1] && data["new_value"] is NSNull)
         #expect(events(7)[1]["source"] as? String == "n0", "nobody in particular: the node speaks for itself")
         let said = world.post(0, #"{"topic":"hypha.context.global","type":"t","source":"eve"}"#)
@@ -175,7 +175,7 @@ struct ContextTests {
             #expect(all.map { $0["action"] as? String } == ["update"] + Array(repeating: "set", count: 5))
             #expect(all.dropFirst().map { $0["new_value"] as? Int } == [5, 4, 3, 2, 1])
             #expect(all.dropFirst().map { $0["old_value"] as? Int } == [4, 3, 2, 1, nil])
-            #expect(all[0]["agent_name"] is NSNull && all[1]["agent_name"] as? String == "ada")
+            #expect(all[0]["agent_id"] is NSNull && all[1]["agent_id"] as? String == "ada")
             let page = world.changes(i, of: "k", limit: 2)
             #expect(page.map { $0["id"] as? String } == all.prefix(2).map { $0["id"] as? String })
             for place in ["id", "stamp"] {
@@ -191,11 +191,11 @@ struct ContextTests {
     @Test("records the writer of a change, and refuses one that differs from the caller")
     mutating func writers() {
         let request = Request.put("/api/context/global/k")
-        let both = world.ask(0, request, by: "ada", #"{"value":1,"agent_name":"ada"}"#)
-        #expect(both.object["agent_name"] as? String == "ada")
-        #expect(world.ask(0, request, #"{"value":1,"agent_name":"eve"}"#).object["agent_name"] as? String == "eve")
-        let other = world.ask(0, request, by: "ada", #"{"value":2,"agent_name":"eve"}"#)
-        #expect(other.status == 403 && other.message.hasPrefix("agent_name is eve, but the request comes from ada"))
+        let both = world.ask(0, request, by: "ada", #"{"value":1,"agent_id":"ada"}"#)
+        #expect(both.object["agent_id"] as? String == "ada")
+        #expect(world.ask(0, request, #"{"value":1,"agent_id":"eve"}"#).object["agent_id"] as? String == "eve")
+        let other = world.ask(0, request, by: "ada", #"{"value":2,"agent_id":"eve"}"#)
+        #expect(other.status == 403 && other.message.hasPrefix("agent_id is eve, but the request comes from ada"))
         #expect(world.ask(0, request, by: "", #"{"value":2}"#).status == 400)
         #expect(
             world.ask(0, .delete("/api/context/global/k"), by: Name(String(repeating: "x", count: 1_025))).status
@@ -210,9 +210,9 @@ struct ContextTests {
             ("global", "k", "{}", "value: required, a JSON value"),
             (
                 "global", "k", #"{"value":1,"ttl":3}"#,
-                "ttl: unknown field; the known ones are value, agent_name, ttl_ms"
+                "ttl: unknown field; the known ones are value, agent_id, ttl_ms"
             ),
-            ("global", "k", #"{"value":1,"agent_name":3}"#, "agent_name: expected a string of 1 to 1024 bytes"),
+            ("global", "k", #"{"value":1,"agent_id":3}"#, "agent_id: expected a string of 1 to 1024 bytes"),
             ("a..b", "k", #"{"value":1}"#, "namespace: expected segments between dots"),
             ("a.*", "k", #"{"value":1}"#, "namespace: expected segments between dots"),
         ])

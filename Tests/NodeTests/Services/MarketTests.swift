@@ -14,7 +14,7 @@ extension NodeWorld {
     fileprivate mutating func employ(_ agent: String, _ session: UInt64, with capabilities: [String] = []) {
         introduce(agent, at: 0, with: capabilities)
         open(session, at: 0)
-        say(session, "{\"type\":\"identify\",\"agent\":\"\(agent)\"}", to: 0)
+        say(session, "{\"type\":\"identify\",\"agent_id\":\"\(agent)\"}", to: 0)
         say(session, "{\"type\":\"work\",\"max\":1}", to: 0)
     }
 
@@ -82,7 +82,7 @@ struct MarketTests {
         }
         #expect(bid("ada", &world) == 200 && bid("bob", &world) == 200)
         #expect(bid("eve", &world) == 403, "the task is not for her")
-        for agent in ["ada", "bob"] { #expect(world.ask(0, .delete("/api/manifests/\(agent)")).status < 300) }
+        for agent in ["ada", "bob"] { #expect(world.ask(0, .delete("/api/agents/\(agent)")).status < 300) }
         world.run(milliseconds: 2_000)
         #expect(world.ask(0, .get("/api/tasks/t")).object["status"] as? String == "open")
     }

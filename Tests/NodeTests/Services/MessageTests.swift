@@ -47,15 +47,15 @@ extension NodeWorld {
     }
 
     mutating func peek(_ i: Int, _ agent: String = "bob", max: Int = 2_000) -> [String] {
-        ids(ask(i, .get("/api/bus/peek", query: ["agent": agent, "max": max])))
+        ids(ask(i, .get("/api/bus/peek", query: ["agent_id": agent, "max": max])))
     }
 
     mutating func count(_ i: Int, _ agent: String = "bob") -> Int {
-        ask(i, .get("/api/bus/count", query: ["agent": agent])).object["count"] as? Int ?? -1
+        ask(i, .get("/api/bus/count", query: ["agent_id": agent])).object["count"] as? Int ?? -1
     }
 
     mutating func history(_ i: Int, _ agent: String? = nil, since: String? = nil, limit: Int = 1_000) -> [String] {
-        ids(ask(i, .get("/api/bus/history", query: ["agent": agent, "since": since, "limit": limit])))
+        ids(ask(i, .get("/api/bus/history", query: ["agent_id": agent, "since": since, "limit": limit])))
     }
 
 }
@@ -65,12 +65,12 @@ struct MessageTests {
     @Test("are returned as stored, wait at every node, and are taken once")
     func once() {
         var world = NodeWorld.linked(3)
-        let posted = world.send(0, message(1, ",\"run_id\":\"r\",\"mine\":[1]"))
+        let posted = world.send(0, message(1, ",\"run_id\":\"r\""))
         #expect(posted.status == 201 && !posted.clock.isEmpty)
         let object = posted.object
         #expect(object["sender"] as? String == "ada" && object["receiver"] as? String == "bob")
         #expect(object["message_type"] as? String == "notification" && object["priority"] as? Int == 5)
-        #expect(object["run_id"] as? String == "r" && object["mine"] as? [Int] == [1])
+        #expect(object["run_id"] as? String == "r")
         #expect((object["metadata"] as? [String: Any])?.isEmpty == true)
         #expect(object["origin"] as? String == "n0" && object["seq"] as? Int != nil)
         world.deliver()
@@ -150,7 +150,8 @@ struct MessageTests {
         let disguised =
             ",\"type\":\"test\",\"scope\":\"ui\",\"trace_id\":\"t\",\"agent_id\":\"a\",\"payload\":{},"
             + "\"signals\":[\"p\"],\"topic\":\"t\",\"source\":\"s\""
-        #expect(world.send(0, message(1, disguised)).status == 201)
+        #expect(world.send(0, message(1, disguised)).message.contains("type: unknown field"))
+        #expect(world.send(0, message(1, ",\"metadata\":{\(disguised.dropFirst())}")).status == 201)
         world.deliver()
         for i in 0..<2 {
             #expect(world.ask(i, .get("/api/events?limit=10")).list.isEmpty)

@@ -56,7 +56,7 @@ struct TaskTests {
         #expect(refusal.status == 403 && refusal.message.contains("able lacks what task t requires: fly;"))
         #expect(
             world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada")).message.contains("requires: sew, é, fly;"))
-        #expect(world.ask(2, .patch("/api/manifests/able"), "{\"available_resources\":[\"fly\"]}").status == 200)
+        #expect(world.ask(2, .patch("/api/agents/able"), "{\"available_resources\":[\"fly\"]}").status == 200)
         world.deliver()
         #expect(world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("able")).status == 200)
     }
@@ -111,7 +111,7 @@ struct TaskTests {
         }
         func revoked() -> [String] {
             world.announced(1, "hypha.tasks").filter { $0["type"] as? String == "TaskRevoked" }
-                .compactMap { $0["agentId"] as? String }
+                .compactMap { $0["agent_id"] as? String }
         }
         let recovering = Recovering(
             blocked: [], ends: VersionVector(), needsPeer: true, until: world.now.advanced(milliseconds: 1 << 40))

@@ -55,7 +55,7 @@ extension NodeWorld {
     fileprivate mutating func changes(_ i: Int) -> [String] {
         announced(i, "ChatEvents").compactMap { event in
             guard let change = event["change"] as? String, change.hasPrefix("speaker_") else { return nil }
-            return "\(change) \(event["agentId"] as? String ?? "-")"
+            return "\(change) \(event["agent_id"] as? String ?? "-")"
         }
     }
 }

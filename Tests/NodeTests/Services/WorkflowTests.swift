@@ -223,7 +223,7 @@ struct RestartedWorkerTests {
         world.link(0, 1)
         func connect(at i: Int) {
             world.open(1, at: i)
-            world.say(1, #"{"type":"identify","agent":"ada"}"#, to: i)
+            world.say(1, #"{"type":"identify","agent_id":"ada"}"#, to: i)
             world.say(1, #"{"type":"work"}"#, to: i)
             world.deliver()
         }

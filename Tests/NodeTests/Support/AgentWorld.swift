@@ -33,7 +33,7 @@ extension NodeWorld {
         let query: Request.Query = [
             "status": status, "resource": resource, "capability": capability, "after": after, "limit": limit,
         ]
-        return ask(i, .get("/api/manifests", query: query)).list.compactMap { $0["agent_id"] as? String }
+        return ask(i, .get("/api/agents", query: query)).list.compactMap { $0["agent_id"] as? String }
     }
 
     /// The `data` of the events on a topic, oldest first, each with the event's `type` and `timestamp`.

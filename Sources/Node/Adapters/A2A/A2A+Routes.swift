@@ -3,12 +3,12 @@ import JSON
 import Kit
 
 extension A2A {
-    private static let tag = Tag("Other protocols", label: "a2a")
+    private static let tag = Tag("Other protocols", label: "a2a", readsAgentQuery: true)
     private static let cardPath = "/.well-known/agent-card.json"
 
     private struct Addressee: JSONRecord {
         var agent: Name = ""
-        static let fields: [JSONField<Self>] = [.required("agent", \.agent, .name, "The agent's name.")]
+        static let fields: [JSONField<Self>] = [.required("agent_id", \.agent, .name, "The agent's name.")]
     }
 
     /// An agent card. The A2A specification defines its other fields.
@@ -35,11 +35,11 @@ extension A2A {
         ) { call, _ in begin(call, to: nil) },
         ExchangeRoute(
             RemoteCall.operation(
-                "/a2a/{agent}", "Agent2Agent, to one agent",
+                "/a2a/{agent_id}", "Agent2Agent, to one agent",
                 about: "Versions 1.x and 0.3. The agent need not know the protocol: it gets a task.", tag: tag,
                 input: Addressee.self), headers: headers
-        ) { begin($0, to: $1.path["agent"]) },
-        card("/a2a/{agent}" + cardPath, "An agent's card", Addressee.self, [404: "There is no such agent."]),
+        ) { begin($0, to: $1.path["agent_id"]) },
+        card("/a2a/{agent_id}" + cardPath, "An agent's card", Addressee.self, [404: "There is no such agent."]),
         card(cardPath, "The cluster's card", NoInput.self),
         card("/a2a" + cardPath, "The cluster's card, below its endpoint", NoInput.self),
     ]
@@ -48,6 +48,6 @@ extension A2A {
         _ path: String, _ summary: String, _ input: (some JSONRecord).Type, _ statuses: KeyValuePairs<Int, String> = [:]
     ) -> ExchangeRoute {
         let operation = Operation(.get, path, summary, tag: tag, statuses: statuses, input: input, output: Card.self)
-        return ExchangeRoute(operation, headers: headers) { card(of: $1.path["agent"], $0, version: $0.version) }
+        return ExchangeRoute(operation, headers: headers) { card(of: $1.path["agent_id"], $0, version: $0.version) }
     }
 }

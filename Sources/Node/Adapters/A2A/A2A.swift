@@ -11,7 +11,7 @@ package struct A2A: Service {
     static let headers: [StaticString] = ["a2a-version", "idempotency-key"]
     private static let name = "a2a"
 
-    /// Answers `POST /a2a/{agent}`, or `POST /a2a` for the cluster.
+    /// Answers `POST /a2a/{agent_id}`, or `POST /a2a` for the cluster.
     static func begin(_ call: AdapterCall, to agent: String?) -> Exchange {
         let request: RemoteCall
         do throws(RemoteCall.Fault) { request = try RemoteCall(call.body) } catch {
@@ -40,7 +40,7 @@ package struct A2A: Service {
     static func cards(_ call: AdapterCall, version: String) -> Exchange {
         Exchange(
             call.agent,
-            .ask(.get("/api/registry/agents?limit=1000")) { answer in
+            .ask(.get("/api/agents?limit=1000")) { answer in
                 guard answer.isGood else { return .end(answer.body, status: answer.status) }
                 let agents = answer.body.elements ?? []
                 return .ask(.get("/api/capabilities?limit=1000")) { answer in
@@ -61,7 +61,7 @@ package struct A2A: Service {
         }
         return Exchange(
             call.agent,
-            .ask(.get("/api/registry/agents/\(agent)")) { answer in
+            .ask(.get("/api/agents/\(agent)")) { answer in
                 answer.isGood ? .end(card(answer.body, call, version)) : .end(answer.body, status: answer.status)
             })
     }
@@ -75,7 +75,7 @@ package struct A2A: Service {
     }
 
     private static func card(_ agent: JSONValue, _ call: AdapterCall, _ version: String) -> JSONValue {
-        let name = agent["name"]?.plain ?? ""
+        let name = agent["agent_id"]?.plain ?? ""
         let about = agent["description"]?.string ?? agent["metadata"]?["description"]?.string ?? "The agent \(name)"
         let url = "\(call.base)/a2a/\(name.percentEncoded)"
         return card(name, about, agent["capabilities"]?.elements ?? [], url, call, version)

@@ -16,7 +16,7 @@ extension MCP.Client {
         return switch (uri[..<colon.lowerBound], name) {
         case ("signals", "all"): .get("/api/signals")
         case ("signals", _): .get("/api/signals?scope=\(encoded: name)")
-        case ("agents", "all"): .get("/api/manifests?limit=1000")
+        case ("agents", "all"): .get("/api/agents?limit=1000")
         case ("tasks", "open"): .get("/api/tasks?status=open&limit=1000")
         case ("cluster", "members"): .get("/api/cluster")
         case ("context", _): .get("/api/context/\(encoded: name)?limit=1000")

@@ -77,8 +77,8 @@ extension MCP.Client {
 
     private func overview(about: String?) -> ExchangeStep {
         let requests: [APIRequest] = [
-            .get("/api/cluster"), .get("/api/manifests?limit=200"), .get("/api/tasks?status=open&limit=200"),
-            .get("/api/tasks?for=\(agent)&limit=50"), .get("/api/bus/count?agent=\(agent)"),
+            .get("/api/cluster"), .get("/api/agents?limit=200"), .get("/api/tasks?status=open&limit=200"),
+            .get("/api/tasks?for=\(agent)&limit=50"), .get("/api/bus/count?agent_id=\(agent)"),
             .get("/api/signals?min_strength=0.1"), .get("/api/tasks?status=claimed&limit=200"),
         ]
         return .ask(requests) { answers in
@@ -231,7 +231,7 @@ extension MCP.Client {
     // MARK: - Working
 
     private func takeTask(skill: String?, waitMs: UInt64) -> ExchangeStep {
-        .ask(.get("/api/manifests/\(agent)")) { answer in
+        .ask(.get("/api/agents/\(agent)")) { answer in
             let known =
                 (answer.body["capabilities"]?.elements ?? []) + (answer.body["available_resources"]?.elements ?? [])
             guard answer.isGood, skill.map({ known.map(\.skillName).contains($0) }) ?? true else {
@@ -239,7 +239,7 @@ extension MCP.Client {
                 let capabilities = (answer.body["capabilities"]?.elements ?? []) + (skill.map { [.string($0)] } ?? [])
                 let draft: JSONValue = ["capabilities": .array(capabilities)]
                 let request: APIRequest =
-                    answer.isGood ? .patch("/api/manifests/\(agent)", draft) : .put("/api/manifests/\(agent)", draft)
+                    answer.isGood ? .patch("/api/agents/\(agent)", draft) : .put("/api/agents/\(agent)", draft)
                 return ask(request) { _ in claim(waitMs: waitMs) }
             }
             return claim(waitMs: waitMs)
@@ -331,7 +331,7 @@ extension MCP.Client {
         .ask([.get("/api/context/\(space)/\(query)"), .get("/api/context/\(space)?q=\(query)&limit=10")]) { answers in
             func line(_ entry: JSONValue) -> String {
                 "\(entry["key"]?.plain ?? ""): \(entry["value"]?.plain ?? "")"
-                    + (entry["agent_name"]?.string.map { " (from \($0))" } ?? "")
+                    + (entry["agent_id"]?.string.map { " (from \($0))" } ?? "")
             }
             if answers[0].isGood { return text(line(answers[0].body)) }
             guard answers[1].isGood else { return text(answers[1].message, isError: true) }

@@ -42,7 +42,7 @@ package struct MCP: Service {
         },
     ]
 
-    package static let tag = Tag("Other protocols", label: "mcp")
+    package static let tag = Tag("Other protocols", label: "mcp", readsAgentQuery: true)
 
     /// Answers `POST /mcp`.
     static func begin(_ call: AdapterCall, version: String) -> Exchange {

@@ -30,10 +30,10 @@ enum AgentPrompts {
         guard let verb = words.first, ["INFO", "PING"].contains(verb), words.count == 1 || words[1] == "agents" else {
             return .silence
         }
-        return .ask(.get("/api/registry/agents?limit=1000")) { answer in
+        return .ask(.get("/api/agents?limit=1000")) { answer in
             let agents = (answer.body.elements ?? []).filter { agent in
                 agent["agent_type"]?.string != NATSWorker.type
-                    && (words.count < 3 || segment(agent["name"]?.plain ?? "") == words[2])
+                    && (words.count < 3 || segment(agent["agent_id"]?.plain ?? "") == words[2])
             }
             return say(agents.map { service($0, verb) }[...])
         }
@@ -45,7 +45,7 @@ enum AgentPrompts {
     }
 
     private static func service(_ agent: JSONValue, _ verb: String) -> JSONValue {
-        let name = agent["name"]?.plain ?? ""
+        let name = agent["agent_id"]?.plain ?? ""
         let skills = (agent["capabilities"]?.elements ?? []).map(\.skillName).joined(
             separator: ",")
         let metadata: JSONValue = [
@@ -61,7 +61,7 @@ enum AgentPrompts {
         return .members([
             "type": .string("io.nats.micro.v1.\(verb.lowercased())_response"), "name": "agents",
             "id": .string(segment(name)),
-            "version": "0.1.0", "metadata": metadata, "description": agent["description"] ?? .string(name),
+            "version": "0.1.0", "metadata": metadata, "description": .string(agent["description"]?.string ?? name),
             "endpoints": verb == "INFO" ? .array(endpoints) : nil,
         ])
     }

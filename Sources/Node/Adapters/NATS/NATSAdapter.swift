@@ -68,21 +68,27 @@ package enum NATSAdapter {
         return Exchange(agent, isInOrder: request.subject.hasPrefix("$KV."), KeyValue.answer(request))
     }
 
-    /// `{"method": "GET", "path": "/api/signals", "body": …, "agent": "ada"}`.
+    /// `{"method": "GET", "path": "/api/signals", "body": …, "agent_id": "ada"}`.
+    private struct APICall: JSONRecord {
+        var method: Method?, path = "", body: JSONValue?, agent: String?
+
+        private static let method = JSONType<String>.text.converting(
+            expecting: "a method like GET", read: { Method(rawValue: $0.uppercased()) }, write: { $0.rawValue })
+        private static let path = JSONType<String>.text.converting(
+            expecting: "a path like /api/signals, encoded as in a URL",
+            read: { $0.hasPrefix("/") && $0.utf8.allSatisfy { $0 > 0x20 && $0 < 0x7f } ? $0 : nil }, write: { $0 })
+        static let fields: [JSONField<Self>] = [
+            .field("method", \.method, .optional(method)), .required("path", \.path, path),
+            .field("body", \.body, .optional(.json)), .field("agent_id", \.agent, .optional(.text)),
+        ]
+    }
+
     private static func call(_ request: Request, by agent: String?) -> Exchange {
-        let value = request.value
-        let name = value["method"]?.string?.uppercased() ?? (value["body"] == nil ? "GET" : "POST")
-        guard let method = Method(rawValue: name), let path = value["path"]?.string, path.hasPrefix("/"),
-            path.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f })
-        else {
-            let message =
-                "expected {\"method\": \"GET\", \"path\": \"/api/signals\", \"body\": …}, the path encoded as in a URL"
-            return Exchange(agent, .end(answer(400, ["message": .string(message)])))
-        }
+        let call: APICall
+        do { call = try APICall(json: request.value) } catch { return Exchange(agent, .end(answer(400, error.json))) }
+        let asked = APIRequest(call.method ?? (call.body == nil ? .get : .post), "\(encoded: call.path)", call.body)
         // Without a name, the request comes from an operator, as one over HTTP does.
-        let asked = APIRequest(method, "\(encoded: path)", value["body"])
-        return Exchange(
-            value["agent"]?.string ?? request.header("hypha-agent"), .ask(asked) { .end(answer($0.status, $0.body)) })
+        return Exchange(call.agent ?? request.header("hypha-agent"), .ask(asked) { .end(answer($0.status, $0.body)) })
     }
 
     private static func answer(_ status: Int, _ body: JSONValue) -> JSONValue {

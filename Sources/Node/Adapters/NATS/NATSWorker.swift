@@ -6,17 +6,20 @@ import Kit
 /// become prompts. What they answer comes on a subject that names the task, so any node can take it.
 enum NATSWorker {
     static let heartbeat = "agents.hb."
-    /// What the registry calls such agents.
+    /// The `agent_type` of such agents.
     static let type = "nats"
 
     /// Works in the name of an agent as long as it is connected here. `subject` is `agent.owner.session`, which is its name, too.
     static func begin(_ subject: String) -> Exchange {
-        let registration: JSONValue = [
-            "name": .string(subject), "agent_type": .string(type), "description": .string("\(subject), over NATS"),
+        let manifest: JSONValue = [
+            "agent_type": .string(type), "description": .string("\(subject), over NATS"),
             "metadata": ["subject": .string("agents.prompt.\(subject)")],
         ]
-        let first = ExchangeStep.ask(APIRequest.post("/api/registry/agents", registration)) { answer in
-            answer.status == 403 ? ExchangeStep.silence : claim(subject)
+        let first = ExchangeStep.ask(.post("/api/agents/\(subject)/heartbeat", [:])) { known in
+            // A known agent keeps the rest of its manifest, such as capabilities.
+            .ask(APIRequest(known.status == 404 ? .put : .patch, "/api/agents/\(subject)", manifest)) { answer in
+                answer.status == 403 ? ExchangeStep.silence : claim(subject)
+            }
         }
         return Exchange(subject, first)
     }

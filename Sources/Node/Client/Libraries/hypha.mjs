@@ -217,7 +217,7 @@ export class Hypha {
 
   /** Does tasks for ever: calls `handler` with each, and hands in what it gives. */
   async work(handler, capabilities = []) {
-    await this.request("PUT", `/api/manifests/${encode(this.#name())}`, { capabilities });
+    await this.request("PUT", `/api/agents/${encode(this.#name())}`, { capabilities });
     for (;;) {
       for (const task of await this.request("POST", "/api/tasks/claim", { agent_id: this.agent, wait_ms: 30_000 })) {
         await this.#do(task, handler);

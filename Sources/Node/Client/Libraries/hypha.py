@@ -236,7 +236,7 @@ class Hypha:
 
     def work(self, handler, capabilities=(), max=1):
         """Does tasks for ever, at most so many at once: calls `handler` with each `Task`, and hands in what it returns."""
-        path = f"/api/manifests/{quote(self._name(), safe='')}"
+        path = f"/api/agents/{quote(self._name(), safe='')}"
         self.request("PUT", path, {"capabilities": list(capabilities)})
 
         def do():

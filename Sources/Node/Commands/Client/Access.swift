@@ -8,6 +8,14 @@ struct Access {
     var node = NodeURL.standard
     /// Print JSON, one value per line.
     var json = false
+    /// The agent that sends the requests (`Hypha-Agent`).
+    var agent: String?
+
+    var client: HTTPClient {
+        var client = HTTPClient(node)
+        client.agent = agent ?? ""
+        return client
+    }
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, Access>) -> [Flag<Settings>] {
         [

@@ -24,10 +24,10 @@ struct AgentsCommand: Command {
     }
 
     func run() throws -> Int32 {
-        if !agent.isEmpty { return try access.show("/api/manifests/\(part(agent))") }
+        if !agent.isEmpty { return try access.show("/api/agents/\(part(agent))") }
         let filter = query([("status", status), ("capability", capability), ("limit", "\(limit)")])
         return try access.list(
-            "/api/manifests\(filter)", "agent", limit: limit, ["AGENT", "CONNECTED", "STATUS", "CAN", "DOES"]
+            "/api/agents\(filter)", "agent", limit: limit, ["AGENT", "CONNECTED", "STATUS", "CAN", "DOES"]
         ) { agent in
             [
                 agent["agent_id"], agent["online_status"], agent["status"], agent["capabilities"],

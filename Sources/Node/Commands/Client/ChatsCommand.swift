@@ -5,7 +5,6 @@ import JSON
 struct ChatsCommand: Command {
     var access = Access()
     var chat = ""
-    var agent: String?
     var words: String?
     var limit = 100
 
@@ -18,30 +17,30 @@ struct ChatsCommand: Command {
     static var operands: [Operand<Self>] { [Operand("CHAT", \.chat, "The chat with this id", isOptional: true)] }
     static var flags: [Flag<Self>] {
         [
-            .value("agent", "NAME", \.agent, "The agent that asks or speaks", Read.text),
+            .value("agent", "NAME", \.access.agent, "The agent that asks or speaks", Read.text),
             .value("say", "TEXT", \.words, "Send this message to the chat", variable: false, Read.text),
             limitFlag(\.limit),
         ] + Access.flags(\.access)
     }
 
     func check() throws(UsageError) {
-        if words != nil, chat.isEmpty || agent == nil {
+        if words != nil, chat.isEmpty || access.agent == nil {
             throw Self.refusal("--say needs a chat and --agent, for example hypha chats plans --agent ada --say hello")
         }
     }
 
     func run() throws -> Int32 {
-        let filter = query([("agent", agent), ("limit", "\(limit)")])
         if chat.isEmpty {
+            let filter = query([("agent_id", access.agent), ("limit", "\(limit)")])
             return try access.list(
                 "/api/chats\(filter)", "chat", limit: limit, ["CHAT", "TOPIC", "MEMBERS", "LAST MESSAGE"]
             ) { chat in [chat["id"], chat["topic"], chat["participants"], chat["last_activity_at"]] }
         }
         let messages = "/api/chats/\(part(chat))/messages"
-        if let words, let agent {
+        if let words, let agent = access.agent {
             return try access.write("POST", messages, ["from": .string(agent), "content": .string(words)])
         }
-        return try access.list("\(messages)\(filter)", "message", limit: limit, ["TIME", "FROM", "MESSAGE"]) {
+        return try access.list("\(messages)?limit=\(limit)", "message", limit: limit, ["TIME", "FROM", "MESSAGE"]) {
             message in
             [message["timestamp"], message["from"], message["content"]]
         }

@@ -8,7 +8,6 @@ struct ContextCommand: Command {
     var key = ""
     var value: JSONValue?
     var deletes = false
-    var agent: String?
     var limit = 100
 
     static let page = HelpPage(
@@ -28,7 +27,7 @@ struct ContextCommand: Command {
         [
             .value("set", "JSON", \.value, "Give the key this value", variable: false, json),
             .toggle("delete", \.deletes, "Delete the key", variable: false),
-            .value("agent", "NAME", \.agent, "Who writes", Read.text),
+            .value("agent", "NAME", \.access.agent, "Who writes", Read.text),
             limitFlag(\.limit),
         ] + Access.flags(\.access)
     }
@@ -59,15 +58,15 @@ struct ContextCommand: Command {
         if key.isEmpty {
             return try access.list("\(path)\(limited)", "key", limit: limit, ["KEY", "BY", "SINCE", "VALUE"]) {
                 entry in
-                [entry["key"], entry["agent_name"], entry["updated_at"], entry["value"]]
+                [entry["key"], entry["agent_id"], entry["updated_at"], entry["value"]]
             }
         }
-        let client = HTTPClient(access.node)
+        let client = access.client
         let one = "\(path)/\(part(key))"
         if deletes {
-            _ = try client.json("DELETE", one + query([("agent", agent)]))
+            _ = try client.json("DELETE", one)
         } else if let value {
-            let body: JSONValue = ["value": value, "agent_name": agent.map(JSONValue.string) ?? .null]
+            let body: JSONValue = ["value": value]
             _ = try client.json("PUT", one, body: body.encoded())
         } else {
             let (entry, _) = try client.json("GET", one)

@@ -5,7 +5,7 @@ import Transport
 extension Access {
     /// Fetches one resource and prints it with one field per line, or as JSON.
     func show(_ path: String) throws(ClientError) -> Int32 {
-        let (thing, _) = try HTTPClient(node).json("GET", path)
+        let (thing, _) = try client.json("GET", path)
         say(json ? line(thing) : membersText(of: thing))
         return 0
     }
@@ -20,10 +20,10 @@ extension Access {
         _ path: String, _ noun: String, limit: Int? = nil, in member: String? = nil, pagedBy key: String? = nil,
         _ headings: [String], row: (JSONValue) -> [JSONValue?]
     ) throws(ClientError) -> Int32 {
-        let (answer, _) = try HTTPClient(node).json("GET", path)
+        let (answer, _) = try client.json("GET", path)
         var things = (member.map { answer[$0] ?? .null } ?? answer).elements ?? []
         while let key, let last = things.last?[key]?.string,
-            let page = try HTTPClient(node).json("GET", "\(path)?after=\(part(last))").0.elements, !page.isEmpty
+            let page = try client.json("GET", "\(path)?after=\(part(last))").0.elements, !page.isEmpty
         {
             things += page
         }
@@ -42,7 +42,7 @@ extension Access {
 
     /// Sends a value and prints the result.
     func write(_ method: String, _ path: String, _ body: JSONValue) throws(ClientError) -> Int32 {
-        let (stored, _) = try HTTPClient(node).json(method, path, body: body.encoded())
+        let (stored, _) = try client.json(method, path, body: body.encoded())
         say(json ? line(stored) : "\(printable(stored["id"]?.plain ?? "done"))\n")
         return 0
     }

@@ -56,7 +56,7 @@ struct DemoAgent {
 
     private func introduce() throws(ClientError) {
         try ask(
-            "PUT", "/api/manifests/\(name)",
+            "PUT", "/api/agents/\(name)",
             ["status": "active", "capabilities": .array([.string(skill)]), "public_profile": ["name": .string(name)]])
         try ask(
             "POST", "/api/chats",
@@ -124,14 +124,14 @@ struct DemoAgent {
         guard let claim = try ask("POST", "/api/tasks/\(id)/claim", ["agent_id": .string(name)]),
             let token = claim["token"]
         else { return }
-        try ask("PATCH", "/api/manifests/\(name)", ["status": "busy"])
+        try ask("PATCH", "/api/agents/\(name)", ["status": "busy"])
         poll(nil, 0, Int32(Self.random(1_000...5_000)))
         // One task in eight fails, and another agent may then retry it.
         let outcome = Self.random(0...7) == 0 ? ("fail", "reason") : ("complete", "result")
         try ask(
             "POST", "/api/tasks/\(id)/\(outcome.0)",
             ["agent_id": .string(name), "token": token, outcome.1: .string(outcome.0 == "fail" ? "burnt" : "done")])
-        try ask("PATCH", "/api/manifests/\(name)", ["status": "active"])
+        try ask("PATCH", "/api/agents/\(name)", ["status": "active"])
     }
 
     /// Posts a message in the chat if the agent gets the turn.

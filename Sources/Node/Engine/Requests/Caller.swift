@@ -125,8 +125,8 @@ extension Caller {
             throw NodeError(
                 status: 403,
                 message: isOperator
-                    ? "\(field) is \(said.shown), but the request comes from \(agent.shown) (Hypha-Agent or "
-                        + "?agent=); leave one of them out"
+                    ? "\(field) is \(said.shown), but the request comes from \(agent.shown) (Hypha-Agent); leave one of "
+                        + "them out"
                     : "\(field) is \(said.shown), but the request comes from \(agent.shown); name the other one in "
                         + "Hypha-Agent, too, if you may act as that agent")
         }

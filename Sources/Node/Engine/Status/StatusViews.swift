@@ -165,7 +165,7 @@ package struct AgentPresence: JSONView {
             .computed("node", \.node, .text), .computed("replica", \.consumer.node, .replica),
             .computed("session", \.consumer.session.rawValue, .count),
             .computed("form", { $0.session.isStream ? "stream" : "websocket" }, .oneOf(["websocket", "stream"])),
-            .computed("since", \.session.sinceMs, .time),
+            .computed("connected_at", \.session.sinceMs, .time),
             .computed("node_gone", \.isGone, .bool, "Its node is dead or has left; it is listed for a while."),
             .computed("groups", { $0.session.groups.keys.map { "\($0)" }.sorted() }, .list(of: .text)),
         ]
@@ -176,7 +176,7 @@ package struct AgentPresence: JSONView {
 
     package static let schemaName: String? = "Presence"
     package static let fields: [JSONField<Self>] = [
-        .computed("agent", \.agent, .anyName), .computed("sessions", \.sessions, .record),
+        .computed("agent_id", \.agent, .anyName), .computed("sessions", \.sessions, .record),
     ]
 
     /// All agents that are connected, ordered by name.

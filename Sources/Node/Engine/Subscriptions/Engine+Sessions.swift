@@ -91,7 +91,7 @@ extension Engine {
         throw NodeError(
             status: 403,
             message: "messages in chats are shown to their members: say who you are first, with ?agent=NAME or "
-                + "{\"type\":\"identify\",\"agent\":\"NAME\"}")
+                + "{\"type\":\"identify\",\"agent_id\":\"NAME\"}")
     }
 
     /// Sends one message to a session. On an event stream, the event name is `name`, or `type` by default. `rest`

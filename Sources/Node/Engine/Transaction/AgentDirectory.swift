@@ -2,7 +2,7 @@ import CRDT
 import JSON
 
 extension DocumentKind {
-    /// An agent, by agent id: its manifest, its registration, and its data for other protocols.
+    /// An agent, by agent id: its manifest, and its data for other protocols.
     package static let agent = DocumentKind(rawValue: "agent")
     /// A capability that others include, by name: the field `within/<other>` for each of those.
     package static let capability = DocumentKind(rawValue: "capability")
@@ -109,9 +109,8 @@ package struct AgentDirectory: ~Copyable, EngineView {
 
     /// The credits that an agent charges for a task, from `price` in its manifest; 0 by default.
     package func price(of agent: Name) -> Double {
-        engine.documents.value(of: "extra/price", in: DocumentKind.agent.name(agent)).flatMap { try? JSONValue($0) }?
-            .double
-            ?? 0
+        let stored = engine.documents.value(of: "price", in: DocumentKind.agent.name(agent))
+        return stored.flatMap { try? JSONValue($0) }?.double ?? 0
     }
 
     /// The capabilities that are declared to include this one.
@@ -144,7 +143,7 @@ extension NodeError {
     /// The agent was never introduced, or its introduction has not reached this node.
     package static func unknownAgent(_ id: Name) -> NodeError {
         .notFound(
-            "unknown agent \(id.shown): introduce it with PUT /api/manifests/{agent_id}; if that was done at another node, "
+            "unknown agent \(id.shown): introduce it with PUT /api/agents/{agent_id}; if that was done at another node, "
                 + "send that answer's Hypha-Clock along")
     }
 }

@@ -150,7 +150,7 @@ package struct AdapterCall: Sendable {
             nil,
             .ask(.get("/api/access/me")) { known in
                 guard known.isGood else { return refuse(known.message) }
-                return answer(known.body["agent"]?.string ?? known.body["subject"]?.string ?? name)
+                return answer(known.body["agent_id"]?.string ?? known.body["subject"]?.string ?? name)
             })
     }
 }
@@ -178,7 +178,7 @@ extension String {
 
 extension JSONValue {
     /// The name in an agent's description of a capability.
-    package var skillName: String { self["name"]?.string ?? self["taskName"]?.string ?? plain }
+    package var skillName: String { self["name"]?.string ?? plain }
 }
 
 /// A route of an adapter that is handled by an exchange of requests with the node's own API.

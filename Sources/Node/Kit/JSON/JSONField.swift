@@ -71,15 +71,6 @@ package struct JSONField<Record: Sendable>: Sendable {
         }
     }
 
-    /// Further fields of a response, whose values are already JSON.
-    package static func rest(encoded fields: @escaping @Sendable (Record) -> [(name: Name, value: [UInt8])]) -> Self {
-        var part = Part(name: "", role: .rest)
-        part.write = { record, object, out in
-            for (name, value) in fields(record) { object.add(name.text, json: value, into: &out) }
-        }
-        return Self(parts: [part])
-    }
-
     /// The whole body of a request, for bodies that are not an object with fixed fields.
     package static func body<Value>(_ path: Path<Value>, _ type: JSONType<Value>, isRequired: Bool = true) -> Self {
         field("", path, type).changed { ($0.role, $0.isRequired, $0.write) = (.body, isRequired, nil) }

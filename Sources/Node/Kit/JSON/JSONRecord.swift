@@ -27,6 +27,8 @@ package protocol JSONRecord: JSONView {
     init()
     /// The name of its schema as part of a request; nil by default.
     static var requestSchemaName: String? { get }
+    /// The fields that the node adds in its response. A request with one of them is refused with that explanation.
+    static var computedFields: [String] { get }
     /// Checks rules that involve several fields, after all were read. It is not called for stored values.
     mutating func validate() throws(NodeError)
     /// Rewrites an object before its fields are read, for protocols with several spellings. Not called for stored
@@ -89,6 +91,8 @@ extension JSONView {
 extension JSONRecord {
     package static var requestSchemaName: String? { nil }
 
+    package static var computedFields: [String] { [] }
+
     package mutating func validate() throws(NodeError) {}
 
     package static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue { json }
@@ -138,6 +142,9 @@ extension JSONRecord {
         if let rest = (0..<parts.count).first(where: { parts[$0].role == .rest }) {
             try parts[rest].read?(.object(others), strictness, &self)
         } else if strictness == .strict, let unknown = others.first {
+            if Self.computedFields.contains(unknown.key) {
+                throw .invalid("\(unknown.key): is set by the node; leave it out")
+            }
             throw .unknown(field: unknown.key, known: known.map { parts[$0].name } + ignored)
         }
         if let missing = known.first(where: { !isSet[$0] && parts[$0].isRequired }) {

@@ -234,20 +234,6 @@ extension JSONType<JSONValue> {
         return type
     }()
 
-    /// A free-form object with a name in one of `keys`; the first string among them counts. The schema shows only the
-    /// first key, which is the usual spelling.
-    package static func object(namedBy keys: [String]) -> Self {
-        let name = JSONType<Name>.name
-        let usual = keys.prefix(1).map {
-            Schema.Property(name: $0, schema: name.schema(.request), isRequired: true, about: "")
-        }
-        let expected = "an object with \(name.expected) in one of " + keys.joined(separator: ", ")
-        return Self(.object(usual, isOpen: true), expected, write: { $0.write(into: &$1) }) { json in
-            let text = keys.lazy.compactMap { json[$0]?.string }.first
-            return text.flatMap { try? name.read(.string($0)) } == nil ? nil : json
-        }
-    }
-
     /// An object with any fields.
     package static let object = Self(.object([], isOpen: true), "an object", write: { $0.write(into: &$1) }) {
         if case .object = $0 { $0 } else { nil }

@@ -59,12 +59,7 @@ extension APIReference {
         let parameters = endpoint.parameters.map(parameter) + common
         if !parameters.isEmpty { members.append(("parameters", .array(parameters))) }
         if let body = endpoint.body {
-            var schema = body.schema.json
-            if let length = endpoint.fieldNameLength, case .object(let keywords) = schema {
-                let names = Schema.text(length: length).json
-                schema = .object(keywords + [(key: "propertyNames", value: names)])
-            }
-            let content = JSONValue.object([("schema", schema)])
+            let content = JSONValue.object([("schema", body.schema.json)])
             let types = ["application/json"] + endpoint.otherTypes
             members.append(
                 (

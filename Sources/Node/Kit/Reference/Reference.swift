@@ -89,7 +89,7 @@ package enum Reference {
         ),
         (
             "AgentQuery",
-            .query("agent", .text(length: 1...Name.maximumBytes), "The same as `Hypha-Agent`, which goes before it.")
+            .query("agent", .text(length: 1...Name.maximumBytes), "Replaces `Hypha-Agent` if that header is missing.")
         ),
     ]
 
@@ -115,10 +115,8 @@ extension Operation {
         if kind != .status { found.append("Clock") }
         if kind == .write { found += ["Ack", "AckHeader"] }
         if isEndless, tag.dialect.streamsToBrowsers { found.append("Ticket") }
-        if tag.readsAgent {
-            found.append("Agent")
-            if !parameters.contains(where: { $0.name == "agent" && $0.place == .query }) { found.append("AgentQuery") }
-        }
+        if tag.readsAgent { found.append("Agent") }
+        if tag.readsAgent, isEndless || tag.readsAgentQuery { found.append("AgentQuery") }
         return found
     }
 
@@ -177,7 +175,9 @@ extension Operation {
         let words = path.split(separator: "/").filter { $0 != "api" || traits.kind == .status }.map { part in
             String(part.filter { $0.isLetter || $0.isNumber || $0 == "_" || $0 == "-" })
         }
-        return ([method.rawValue.lowercased()] + words).joined(separator: "_")
+        // A page may have the path of an API route without `/api`.
+        let suffix = statuses.contains { $0.mediaType == "text/html" } ? ["page"] : []
+        return ([method.rawValue.lowercased()] + words + suffix).joined(separator: "_")
     }
 }
 

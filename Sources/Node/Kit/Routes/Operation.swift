@@ -7,13 +7,19 @@ package struct Tag: Sendable {
     package let name: String
     /// The value of the label `route` in metrics.
     package let label: String
-    /// Whether `Hypha-Agent` and `?agent=` name the caller on these routes.
+    /// Whether `Hypha-Agent` names the caller on these routes.
     package let readsAgent: Bool
+    /// Whether `?agent=` may replace that header, because the clients of these routes are configured with only a URL.
+    package let readsAgentQuery: Bool
     package let dialect: Dialect
 
     /// The label is the name in lower case by default.
-    package init(_ name: String, label: String? = nil, readsAgent: Bool = true, dialect: Dialect = .standard) {
-        (self.name, self.label, self.readsAgent, self.dialect) = (name, label ?? name.lowercased(), readsAgent, dialect)
+    package init(
+        _ name: String, label: String? = nil, readsAgent: Bool = true, readsAgentQuery: Bool = false,
+        dialect: Dialect = .standard
+    ) {
+        (self.name, self.label, self.dialect) = (name, label ?? name.lowercased(), dialect)
+        (self.readsAgent, self.readsAgentQuery) = (readsAgent, readsAgentQuery)
     }
 }
 
@@ -82,8 +88,6 @@ package struct Operation: Sendable {
     package let traits: RequestTraits
     package let parameters: [Parameter]
     package var body: Body?
-    /// The length of the names of free-form fields in the body, if the handler limits it.
-    package var fieldNameLength: ClosedRange<Int>?
     package var statuses: [Status]
     /// The names of `Reference.headers` that its responses have besides those of all routes of its kind.
     package var headers: [String] = []

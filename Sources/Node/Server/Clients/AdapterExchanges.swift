@@ -209,7 +209,7 @@ final class AdapterExchanges: LoopPart {
         var claim = exchange.claim
         if routed.endpoint?.operation.tag.readsAgent != true {
             claim.agent = nil
-        } else if let agent = claim.agent ?? routed.parameters.query["agent"].map({ Name($0) }) {
+        } else if let agent = claim.agent {
             guard (1...Name.maximumBytes).contains(agent.text.utf8.count), CombiningMarks.areFew(in: agent.text) else {
                 throw Refusal(message: "Hypha-Agent: expected an agent's id, 1 to 1024 bytes")
             }

@@ -102,7 +102,7 @@ extension Access {
 
         static let fields: [JSONField<Self>] = [
             .computed("subject", \.caller.subject, .optional(.text), "The caller's name; null without a credential."),
-            .computed("agent", \.caller.agent, .optional(.anyName), "The agent that it acts as."),
+            .computed("agent_id", \.caller.agent, .optional(.anyName), "The agent that it acts as."),
             .computed(
                 "grants", { $0.caller.grants?.all.map(\.description) ?? ["everything"] }, .list(of: .text),
                 "`everything`, or each grant."),

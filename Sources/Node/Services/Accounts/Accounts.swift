@@ -101,7 +101,7 @@ package struct Accounts: Service {
         var agent: Name = "", entry = Entry()
 
         static let fields: [JSONField<Self>] = [
-            .required("agentId", \.agent, .anyName), .inline(\.entry),
+            .required("agent_id", \.agent, .anyName), .inline(\.entry),
         ]
     }
 

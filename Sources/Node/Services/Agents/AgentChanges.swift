@@ -48,10 +48,11 @@ package struct AgentChanges {
         return isGateway
     }
 
-    /// Writes a field that holds one value.
+    /// Writes a field that holds one value. Null removes it.
     package mutating func set(_ field: AgentField, _ value: JSONValue) {
-        let value = value.encoded()
-        if view?.value(field) != value { list.append(.set(field: field.name(), value: value)) }
+        let value = value == .null ? nil : value.encoded()
+        guard view?.value(field) != value else { return }
+        list.append(value.map { .set(field: field.name(), value: $0) } ?? .unset(field: field.name()))
     }
 
     /// Replaces the elements of a set.
@@ -59,8 +60,14 @@ package struct AgentChanges {
         replace(field, with: names.map { ($0, AgentView.isMember) })
     }
 
+    /// Replaces the capabilities. If several have the same name, the first is kept.
+    package mutating func replace(capabilities: [AgentCapability]) {
+        var seen: Set<Name> = []
+        replace(.capability, with: capabilities.filter { seen.insert($0.name).inserted }.map { ($0.name, $0.stored) })
+    }
+
     /// Replaces the elements of a set or the fields of an object.
-    package mutating func replace(_ field: AgentField, with new: [AgentView.Member]) {
+    private mutating func replace(_ field: AgentField, with new: [AgentView.Member]) {
         let (old, kept) = (known(field), Set(new.map(\.name)))
         for (name, _) in view?[field] ?? [] where !kept.contains(name) {
             list.append(.unset(field: field.name(name)))
@@ -75,7 +82,7 @@ package struct AgentChanges {
         _ field: AgentField, with new: Fields, in name: String
     ) throws(NodeError) {
         let members = new.filter { $0.value != .null }
-        try Self.check(members, count: members.count, name)
+        try Self.check(count: members.count, name)
         replace(field, with: members.map { ($0.key, $0.value.encoded()) })
     }
 
@@ -99,54 +106,20 @@ package struct AgentChanges {
                 if value != new { list.append(.set(field: field.name(key), value: new)) }
             }
         }
-        try Self.check(patch, count: count, name)
+        try Self.check(count: count, name)
     }
 
     private func known(_ field: AgentField) -> [Name: [UInt8]] {
         Dictionary((view?[field] ?? []).map { ($0.name, $0.value) }) { _, last in last }
     }
 
-    private static func check(
-        _ members: Fields, count: Int, _ name: String
-    ) throws(NodeError) {
-        guard count <= maximumMembers else {
-            throw .invalid("\(name): may have at most \(maximumMembers) members; put more inside one of them")
-        }
-        for (key, _) in members where !(1...Name.maximumBytes).contains(key.text.utf8.count) {
-            throw .invalid("\(name): names of members have 1 to \(Name.maximumBytes) bytes")
-        }
+    private static func check(count: Int, _ name: String) throws(NodeError) {
+        guard count > maximumMembers else { return }
+        throw .invalid("\(name): may have at most \(maximumMembers) members; put more inside one of them")
     }
 }
 
-/// A capability is a string, or an object that contains its name and is stored unchanged.
-package enum AgentCapability {
-    /// The fields that may hold a capability's name. The first one present wins.
-    private static let nameKeys = ["name", "capability", "task_name", "taskName", "id"]
-
-    /// The name of a capability; nil if it has none.
-    package static func name(of value: JSONValue) -> Name? {
-        (value.string ?? nameKeys.lazy.compactMap { value[$0]?.string }.first).map { Name($0) }
-    }
-
-    /// The value of a capability's field.
-    package static func stored(_ value: JSONValue) -> [UInt8] {
-        value.string == nil ? value.encoded() : AgentView.isMember
-    }
-
-    /// The capabilities in a request. If several have the same name, the first is kept.
-    package static let list = JSONType<[AgentView.Member]>.list(of: element, count: 0...AgentChanges.maximumSetMembers)
-        .converting(
-            read: { all -> [AgentView.Member] in
-                var seen: Set<Name> = []
-                return all.filter { seen.insert($0.name).inserted }
-            }, write: { $0 })
-
-    private static let element = JSONType<Either<Name, JSONValue>>.either(.name, .object(namedBy: nameKeys)).converting(
-        read: { given -> AgentView.Member in
-            switch given {
-            case .first(let name): (name, AgentView.isMember)
-            case .second(let description): (name(of: description) ?? "", description.encoded())
-            }
-        },
-        write: { $0.value == AgentView.isMember ? .first($0.name) : .second(Encoded<JSONValue>(bytes: $0.value).json) })
+extension JSONType<AgentChanges.Fields> {
+    /// An object whose fields can be stored in an agent's document.
+    package static let freeFields = Self.entries(of: .json, keyBytes: 1...Name.maximumBytes)
 }

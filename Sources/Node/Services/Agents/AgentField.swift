@@ -6,17 +6,17 @@ import JSON
 ///
 /// | field | value |
 /// |---|---|
-/// | `status` | a string |
+/// | `status`, `type`, `description` | a string |
 /// | `activity/<x>`, `room/<x>`, `resource/<x>` | `true`: `<x>` is in the set |
-/// | `capability/<x>` | `true`, or the capability as its agent described it |
-/// | `profile/<key>`, `extra/<key>`, `metadata/<key>` | any value |
-/// | `type`, `description` | strings from the registration |
+/// | `capability/<x>` | `true`, or a `DescribedCapability` |
+/// | `profile/<key>`, `metadata/<key>` | any value |
+/// | `price` | a number of credits |
 /// | (`definition`) | the object that an adapter registered: the agent's name, ordered capabilities and events |
 /// | `registered`, `heartbeat`, `last_seen` | milliseconds since the Unix epoch |
 /// | `updated` | `true`, written with changes that only remove fields, because a removed field has no timestamp |
 package enum AgentField: CaseIterable, Sendable {
-    case status, type, description, definition, registered, heartbeat, lastSeen, updated
-    case activity, room, resource, capability, profile, extra, metadata
+    case status, type, description, price, definition, registered, heartbeat, lastSeen, updated
+    case activity, room, resource, capability, profile, metadata
 
     /// The field's name, or its prefix including the trailing slash.
     private var word: StaticString {
@@ -24,6 +24,7 @@ package enum AgentField: CaseIterable, Sendable {
         case .status: "status"
         case .type: "type"
         case .description: "description"
+        case .price: "price"
         case .definition: "definition"
         case .registered: "registered"
         case .heartbeat: "heartbeat"
@@ -34,7 +35,6 @@ package enum AgentField: CaseIterable, Sendable {
         case .resource: SkillField.resource
         case .capability: SkillField.capability
         case .profile: "profile/"
-        case .extra: "extra/"
         case .metadata: "metadata/"
         }
     }

@@ -83,7 +83,7 @@ struct AgentIndex: Sendable {
                 // Most capabilities are plain names, with the value `true`.
                 guard value.byteCount > AgentView.isMember.count, let capability = try? JSONValue(value) else { return }
                 var events = AgentEvents()
-                events.add(capability: capability)
+                events.add(capability: capability["metadata"] ?? .null)
                 add(events)
             case .definition:
                 guard let definition = try? JSONValue(value) else { return }
@@ -93,7 +93,7 @@ struct AgentIndex: Sendable {
                 guard let name = definition["name"]?.string.map({ Name($0) }) else { return }
                 for name in [name, AgentEvents.unversioned(name)] { add(.label, name.bytes) }
             case .registered, .heartbeat: aliveMs = max(aliveMs, value.jsonNumber ?? 0)
-            case .description, .lastSeen, .updated, .activity, .room, .profile, .extra, .metadata: break
+            case .description, .price, .lastSeen, .updated, .activity, .room, .profile, .metadata: break
             }
         }
         guard created != nil || entries.index(of: key.span.bytes) != nil else { return }

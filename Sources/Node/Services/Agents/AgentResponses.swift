@@ -28,17 +28,22 @@ struct Manifest: JSONView {
     static let schemaName: String? = "Manifest"
     static let fields: [JSONField<Self>] = [
         .computed("agent_id", \.agent.id, .anyName), .computed("status", \.agent.status, .text),
+        .computed("agent_type", { $0.agent.text(.type) }, .optional(.text)),
+        .computed("description", { $0.agent.text(.description) }, .optional(.text)),
+        .computed("price", { $0.agent.number(.price) }, .optional(.count)),
         .computed("current_activities", { $0.agent.names(.activity) }, .list(of: .anyName)),
         .computed("room_participation", \.rooms, .list(of: .anyName)),
         .computed("available_resources", { $0.agent.names(.resource) }, .list(of: .anyName)),
         .computed("capabilities", \.agent.capabilities, .record),
         .computed("public_profile", { $0.agent[.profile] }, .members),
+        .computed("metadata", { $0.agent[.metadata] }, .members),
         .computed(
             "online_status", \.profile.online, .oneOf(["online", "offline"]), "Whether it is connected to any node."),
-        .computed("last_seen", \.lastSeenMs, .optional(.time)),
+        .computed(
+            "last_seen_at", \.lastSeenMs, .optional(.time), "Its last heartbeat, or the end of its last session."),
         .computed("current_focus", \.focus, .optional(.anyName), "The dialogue that it attends to."),
         .computed("reputation", \.profile.reputation, .integer, "Its merits less its faults."),
-        .rest(encoded: { $0.agent[.extra] }), .computed("last_updated", \.agent.updatedMs, .time),
+        .computed("updated_at", \.agent.updatedMs, .time),
     ]
 
     /// `chats` are the agent's chats. They are listed as rooms, in addition to the stored rooms.
@@ -48,37 +53,20 @@ struct Manifest: JSONView {
     }
 }
 
-struct Registration: JSONView {
-    let agent: AgentView, isOffline: Bool, messages: Int
+/// An agent, as a manifest or in an adapter's shape, and its workload.
+package struct Load<Agent: JSONView>: JSONView {
+    let agent: Agent, tasks: Int, waiting: Int
 
-    static let schemaName: String? = "Registration"
-    static let fields: [JSONField<Self>] = [
-        .computed("name", \.agent.id, .anyName), .computed("agent_type", { $0.agent.text(.type) }, .optional(.text)),
-        .computed("capabilities", \.agent.capabilities, .record),
-        .computed(
-            "status", { $0.isOffline ? "offline" : $0.agent.status }, .text,
-            "`offline` after 300 s without a heartbeat or a session."),
-        .computed("description", { $0.agent.text(.description) }, .optional(.text)).omittingNull,
-        .computed("metadata", { $0.agent[.metadata] }, .members),
-        .computed("registered_at", { $0.agent.number(.registered) ?? $0.agent.createdMs }, .time),
-        .computed("last_heartbeat", \.agent.aliveMs, .time),
-        .computed("message_count", \.messages, .count, "The direct messages from and to it that this node has read."),
-    ]
-}
-
-/// An agent and its workload.
-struct Load: JSONView {
-    let registration: Registration, tasks: Int, waiting: Int
-
-    static let schemaName: String? = "Load"
-    static let fields: [JSONField<Self>] = [
-        .inline(computed: \.registration), .computed("claimed_tasks", \.tasks, .count),
-        .computed("waiting_messages", \.waiting, .count),
-    ]
+    package static var fields: [JSONField<Self>] {
+        [
+            .inline(computed: { $0.agent }), .computed("claimed_tasks", { $0.tasks }, .count),
+            .computed("waiting_messages", { $0.waiting }, .count),
+        ]
+    }
 }
 
 extension JSONType<[AgentView.Member]> {
     /// An object whose stored values are copied without being parsed.
-    fileprivate static let members: Self = JSONType<[(key: Name, value: Encoded<JSONValue>)]>.entries(of: .record)
+    package static let members: Self = JSONType<[(key: Name, value: Encoded<JSONValue>)]>.entries(of: .record)
         .converting(read: { $0.map { (name: $0, value: $1.bytes) } }, write: { $0.map { ($0, Encoded(bytes: $1)) } })
 }

@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import JSON
 
-/// An agent as its document describes it. Shown as a manifest, a registration or a public profile.
+/// An agent as its document describes it. Shown as a manifest or a public profile, and by adapters.
 package struct AgentView: Sendable {
     /// An element of a set or a field of an object, with its value as JSON. Elements of sets have the value `true`.
     package typealias Member = (name: Name, value: [UInt8])
@@ -11,7 +11,7 @@ package struct AgentView: Sendable {
     static let isMember = Array("true".utf8)
 
     package let id: Name
-    let createdMs: UInt64
+    package let createdMs: UInt64
     /// When the agent was last changed, in milliseconds since the Unix epoch. Heartbeats do not count.
     let updatedMs: UInt64
     private let values: [AgentField: [UInt8]]
@@ -39,7 +39,7 @@ package struct AgentView: Sendable {
     }
 
     /// - Throws: 404 for an agent that was never introduced.
-    init(existing id: Name, _ tx: borrowing Transaction) throws(NodeError) {
+    package init(existing id: Name, _ tx: borrowing Transaction) throws(NodeError) {
         guard let view = AgentView(id, tx.documents) else { throw .unknownAgent(id) }
         self = view
     }
@@ -54,14 +54,14 @@ package struct AgentView: Sendable {
     package func text(_ field: AgentField) -> String? {
         values[field].flatMap { $0.span.bytes.jsonText }.map { String(decoding: $0, as: UTF8.self) }
     }
-    func number(_ field: AgentField) -> UInt64? { values[field].flatMap { $0.span.bytes.jsonNumber } }
+    package func number(_ field: AgentField) -> UInt64? { values[field].flatMap { $0.span.bytes.jsonNumber } }
 
     /// The cost of reading and rendering the agent, in meter steps.
     var steps: Int { members.values.reduce(20) { $0 + 8 * $1.count } }
 
     package var status: String { text(.status) ?? Self.defaultStatus }
     /// When the agent was last known to be alive: its latest introduction, registration or heartbeat.
-    var aliveMs: UInt64 { max(number(.registered) ?? 0, number(.heartbeat) ?? 0, createdMs) }
+    package var aliveMs: UInt64 { max(number(.registered) ?? 0, number(.heartbeat) ?? 0, createdMs) }
 
     func onlineStatus(_ tx: borrowing Transaction) -> String {
         tx.clients.presence.isOnline(id, now: tx.now) ? "online" : "offline"
@@ -70,7 +70,7 @@ package struct AgentView: Sendable {
     func names(_ field: AgentField) -> [Name] { self[field].map(\.name) }
 
     /// Each capability as its agent has described it, or else its name.
-    var capabilities: [Encoded<JSONValue>] {
+    package var capabilities: [Encoded<AgentCapability>] {
         self[.capability].map { Encoded(bytes: $1 == Self.isMember ? $0.encoded() : $1) }
     }
 }

@@ -6,46 +6,28 @@ import Kit
 /// The input of `PUT` and `PATCH` on a manifest. In a double optional, the outer nil means that the field is absent,
 /// and the inner nil that it is null.
 struct ManifestDraft: JSONRecord {
-    var path = AgentPath(), status: String?
-    var activities: [Name]??, rooms: [Name]??, resources: [Name]??, capabilities: [AgentView.Member]??
-    var profile: AgentChanges.Fields??, extra: AgentChanges.Fields = [], ignored: JSONValue?
+    var path = AgentPath(), status: String?, type: String??, description: String??, price: Int??
+    var activities: [Name]??, rooms: [Name]??, resources: [Name]??, capabilities: [AgentCapability]??
+    var profile: AgentChanges.Fields??, metadata: AgentChanges.Fields??
 
     private static let status = JSONType<String>.shortText.converting(
         read: { Optional($0) }, write: { $0 ?? AgentView.defaultStatus })
     private static let names = JSONType<[Name]??>.optional(
         .nullable(.distinct(.name, count: 0...AgentChanges.maximumSetMembers)))
-    static let fields: [JSONField<Self>] =
-        [
-            .inline(\.path),
-            .field(
-                "status", \.status, status, "Any text. A patch cannot remove it."
-            ).refusingNull,
-            .field("current_activities", \.activities, names), .field("room_participation", \.rooms, names),
-            .field("available_resources", \.resources, names),
-            .field("capabilities", \.capabilities, .optional(.nullable(AgentCapability.list))),
-            .field("public_profile", \.profile, .optional(.nullable(.freeFields))), .rest(\.extra),
-        ] + JSONField.readOnly(\.ignored)
 
-    /// `agent_id` may repeat the path. It is not declared, because a schema cannot express that.
-    mutating func validate() throws(NodeError) {
-        guard let index = extra.firstIndex(where: { $0.key == "agent_id" }) else { return }
-        let named = extra.remove(at: index).value
-        guard named != .null, named != .name(path.agent) else { return }
-        throw .invalid(field: "agent_id", "the path names \(path.agent.shown); leave it out, or name the same agent")
-    }
-}
-
-extension JSONField {
-    /// The manifest fields that the node sets, plus the read-only fields in `more`.
-    static func readOnly(_ ignored: Path<JSONValue?>, also more: [String] = []) -> [Self] {
-        (["last_updated", "online_status", "last_seen", "current_focus", "reputation"] + more).map {
-            field($0, ignored, .optional(.json), "Read-only. It is ignored, so that a client can send back a response.")
-        }
-    }
-}
-
-extension JSONType<AgentChanges.Fields> {
-    static let freeFields = Self.entries(of: .json, keyBytes: 1...Name.maximumBytes)
+    static let requestSchemaName: String? = "ManifestDraft"
+    static let computedFields = Manifest.fieldNames.filter { !fieldNames.contains($0) }
+    static let fields: [JSONField<Self>] = [
+        .inline(\.path), .field("status", \.status, status, "Any text. A patch cannot remove it.").refusingNull,
+        .field("agent_type", \.type, .optional(.nullable(.shortText))),
+        .field("description", \.description, .optional(.nullable(.text))),
+        .field("price", \.price, .optional(.nullable(.count)), "The credits that it charges for a task."),
+        .field("current_activities", \.activities, names), .field("room_participation", \.rooms, names),
+        .field("available_resources", \.resources, names),
+        .field("capabilities", \.capabilities, .optional(.nullable(AgentCapability.list))),
+        .field("public_profile", \.profile, .optional(.nullable(.freeFields)), "Free-form data for its public page."),
+        .field("metadata", \.metadata, .optional(.nullable(.freeFields)), "Other free-form data."),
+    ]
 }
 
 /// Manifests: `PUT` replaces one, `PATCH` changes the fields that it names.
@@ -64,6 +46,9 @@ extension Agents {
         if let status = draft.status ?? (isPatch ? nil : AgentView.defaultStatus) {
             changes.set(.status, .string(status))
         }
+        if !isPatch || draft.type != nil { changes.set(.type, .optional(draft.type ?? nil)) }
+        if !isPatch || draft.description != nil { changes.set(.description, .optional(draft.description ?? nil)) }
+        if !isPatch || draft.price != nil { changes.set(.price, (draft.price ?? nil).map { .number($0) } ?? .null) }
         if let set = value(draft.activities, or: []) { changes.replace(.activity, with: set) }
         let chats = try tx.with(Chats.self) { $0.chats(of: agent, $1) }
         if let set = value(draft.rooms, or: []) {
@@ -72,17 +57,14 @@ extension Agents {
             changes.replace(.room, with: set.filter { !shown.contains($0) })
         }
         if let set = value(draft.resources, or: []) { changes.replace(.resource, with: set) }
-        // Capabilities also belong to the registry, so a manifest without them leaves them unchanged.
-        if let set = draft.capabilities { changes.replace(.capability, with: set ?? []) }
-        if isPatch, case let patch?? = draft.profile {
-            try changes.merge(.profile, with: patch, in: "public_profile")
-        } else if let profile = value(draft.profile, or: []) {
-            try changes.replace(.profile, with: profile, in: "public_profile")
-        }
-        if isPatch {
-            try changes.merge(.extra, with: draft.extra, in: "the manifest")
-        } else {
-            try changes.replace(.extra, with: draft.extra, in: "the manifest")
+        if let set = value(draft.capabilities, or: []) { changes.replace(capabilities: set) }
+        let objects = [(AgentField.profile, draft.profile, "public_profile"), (.metadata, draft.metadata, "metadata")]
+        for (field, given, name) in objects {
+            if isPatch, case let patch?? = given {
+                try changes.merge(field, with: patch, in: name)
+            } else if let object = value(given, or: []) {
+                try changes.replace(field, with: object, in: name)
+            }
         }
         let (view, reply) = try write(changes, by: tx.caller, &tx)
         return .with(reply, Manifest(view, chats: chats, tx))

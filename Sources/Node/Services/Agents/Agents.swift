@@ -5,14 +5,14 @@ import JSON
 import Kit
 
 /// Agents (docs/guides/agents.md): clients that introduced themselves. An agent is one document, `agent/<id>`, which is
-/// shown as a manifest, as a registration and as a public profile.
+/// shown as a manifest and as a public profile.
 package struct Agents: Service {
     package static let declarations = Declarations(
         reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered"])],
         reports: [Report("AgentLifecycle", on: .agent), Report("AgentStatusUpdates", on: .agent)])
 
     /// The minimum interval between stored heartbeats. Each one is an entry in the log of every node.
-    static let signsOfLifeEveryMs: UInt64 = 10_000
+    package static let signsOfLifeEveryMs: UInt64 = 10_000
 
     /// The size limit of an agent's document. Most requests about an agent read all of it.
     private static let maximumBytes = 4 << 20
@@ -104,13 +104,13 @@ package struct Agents: Service {
             throw NodeError(
                 status: 507,
                 message: "there are \(AgentIndex.maximum) agents already; retire those that nobody needs with DELETE "
-                    + "/api/manifests/{agent_id}")
+                    + "/api/agents/{agent_id}")
         }
         let reply = Reply(status: 201, stamp: try tx.create(name, list))
         let view = try AgentView(existing: agent, tx)
         // A new agent is in no chat.
         let manifest = Manifest(view, chats: [], tx).encoded()
-        var fields: [(key: String, value: JSONValue)] = [("agentId", .name(agent))]
+        var fields: [(key: String, value: JSONValue)] = [("agent_id", .name(agent))]
         // The event nests the manifest two levels deeper. If it were rejected, the agent would not be announced.
         if manifest.count <= Self.maximumPublishedBytes, let manifest = try? JSONValue(manifest),
             manifest.isNested(atMost: JSONScanner.maximumDepth - 2)
@@ -130,6 +130,7 @@ package struct Agents: Service {
     @discardableResult
     package func retire(_ agent: Name, by caller: Caller, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp
     {
+        try caller.check(is: agent)
         try tx.agents.check(agent)
         try tx.with(Chats.self) { try $0.retire(agent, &$1) }
         let attention = DocumentKind.attention.name(agent)
@@ -137,7 +138,7 @@ package struct Agents: Service {
         let stamp = try tx.put(DocumentKind.agent.name(agent), [.remove])
         try tx.publish(
             topic: "AgentLifecycle", "AgentRetired", source: caller.agent ?? agent,
-            ["agentId": .name(agent), "by": .optional(caller.agent?.text)] as JSONValue)
+            ["agent_id": .name(agent), "by": .optional(caller.agent?.text)] as JSONValue)
         return stamp
     }
 
@@ -157,41 +158,14 @@ package struct Agents: Service {
         guard let name, !found.contains(name) else { return found }
         return (found + [name]).sorted()
     }
-
-    static let maximumListed = 1_000
-
-    /// The sorted ids of the agents that have all the given terms. The index must be up to date.
-    func find(
-        _ terms: [(AgentTerm, Name?)], after: Name?, atMost limit: Int,
-        where isWanted: (UInt32) -> Bool = { _ in true }
-    ) -> [Name] {
-        let limit = min(limit, Self.maximumListed)
-        var found: [Name] = []
-        index.find(terms, after: after) { number in
-            if isWanted(number) { found.append(index.id(number)) }
-            return found.count < limit
-        }
-        return found
-    }
-
-    /// Lists the given agents, omitting those that the caller may not read.
-    func list<Item>(
-        _ ids: [Name], _ tx: inout Transaction, _ item: (AgentView, inout Transaction) throws -> Item
-    ) throws(NodeError) -> Response<[Item]> {
-        try .list(ids, tx.meter, atMost: Paging.maximumBulkBytes) { id in
-            guard tx.may(.read, .agent, id), let view = AgentView(id, tx.documents) else { return nil }
-            tx.meter.charge(steps: view.steps)
-            return try item(view, &tx)
-        }
-    }
 }
 
 extension AgentView {
     /// Publishes the agent's status and focus.
     func publishStatus(before: String, by caller: Caller, _ tx: inout Transaction) throws(NodeError) {
         let data: JSONValue = [
-            "agentId": .name(id), "newStatus": .string(status), "oldStatus": .string(before),
-            "currentFocus": .optional(AttentionQueue.focus(of: id, tx)?.text),
+            "agent_id": .name(id), "new_status": .string(status), "old_status": .string(before),
+            "current_focus": .optional(AttentionQueue.focus(of: id, tx)?.text),
         ]
         try tx.publish(topic: "AgentStatusUpdates", "AgentStatusUpdated", source: caller.agent ?? id, data)
     }
@@ -199,12 +173,12 @@ extension AgentView {
 
 extension Caller {
     /// Throws if the caller is an agent other than `agent`.
-    func check(is agent: Name) throws(NodeError) {
+    package func check(is agent: Name) throws(NodeError) {
         guard let caller = self.agent, caller != agent else { return }
         throw NodeError(
             status: 403,
             message:
                 "\(caller.shown) asks about what belongs to \(agent.shown); only that agent itself may, and operators, "
-                + "whose requests name no agent (no Hypha-Agent, no ?agent=)")
+                + "whose requests name no agent (no Hypha-Agent)")
     }
 }

@@ -33,7 +33,7 @@ extension Attention {
             .post, "/api/agents/{agent_id}/attention/next", "Turn to the most urgent of the other dialogues",
             about: """
                 Saves the `state` of the dialogue that the agent leaves, and returns that of the next one. Published as \
-                `AgentStatusUpdated` with `currentFocus`.
+                `AgentStatusUpdated` with `current_focus`.
                 """,
             tag: tag, needs: owner,
             statuses: [
@@ -65,8 +65,8 @@ struct DialogueDraft: JSONRecord {
     static let fields: [JSONField<Self>] = [
         .inline(\.path), .field("importance", \.importance, .optional(.nullable(.number(0...10))), "5 by default."),
         .field("relation", \.relation, .optional(.nullable(.number(0...1))), "0.5 by default."),
-        .field("deadline", \.deadlineMs, .optional(.nullable(.time))),
-        .field("last_interaction", \.lastMs, .optional(.time)),
+        .field("deadline_at", \.deadlineMs, .optional(.nullable(.time))),
+        .field("last_interaction_at", \.lastMs, .optional(.time)),
         .field("state", \.state, .optional(.json)),
     ]
 }
@@ -85,9 +85,9 @@ struct DialogueView: JSONView {
         .computed("dialogue_id", \.dialogue.id, .anyName),
         // More digits would only be noise.
         .computed("priority", { Double(Int($0.priority * 1_000 + 0.5)) / 1_000 }, .number(0...10)),
-        .computed("last_interaction", \.dialogue.lastMs, .time),
+        .computed("last_interaction_at", \.dialogue.lastMs, .time),
         .computed("importance", \.dialogue.importance, .number(0...10)),
-        .computed("deadline", \.dialogue.deadlineMs, .optional(.time)),
+        .computed("deadline_at", \.dialogue.deadlineMs, .optional(.time)),
         .computed("relation", \.dialogue.relation, .number(0...1)),
         .computed("unread", \.unread, .optional(.count), "For a chat: the messages that the agent has not read.")
             .omittingNull,
@@ -103,6 +103,6 @@ struct AttentionView: JSONView {
         .computed("agent_id", \.agent, .anyName), .computed("current_focus", \.queue.focus?.id, .optional(.anyName)),
         .computed("dialogue", \.focused, .optional(.nullable(.record))),
         .computed("attention_queue", \.dialogues, .record),
-        .computed("last_updated", \.queue.updatedMs, .optional(.time)),
+        .computed("updated_at", \.queue.updatedMs, .optional(.time)),
     ]
 }

@@ -3,6 +3,35 @@ import Engine
 import JSON
 import Kit
 
+/// A capability in a manifest: a name, or a record that describes it.
+package typealias AgentCapability = Either<Name, DescribedCapability>
+
+package struct DescribedCapability: JSONRecord {
+    package var name: Name = "", description: String?, metadata: JSONValue?
+
+    package static let schemaName: String? = "DescribedCapability"
+    package static let fields: [JSONField<Self>] = [
+        .required("name", \.name, .name), .field("description", \.description, .optional(.text)).omittingNull,
+        .field("metadata", \.metadata, .optional(.object), "Free-form data.").omittingNull,
+    ]
+
+    package init() {}
+}
+
+extension AgentCapability {
+    package static let list = JSONType<[Self]>.list(of: .record, count: 0...AgentChanges.maximumSetMembers)
+
+    package var name: Name {
+        switch self {
+        case .first(let name): name
+        case .second(let described): described.name
+        }
+    }
+
+    /// The value of its field in the agent's document.
+    package var stored: [UInt8] { if case .second = self { encoded() } else { AgentView.isMember } }
+}
+
 struct Capability: JSONView {
     let name: Name, description: String?, includes: [Name], includedIn: [Name], agents: [Name]
 
@@ -27,21 +56,29 @@ struct CapabilityRelations: JSONRecord {
 /// Capabilities and their inclusion relations. If "translation" is declared to include "translation.de", every agent
 /// with the first capability also has the second.
 extension Agents {
+    static let maximumListed = 1_000
     private static let maximumRelations = 10_000
     /// The maximum number of agents listed with a capability.
     private static let maximumShown = 100
 
     /// The sorted ids of the agents that have all the given terms, and either the capability or one that includes it.
+    /// The index must be up to date.
     func find(
-        _ terms: [(AgentTerm, Name?)], capability: Name?, after: Name?, atMost limit: Int,
+        _ terms: [(AgentTerm, Name?)], capability: Name? = nil, after: Name? = nil, atMost limit: Int,
         _ tx: borrowing Transaction, where isWanted: (UInt32) -> Bool = { _ in true }
     ) -> [Name] {
-        guard let capability else { return find(terms, after: after, atMost: limit, where: isWanted) }
-        let names = tx.agents.capabilities(including: capability)
-        let found = names.flatMap { find(terms + [(.skill, $0)], after: after, atMost: limit, where: isWanted) }
-        tx.meter.charge(steps: 10 * names.count + 8 * found.count)
-        guard names.count > 1 else { return found }
-        return Array(Set(found).sorted().prefix(limit))
+        let limit = min(limit, Self.maximumListed)
+        let names: [Name?] = capability.map { tx.agents.capabilities(including: $0) } ?? [nil]
+        var found: [Name] = []
+        for name in names {
+            let end = found.count + limit
+            index.find(terms + [(.skill, name)], after: after) { number in
+                if isWanted(number) { found.append(index.id(number)) }
+                return found.count < end
+            }
+        }
+        if capability != nil { tx.meter.charge(steps: 10 * names.count + 8 * found.count) }
+        return names.count > 1 ? Array(Set(found).sorted().prefix(limit)) : found
     }
 
     mutating func listCapabilities(
@@ -62,7 +99,7 @@ extension Agents {
         for name in names.filter({ name in page.after.map { $0 < name } ?? true }).sorted() {
             guard shown.count < min(page.limit, Self.maximumListed) else { break }
             if !seesAll, !shared.contains(name) {
-                let agents = find([(.skill, name)], after: nil, atMost: Self.maximumShown)
+                let agents = find([(.skill, name)], atMost: Self.maximumShown, tx)
                 guard agents.contains(where: { tx.caller.may(.read, .agent, $0) }) else { continue }
             }
             shown.append(name)
@@ -71,15 +108,12 @@ extension Agents {
     }
 
     private func capability(_ name: Name, _ included: [Name], _ tx: borrowing Transaction) -> Capability {
-        let agents = find([], capability: name, after: nil, atMost: Self.maximumShown, tx).filter {
-            tx.may(.read, .agent, $0)
-        }
+        let agents = find([], capability: name, atMost: Self.maximumShown, tx).filter { tx.may(.read, .agent, $0) }
         // Use a description from one of the agents, if there is any.
         var about: String?
         let slice = tx.meter.slice()
         for agent in agents where about == nil {
-            let value = tx.documents.value(
-                of: "\(SkillField.capability)\(name)", in: DocumentKind.agent.name(agent))
+            let value = tx.documents.value(of: AgentField.capability.name(name), in: DocumentKind.agent.name(agent))
             guard let value, !tx.meter.isOver(slice) else { continue }
             about = tx.meter.parse(value.span.bytes)?["description"]?.string
         }

@@ -1,3 +1,5 @@
+import CRDT
+
 /// A list of agent numbers sorted by agent id. It is split into chunks, so that an insertion moves few elements.
 struct OrderedNumbers: Sendable {
     /// A chunk that grows beyond this size is split.
@@ -15,7 +17,7 @@ struct OrderedNumbers: Sendable {
         // Documents are often read in order, so most numbers belong at the end.
         let isLast = isBefore(last, number)
         let chunk = isLast ? chunks.count - 1 : chunk { isBefore(number, $0) }
-        let at = isLast ? chunks[chunk].count : Self.first(chunks[chunk]) { isBefore(number, $0) }
+        let at = isLast ? chunks[chunk].count : chunks[chunk].partitionPoint { isBefore(number, $0) }
         chunks[chunk].insert(number, at: at)
         guard chunks[chunk].count > Self.maximumChunk else { return }
         // A chunk that is filled in order stays full.
@@ -27,7 +29,7 @@ struct OrderedNumbers: Sendable {
     mutating func remove(_ number: UInt32, _ isBefore: (UInt32, UInt32) -> Bool) {
         guard !chunks.isEmpty else { return }
         let chunk = chunk { !isBefore($0, number) }
-        let at = Self.first(chunks[chunk]) { !isBefore($0, number) }
+        let at = chunks[chunk].partitionPoint { !isBefore($0, number) }
         guard at < chunks[chunk].count, chunks[chunk][at] == number else { return }
         chunks[chunk].remove(at: at)
         count -= 1
@@ -38,7 +40,7 @@ struct OrderedNumbers: Sendable {
     func forEach(from isReached: (UInt32) -> Bool, _ body: (UInt32) -> Bool) {
         guard !chunks.isEmpty else { return }
         let start = chunk(isReached)
-        var at = Self.first(chunks[start], where: isReached)
+        var at = chunks[start].partitionPoint(isReached)
         for chunk in chunks[start...] {
             guard chunk[at...].allSatisfy(body) else { return }
             at = 0
@@ -47,21 +49,6 @@ struct OrderedNumbers: Sendable {
 
     /// The first chunk for whose last number the condition holds; the last chunk if there is none.
     private func chunk(_ holds: (UInt32) -> Bool) -> Int {
-        Self.partition(0..<chunks.count - 1) { chunks[$0].last.map(holds) ?? false }
-    }
-
-    /// The index of the first number that satisfies the condition. All later numbers must satisfy it too.
-    private static func first(_ chunk: [UInt32], where holds: (UInt32) -> Bool) -> Int {
-        partition(chunk.indices) { holds(chunk[$0]) }
-    }
-
-    /// The first index in a range for which the condition holds, else the end of the range.
-    private static func partition(_ range: Range<Int>, _ holds: (Int) -> Bool) -> Int {
-        var (low, high) = (range.lowerBound, range.upperBound)
-        while low < high {
-            let middle = (low + high) / 2
-            if holds(middle) { high = middle } else { low = middle + 1 }
-        }
-        return low
+        chunks.dropLast().partitionPoint { $0.last.map(holds) ?? false }
     }
 }

@@ -34,9 +34,7 @@ struct ChatQuery: JSONRecord {
     var agent: Name?, before: Name?, limit = Paging.defaultLimit
 
     static let fields: [JSONField<Self>] = [
-        .field(
-            "agent", \.agent, .optional(.name),
-            "Only chats of this agent. Without `Hypha-Agent`, it also names the calling agent."),
+        .field("agent_id", \.agent, .optional(.name), "Only chats of this agent."),
         .field("before", \.before, .optional(.anyName), "Only chats that were created before this one."),
         .limit(\.limit),
     ]
@@ -286,7 +284,7 @@ extension Chats {
         _ tx: inout Transaction
     ) throws(NodeError) {
         var data: [(key: String, value: JSONValue)] = [("chat_id", .name(id)), ("change", .string(change))]
-        if let agent { data.append(("agentId", .name(agent))) }
+        if let agent { data.append(("agent_id", .name(agent))) }
         data.append(("by", .optional(by?.text)))
         try tx.publish(topic: eventsTopic, "ChatUpdated", source: by ?? "operator", JSONValue.object(data + more))
     }

@@ -7,7 +7,7 @@ extension Contexts {
     private static let keyPath = "/api/context/{namespace}/{key}"
     private static let read = Need.read(.context, "{namespace}"), write = Need.write(.context, "{namespace}")
     private static let unknown = "The key does not exist.", changed = "The key does not meet the condition."
-    private static let foreign = "`agent_name` is not the caller's agent.", tooLong = "The value exceeds 512 KiB."
+    private static let foreign = "`agent_id` is not the caller's agent.", tooLong = "The value exceeds 512 KiB."
 
     private static let ifConditional = Coordination<Self, WriteRequest, EntryView> { _, request, tx in
         _ = try request.write.writer(tx)

@@ -72,7 +72,7 @@ extension Contexts {
         var value = JSONValue.null, agent: Name?, atMs: UInt64 = 0, untilMs: UInt64?
 
         static let fields: [JSONField<Self>] = [
-            .required("value", \.value, .json), .field("agent_name", \.agent, .optional(.anyName)),
+            .required("value", \.value, .json), .field("agent_id", \.agent, .optional(.anyName)),
             .field("at", \.atMs, .count), .field("until", \.untilMs, .optional(.count)).omittingNull,
         ]
     }
@@ -86,7 +86,7 @@ extension Contexts {
 
         package static let fields: [JSONField<Self>] = [
             .inline(\.key), .required("value", \.value, .json),
-            .field("agent_name", \.agent, .optional(.name), "The writer. By default the agent in `Hypha-Agent`."),
+            .field("agent_id", \.agent, .optional(.name), "The writer. By default the agent in `Hypha-Agent`."),
             .field(
                 "ttl_ms", \.ttlMs, .optional(.integer(1...maximumTTL)), "The key expires after so many milliseconds."),
         ]
@@ -96,8 +96,8 @@ extension Contexts {
         package init(deleting key: Key) { self.key = key }
 
         func writer(_ tx: borrowing Transaction) throws(NodeError) -> Name? {
-            let writer = try tx.caller.agent(or: agent, "agent_name")
-            if let writer { try check(writer, "agent_name") }
+            let writer = try tx.caller.agent(or: agent, "agent_id")
+            if let writer { try check(writer, "agent_id") }
             return writer
         }
     }
@@ -184,7 +184,7 @@ extension Contexts {
         static let fields: [JSONField<Self>] = [
             .computed("key", \.key, .anyName),
             .computed("value", { $0.hasValue ? .some($0.entry.value) : .none }, .optional(.json)),
-            .computed("agent_name", \.entry.agent, .optional(.anyName)), .computed("updated_at", \.entry.atMs, .time),
+            .computed("agent_id", \.entry.agent, .optional(.anyName)), .computed("updated_at", \.entry.atMs, .time),
             .computed("expires_at", \.entry.untilMs, .optional(.time)).omittingNull,
         ]
     }
@@ -197,7 +197,7 @@ extension Contexts {
             static let fields: [JSONField<Self>] = [
                 .required("action", \.action, .choice), .required("key", \.key, .anyName),
                 .field("old_value", \.old, .json), .field("new_value", \.new, .json),
-                .field("agent_name", \.agent, .optional(.anyName)),
+                .field("agent_id", \.agent, .optional(.anyName)),
             ]
         }
 

@@ -5,7 +5,7 @@ import JSON
 import Kit
 
 /// Shared context (docs/guides/context.md). A namespace is a document, and each key is a field with the value
-/// `{value, agent_name, at}`. Every change is published on the namespace's topic, and these events form its history.
+/// `{value, agent_id, at}`. Every change is published on the namespace's topic, and these events form its history.
 ///
 /// Conditional writes go to the key's coordinator. All other writes run on the node that received the request.
 package struct Contexts: Service {
@@ -175,7 +175,7 @@ package struct Contexts: Service {
         // A record would be rendered and parsed once more, and the values can be large.
         let data: JSONValue = [
             "namespace": .string(key.namespace.text), "action": .string(action.rawValue), "key": .string(key.name.text),
-            "old_value": old ?? .null, "new_value": new, "agent_name": .optional(agent?.text),
+            "old_value": old ?? .null, "new_value": new, "agent_id": .optional(agent?.text),
         ]
         try tx.publish(
             topic: topic(of: key.namespace), "ContextChanged", source: agent ?? Name(tx.settings.name),

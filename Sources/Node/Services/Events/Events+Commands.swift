@@ -164,5 +164,5 @@ private struct Unsubscribe: JSONRecord {
 
 private struct Identify: JSONRecord {
     var agent: Name = ""
-    static let fields: [JSONField<Self>] = [.required("agent", \.agent, .name)]
+    static let fields: [JSONField<Self>] = [.required("agent_id", \.agent, .name)]
 }

@@ -4,7 +4,7 @@ import Kit
 
 extension Mailboxes {
     private static let tag = Tag("Direct messages", label: "bus", readsAgent: false)
-    private static let owner = [Need.act(as: "{agent}")]
+    private static let owner = [Need.act(as: "{agent_id}")]
 
     package static let routes: [Route<Self>] = [
         Route(
@@ -24,7 +24,7 @@ extension Mailboxes {
             return .with(Reply(status: status), Encoded<Message>(bytes: event))
         },
         Route(
-            .post, "/api/bus/mailbox/{agent...}/take", "Take messages",
+            .post, "/api/bus/mailbox/{agent_id...}/take", "Take messages",
             about: """
                 No other client gets them. The highest priority comes first, then the oldest; a response ends at 8 MiB. \
                 With `wait_ms`, an empty mailbox responds when a message arrives or the time is up.
@@ -36,7 +36,7 @@ extension Mailboxes {
             coordinated: coordination()
         ) { (mailboxes, take: Take, tx) in try mailboxes.take(take, &tx) },
         Route(
-            .delete, "/api/bus/mailbox/{agent...}", "Close a mailbox", about: "Its waiting messages are discarded.",
+            .delete, "/api/bus/mailbox/{agent_id...}", "Close a mailbox", about: "Its waiting messages are discarded.",
             tag: tag, needs: owner, statuses: [204: "The mailbox is closed.", 404: "The agent has no mailbox."]
         ) { (mailboxes, path: MailboxPath, tx) in try mailboxes.close(path.agent, &tx) },
         Route(
@@ -86,7 +86,7 @@ private struct MailboxPath: JSONRecord {
     var agent: Name = ""
 
     static let fields: [JSONField<Self>] = [
-        .required("agent", \.agent, .name, "The mailbox's agent. Slashes need no encoding.")
+        .required("agent_id", \.agent, .name, "The mailbox's agent. Slashes need no encoding.")
     ]
 }
 
@@ -117,7 +117,7 @@ private struct TakeCommand: TakeInput {
             throw NodeError(
                 status: 400,
                 message: "say first whose mailbox it is: connect with ?agent=NAME, or send {\"type\":\"identify\","
-                    + "\"agent\":NAME}")
+                    + "\"agent_id\":NAME}")
         }
         guard limit ?? 1 <= tx.settings.mailboxSize else {
             throw .invalid(field: "max", "expected a whole number from 1 to \(tx.settings.mailboxSize)")
@@ -130,7 +130,7 @@ struct MailboxQuery: JSONRecord {
     var agent: Name = "", type: MessageType?
 
     static let fields: [JSONField<Self>] = [
-        .required("agent", \.agent, .name, "The mailbox's agent."), .messageType("type", \.type),
+        .required("agent_id", \.agent, .name, "The mailbox's agent."), .messageType("type", \.type),
     ]
 }
 
@@ -146,7 +146,7 @@ struct HistoryQuery: JSONRecord {
     var agent: Name?, run: Name?, since: String?, limit = Paging.defaultLimit
 
     static let fields: [JSONField<Self>] = [
-        .field("agent", \.agent, .optional(.name), "Only messages that this agent has sent or received."),
+        .field("agent_id", \.agent, .optional(.name), "Only messages that this agent has sent or received."),
         .field("run_id", \.run, .optional(.anyName), "Only messages of this run."),
         .field("since", \.since, .optional(.text), "Only later messages: a message's id, its `stamp`, or a time."),
         .limit(\.limit),
@@ -173,7 +173,7 @@ private struct WaitingCount: JSONView {
     let agent: Name, count: Int, dropped: Int
 
     static let fields: [JSONField<Self>] = [
-        .computed("agent", \.agent, .anyName), .computed("count", \.count, .count),
+        .computed("agent_id", \.agent, .anyName), .computed("count", \.count, .count),
         .computed("dropped", \.dropped, .count, "Messages that were dropped because the mailbox was full."),
     ]
 }

@@ -84,10 +84,10 @@ package struct Mailboxes: Service {
     static func key(of agent: Name) throws(NodeError) -> Name {
         let key = agent.canonical
         guard !key.isEmpty, key.count <= Name.maximumBytes else {
-            throw .badQuery("agent", "expected a name of 1 to \(Name.maximumBytes) bytes")
+            throw .badQuery("agent_id", "expected a name of 1 to \(Name.maximumBytes) bytes")
         }
         guard agent != MailboxIndex.everybody else {
-            throw .badQuery("agent", "\"broadcast\" is the receiver that means everybody, and has no mailbox")
+            throw .badQuery("agent_id", "\"broadcast\" is the receiver that means everybody, and has no mailbox")
         }
         return Name(bytes: key)
     }
@@ -113,7 +113,7 @@ package struct Mailboxes: Service {
             throw NodeError(
                 status: 507,
                 message: "there are \(MailboxIndex.maximum) mailboxes already; close one that nobody needs with DELETE "
-                    + "/api/bus/mailbox/{agent}")
+                    + "/api/bus/mailbox/{agent_id}")
         }
         let time = tx.cluster.uniqueStamp().time
         var changes: [DocumentMap.Change] = [

@@ -24,6 +24,12 @@ struct MessageDraft: EventDraft {
     /// Parses and validates a request body.
     init(_ bytes: RawSpan) throws(NodeError) {
         fields = try MessageFields(bytes)
+        if let unknown = fields.extras.first {
+            throw .unknown(field: JSONText.text(unknown.key, bytes), known: NewMessage.fieldNames)
+        }
+        for field in MessageField.allCases[MessageField.timestamp.rawValue...] where fields[field] != nil {
+            throw .invalid(field: field.word, "is set by the node; leave it out")
+        }
         id = try JSONText.id(fields[.id], bytes)
         sender = try JSONText.nonEmpty(fields[.sender], "sender")
         guard !JSONText.matches(sender, Self.everybody, bytes) else {
@@ -50,13 +56,9 @@ struct MessageDraft: EventDraft {
 
     private static func type(_ value: JSONScanner.Value?, _ bytes: RawSpan) throws(NodeError) -> MessageType {
         guard let value else { throw .invalid(field: "message_type", "required, \(MessageType.expected)") }
-        guard value.kind == .string else {
-            throw .invalid(field: "message_type", "expected \(MessageType.expected), found \(value.kind.phrase)")
-        }
-        if let type = MessageType(value, bytes) { return type }
-        throw .invalid(
-            field: "message_type",
-            "expected \(MessageType.expected), found \"\(JSONText.text(value, bytes).prefix(64))\"")
+        if value.kind == .string, let type = MessageType(value, bytes) { return type }
+        let found = value.kind == .string ? "\"\(JSONText.text(value, bytes).prefix(64))\"" : "\(value.kind.phrase)"
+        throw .invalid(field: "message_type", "expected \(MessageType.expected), found \(found)")
     }
 
     /// Accepts a whole number from 0 to 10 in any JSON notation.
@@ -94,7 +96,6 @@ struct MessageDraft: EventDraft {
         if let metadata { JSONText.compact(metadata, bytes, into: &out) } else { out.append(constant: "{}") }
         out.append(key: "priority")
         out.append(json: Int(priority))
-        out.append(extras: fields.extras, bytes)
         let contentEnd = out.count + 1
         accepted.finish(.message, into: &out)
         return EventView(

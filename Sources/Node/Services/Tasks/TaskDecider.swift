@@ -58,7 +58,7 @@ struct TaskDecider: Sendable {
 
         static let fields =
             ([
-                .computed("agentId", \.agent, .optional(.anyName)), .computed("by", \.by, .optional(.anyName)),
+                .computed("agent_id", \.agent, .optional(.anyName)), .computed("by", \.by, .optional(.anyName)),
                 .computed("token", \.token, .optional(.record)), .computed("attempt", \.attempt, .optional(.count)),
                 .computed("retry_at", { $0.type == "TaskFailed" ? $0.untilMs : nil }, .optional(.time)),
                 .computed("lease_expires_at", { $0.type == "TaskFailed" ? nil : $0.untilMs }, .optional(.time)),

@@ -81,7 +81,7 @@ extension Tasks {
             throw .conflict("\(state.bids.count) agents have bid for task \(task.shown), which is the most")
         }
         let stamp = try tx.set(TaskField.bids[agent], in: task, to: Bid(price: price, note: offer.note, atMs: nowMs))
-        let data: JSONValue = ["task_id": .name(task), "agentId": .name(agent), "price": .number(price)]
+        let data: JSONValue = ["task_id": .name(task), "agent_id": .name(agent), "price": .number(price)]
         try tx.publish(topic: Self.topic, "TaskBid", source: agent, correlation: task, data)
         return .ok(try view(of: task, tx), stamp: stamp)
     }

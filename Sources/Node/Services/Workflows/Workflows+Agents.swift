@@ -74,7 +74,7 @@ extension Workflows {
     static func worker(_ tx: borrowing Transaction) throws(NodeError) -> (session: SessionID, agent: Name) {
         guard let session = tx.call.session, let agent = tx.clients.sessions[session]?.agent else {
             throw .invalid(
-                "say who you are first: {\"type\":\"identify\",\"agent\":\"NAME\"}, or connect with ?agent=NAME")
+                "say who you are first: {\"type\":\"identify\",\"agent_id\":\"NAME\"}, or connect with ?agent=NAME")
         }
         return (session, agent)
     }

@@ -62,9 +62,8 @@ extension Workflows {
     /// The URL of a model gateway, preferably one that is connected to this node.
     package func gatewayURL(_ tx: borrowing Transaction) -> String? {
         guard let (_, agent) = workers.find(Workers.Need(skills: [AgentDirectory.gatewaySkill]), tx) else { return nil }
-        return tx.documents.fields(of: DocumentKind.agent.name(agent)).lazy.compactMap { field in
-            field.name.hasSuffix("url") ? (try? JSONValue(field.value))?.string : nil
-        }.first
+        let url = tx.documents.value(of: "metadata/url", in: DocumentKind.agent.name(agent))
+        return url.flatMap { try? JSONValue($0) }?.string
     }
 
     /// Starts an execution with one step for an agent.

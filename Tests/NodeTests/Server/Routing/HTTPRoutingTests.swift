@@ -31,12 +31,16 @@ struct HTTPRoutingTests {
         #expect(refusal?.status == 405 && refusal?.header?.value == "GET, HEAD, POST, OPTIONS")
     }
 
-    @Test("The caller is the agent of Hypha-Agent, or else of ?agent=; a malformed one is refused")
+    @Test(
+        "The caller is the agent of Hypha-Agent, or else of ?agent= on streams and adapters; a malformed one is refused"
+    )
     func callers() throws {
         #expect(try route("GET", "/api/tasks", headers: "").agent == nil)
-        #expect(try route("GET", "/api/tasks?agent=bob", headers: "").agent == "bob")
-        #expect(
-            try route("GET", "/api/tasks?agent=bob", headers: "Hypha-Agent: team%2Fada\r\n").agent == "team/ada")
+        for path in ["/api/context/plans/watch?agent=bob", "/a2a?agent=bob"] {
+            #expect(try route("GET", path, headers: "").agent == "bob")
+            #expect(try route("GET", path, headers: "Hypha-Agent: team%2Fada\r\n").agent == "team/ada")
+        }
+        #expect(refusal("GET", "/api/tasks?agent=bob")?.message.contains("agent: unknown parameter") == true)
         for header in ["", "%", "%ff", String(repeating: "a", count: 1_025)] {
             let refusal = refusal("GET", "/api/tasks", headers: "Hypha-Agent: \(header)\r\n")
             #expect(refusal?.status == 400 && refusal?.message.hasPrefix("Hypha-Agent: expected") == true, "\(header)")
@@ -59,7 +63,7 @@ struct HTTPRoutingTests {
     @Test("Unsupported conditions and codings are refused")
     func conditionsAndCodings() {
         let json = "Content-Type: application/json\r\n"
-        #expect(refusal("PUT", "/api/manifests/a", headers: json + "If-Match: *\r\n")?.status == 501)
+        #expect(refusal("PUT", "/api/agents/a", headers: json + "If-Match: *\r\n")?.status == 501)
         #expect(refusal("POST", "/api/events", headers: json + "If-None-Match: *\r\n")?.status == 501)
         #expect(refusal("PUT", "/api/context/a/b", headers: json + "If-Match: *\r\n") == nil)
         let coded = refusal("POST", "/api/events", headers: json + "Content-Encoding: gzip\r\n")

@@ -38,7 +38,7 @@ struct AgentDraft: Definition {
         .field("eventsConsumed", \.flatConsumed, events, "An alias of `consumedEvents`."),
         .field("eventsProduced", \.flatProduced, events, "An alias of `producedEvents`."),
         .field("agentType", \.type, .optional(.name), "`soorma` by default."),
-        .field("metadata", \.metadata, .optional(.entries(of: .json))), .rest(\.others),
+        .field("metadata", \.metadata, .optional(.freeFields)), .rest(\.others),
     ]
 
     fileprivate static let capabilityList = JSONType<[JSONValue]>.list(of: capability, count: setSize)
@@ -47,8 +47,12 @@ struct AgentDraft: Definition {
     private static let capability = JSONType<Either<Name, JSONValue>>.either(.name, .object).converting(
         read: { given -> JSONValue in
             switch given {
-            case .first(let name): .name(name)
-            case .second(let description): description
+            case .first(let name): return .name(name)
+            case .second(let description):
+                guard (1...Name.maximumBytes).contains(AgentCapability(sent: description).name.bytes.count) else {
+                    throw NodeError.invalid("expected a taskName of 1 to \(Name.maximumBytes) bytes")
+                }
+                return description
             }
         }, write: { .second($0) })
     private static let setSize = 0...AgentChanges.maximumSetMembers

@@ -64,17 +64,19 @@ struct SoormaAgent: Listed {
         of view: AgentView, _ sent: [JSONValue]
     ) -> [(value: JSONValue, shown: JSONValue)] {
         let stored = Dictionary(view[.capability].map { ($0.name, $0.value) }) { $1 }
-        let names = sent.map { AgentCapability.name(of: $0) ?? "" }
+        let names = sent.map { AgentCapability(sent: $0).name }
         let counts = Dictionary(names.map { ($0, 1) }, uniquingKeysWith: +)
         var found: [(value: JSONValue, shown: JSONValue)] = []
         func addStored(_ name: Name, _ value: [UInt8]) {
-            let value = (try? JSONValue(value)) ?? .null
+            let record = (try? JSONValue(value)) ?? .null
+            let value = JSONValue.object(
+                Fields(record["metadata"] ?? .null).list + record.fields(except: ["name", "metadata"]))
             found.append((value, completed(value, name)))
         }
         for (capability, name) in zip(sent, names) {
             guard let value = stored[name] else { continue }
             // Of several capabilities with one name, only the first is stored.
-            guard counts[name] != 1 || value == AgentCapability.stored(capability) else {
+            guard counts[name] != 1 || value == AgentCapability(sent: capability).stored else {
                 addStored(name, value)
                 continue
             }
@@ -127,5 +129,19 @@ struct SoormaAgent: Listed {
             defer { list.removeAll { names.contains($0.key) } }
             return list.last { names.contains($0.key) }?.value
         }
+    }
+}
+
+extension AgentCapability {
+    /// The fields that may hold the name of an SDK's capability. The first one present wins.
+    private static let nameKeys = ["name", "capability", "task_name", "taskName", "id"]
+
+    /// An SDK's capability as other protocols see it. Its events and unknown fields become `metadata`.
+    init(sent: JSONValue) {
+        var record = DescribedCapability()
+        record.name = Name(sent.string ?? Self.nameKeys.lazy.compactMap { sent[$0]?.string }.first ?? "")
+        record.description = sent["description"]?.string
+        record.metadata = .object(sent.fields(except: Self.nameKeys + ["description"]))
+        self = sent.string == nil ? .second(record) : .first(record.name)
     }
 }

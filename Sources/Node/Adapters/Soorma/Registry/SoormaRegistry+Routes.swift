@@ -1,3 +1,4 @@
+import Agents
 import Engine
 import JSON
 import Kit
@@ -13,9 +14,8 @@ extension SoormaRegistry {
         Route(
             .post, "/v1/agents", "Register an agent",
             about: """
-                This replaces an earlier registration. The same agent appears under `/api/manifests` and \
-                `/api/registry/agents`. Field names may also be written like `agent_id`, and the body may be the agent \
-                itself.
+                This replaces an earlier registration. The same agent appears under `/api/agents`. Field names may \
+                also be written like `agent_id`, and the body may be the agent itself.
                 """, tag: tag, needs: [], statuses: [507: "The limit of agents is reached."],
             rawBody: Either<Wrapped<AgentDraft>, FlatAgent>.self
         ) { (_, _: NoInput, body, tx) in try register(AgentDraft.read(body).draft, &tx) },
@@ -32,7 +32,7 @@ extension SoormaRegistry {
         heartbeatRoute(.put), heartbeatRoute(.post),
         Route(
             .delete, "/v1/agents/{agent_id}", "Remove an agent",
-            about: "The agent retires, as with `DELETE /api/manifests/{agent_id}`.", tag: tag, needs: [],
+            about: "The agent retires, as with `DELETE /api/agents/{agent_id}`.", tag: tag, needs: [],
             statuses: [404: "No agent with this id is registered."]
         ) { try remove($1, &$2) },
     ]
@@ -87,11 +87,6 @@ extension SoormaRegistry {
 }
 
 // MARK: - Paths and queries
-
-struct AgentPath: JSONRecord {
-    var agent: Name = ""
-    static let fields: [JSONField<Self>] = [.required("agent_id", \.agent, .anyName, "The agent's id.")]
-}
 
 struct Discovery: JSONRecord {
     var consumed: Name?

@@ -61,9 +61,7 @@ package struct SoormaRegistry: Service {
         if view?.status ?? "offline" == "offline" { changes.set(.status, .string(AgentView.defaultStatus)) }
         if let type = draft.type ?? (view?.value(.type) == nil ? "soorma" : nil) { changes.set(.type, .name(type)) }
         changes.set(.description, .string(draft.description))
-        do { changes.replace(.capability, with: try AgentCapability.list.read(.array(draft.capabilities))) } catch {
-            throw error.located(at: "capabilities")
-        }
+        changes.replace(capabilities: draft.capabilities.map(AgentCapability.init(sent:)))
         if let metadata = draft.metadata { try changes.replace(.metadata, with: metadata, in: "metadata") }
         // The public profile shows the SDK's name, unless a client has given the agent another one.
         let shown = view?[.profile].first { $0.name == "name" }?.value

@@ -203,17 +203,17 @@ function course(task) {
 /** The lists: where each comes from, and how it looks. A feature shows itself here with one more entry. */
 const lists = {
   agents: {
-    path: "/api/manifests?limit=200", table: "#agents table", head: ["agent", "is", "does", "can"], topics: /^Agent/,
+    path: "/api/agents?limit=200", table: "#agents table", head: ["agent", "is", "does", "can"], topics: /^Agent/,
     row: (agent) => {
-      const does = short(agent.current_activities[0] ?? agent.status, 40) + since(agent.last_updated);
-      const isLong = agent.status === "busy" && Date.now() - new Date(agent.last_updated) > 600_000;
+      const does = short(agent.current_activities[0] ?? agent.status, 40) + since(agent.updated_at);
+      const isLong = agent.status === "busy" && Date.now() - new Date(agent.updated_at) > 600_000;
       return {
         key: agent.agent_id,
         open: ["agent", agent.agent_id],
         cells: [
-          agent.display_name || agent.agent_id,
+          agent.public_profile.name || agent.agent_id,
           agent.online_status === "online" ? { text: "● online", className: "alive" } : "○ offline",
-          isLong ? { text: `${does}: stuck?`, className: "waits" } : does, short(agent.capabilities.join(", "), 60),
+          isLong ? { text: `${does}: stuck?`, className: "waits" } : does, short(agent.capabilities.map((one) => one.name ?? one).join(", "), 60),
         ],
       };
     },
@@ -370,11 +370,11 @@ function story(event) {
     return [who, `${event.type} ${event.topic} ${short(content)}`];
   }
   // What the nodes tell about agents, chats, tasks and context: `TaskClaimed` becomes "task claimed".
-  const { change, agentId, newStatus, description, task_id, chat_id, namespace, key } = content;
+  const { change, agent_id, new_status, description, task_id, chat_id, namespace, key } = content;
   const task = lists.tasks.things?.find(({ id }) => id === task_id)?.description;
-  const about = [newStatus, description ?? task ?? chat_id ?? namespace, key].filter(Boolean).join(" ");
+  const about = [new_status, description ?? task ?? chat_id ?? namespace, key].filter(Boolean).join(" ");
   const words = (change ?? event.type).replace(/([a-z])([A-Z])/g, "$1 $2").replaceAll("_", " ").toLowerCase();
-  return [agentId && agentId !== who ? `${who} → ${agentId}` : who, `${words}: ${short(about)}`];
+  return [agent_id && agent_id !== who ? `${who} → ${agent_id}` : who, `${words}: ${short(about)}`];
 }
 
 function show(event) {
@@ -505,9 +505,9 @@ const details = {
   },
   async agent(id) {
     const name = encodeURIComponent(id);
-    const [agent, mail, work, tasks] = await Promise.all([`/api/manifests/${name}`, `/api/bus/count?agent=${name}`,
+    const [agent, mail, work, tasks] = await Promise.all([`/api/agents/${name}`, `/api/bus/count?agent_id=${name}`,
       `/api/agents/${name}/reputation`, `/api/tasks?agent_id=${name}&limit=20`].map((path) => get(path)));
-    return [agent?.display_name || id, facts({ ...agent, messages_waiting: mail?.count, score: work?.score }),
+    return [agent?.public_profile.name || id, facts({ ...agent, messages_waiting: mail?.count, score: work?.score }),
       ...part("Tasks", lines(tasks?.map((task) => `${task.status}: ${task.description}`)))];
   },
   task: async (id) => ["Task", facts(await get(`/api/tasks/${id}`))],

@@ -16,7 +16,7 @@ struct RegistryTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
     private mutating func register(_ i: Int, _ body: String) -> Answer {
-        world.ask(i, .post("/api/registry/agents"), body)
+        world.ask(i, .post("/compat/registry/agents"), body)
     }
 
     private mutating func names(
@@ -26,13 +26,13 @@ struct RegistryTests {
         world.ask(
             i,
             .get(
-                "/api/registry/agents",
+                "/compat/registry/agents",
                 query: ["type": type, "status": status, "capability": capability, "after": after, "limit": limit])
         ).list.compactMap { $0["name"] as? String }
     }
 
     private mutating func leastBusy(_ i: Int, _ capability: String? = nil, key: String? = nil) -> String? {
-        world.ask(i, .get("/api/registry/least-busy", query: ["capability": capability, "key": key])).object["name"]
+        world.ask(i, .get("/compat/registry/least-busy", query: ["capability": capability, "key": key])).object["name"]
             as? String
     }
 
@@ -40,15 +40,15 @@ struct RegistryTests {
     mutating func layout() {
         let made = register(
             0,
-            #"{"name":"w","agent_type":"coder","capabilities":[{"name":"y","v":1.0},"x"],"metadata":{"m":[1]},"owner":"z"}"#
+            #"{"name":"w","agent_type":"coder","capabilities":[{"name":"y","metadata":{"v":1.0}},"x"],"metadata":{"m":[1]}}"#
         )
         #expect(made.status == 201)
         let time = "2025-02-19T21:20:30.123Z"
         #expect(
             made.text
-                == #"{"name":"w","agent_type":"coder","capabilities":["x",{"name":"y","v":1.0}],"status":"active","#
+                == #"{"name":"w","agent_type":"coder","capabilities":["x",{"name":"y","metadata":{"v":1.0}}],"status":"active","#
                 + #""metadata":{"m":[1]},"registered_at":"\#(time)","last_heartbeat":"\#(time)","message_count":0}"#)
-        #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""owner":"z""#), "one document, two views")
+        #expect(world.ask(0, .get("/api/agents/w")).text.contains(#""metadata":{"m":[1]}"#), "one document, two views")
         #expect(world.announced(0, "AgentLifecycle").count == 1)
         world.pass(milliseconds: 1_000)
         let again = register(0, #"{"name":"w","capabilities":["x"],"description":"d"}"#)
@@ -60,29 +60,29 @@ struct RegistryTests {
 
     @Test("An agent with a manifest is in the registry too, and registering it is no second introduction")
     mutating func bothViews() {
-        _ = world.ask(0, .put("/api/manifests/m"), #"{"available_resources":["x"],"status":"pondering"}"#)
+        _ = world.ask(0, .put("/api/agents/m"), #"{"available_resources":["x"],"status":"pondering"}"#)
         #expect(names(0, capability: "x") == ["m"] && names(0, status: "pondering") == ["m"])
         #expect(register(0, #"{"name":"m","agent_type":"t"}"#).status == 201)
         #expect(world.announced(0, "AgentLifecycle").count == 1)
-        #expect(world.ask(0, .get("/api/registry/agents/m")).text.contains(#""status":"pondering""#))
+        #expect(world.ask(0, .get("/compat/registry/agents/m")).text.contains(#""status":"pondering""#))
         #expect(world.found(0, resource: "x") == ["m"])
     }
 
     @Test("Heartbeats are written every ten seconds at most")
     mutating func heartbeats() {
         _ = register(0, #"{"name":"w"}"#)
-        let first = world.ask(0, .post("/api/registry/agents/w/heartbeat"))
+        let first = world.ask(0, .post("/compat/registry/agents/w/heartbeat"))
         #expect(first.status == 200 && !first.stamp.isEmpty)
         for (laterMs, isWritten) in [(1, false), (9_998, false), (1, true), (9_999, false), (1, true)]
             as [(UInt64, Bool)]
         {
             world.pass(milliseconds: laterMs)
             let before = world.nodes[0].engine.cluster.log.end
-            let answer = world.ask(0, .post("/api/registry/agents/w/heartbeat"))
+            let answer = world.ask(0, .post("/compat/registry/agents/w/heartbeat"))
             #expect(answer.status == 200 && (world.nodes[0].engine.cluster.log.end > before) == isWritten)
             #expect(answer.stamp.isEmpty != isWritten)
         }
-        #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""last_seen":"2025-02-19T21:20:50.123Z""#))
+        #expect(world.ask(0, .get("/api/agents/w")).text.contains(#""last_seen_at":"2025-02-19T21:20:50.123Z""#))
     }
 
     @Test("An agent is offline after 300 seconds without a heartbeat and active at the next, and that is published")
@@ -95,15 +95,15 @@ struct RegistryTests {
         world.pass(milliseconds: 1)
         for i in 0...1 {
             #expect(names(i, status: "offline") == ["w"] && names(i, status: "busy").isEmpty)
-            #expect(world.ask(i, .get("/api/registry/agents/w")).object["status"] as? String == "offline")
-            #expect(world.ask(i, .get("/api/registry/least-busy?capability=x")).status == 404)
+            #expect(world.ask(i, .get("/compat/registry/agents/w")).object["status"] as? String == "offline")
+            #expect(world.ask(i, .get("/compat/registry/least-busy?capability=x")).status == 404)
             #expect(names(i, capability: "x") == ["w"] && world.found(i, status: "busy") == ["w"])
         }
-        #expect(world.ask(1, .post("/api/registry/agents/w/heartbeat")).text.contains(#""status":"active""#))
+        #expect(world.ask(1, .post("/compat/registry/agents/w/heartbeat")).text.contains(#""status":"active""#))
         world.deliver()
         for i in 0...1 { #expect(names(i, status: "active") == ["w"] && names(i, status: "offline").isEmpty) }
         let told = world.announced(0, "AgentStatusUpdates")
-        #expect(told.map { $0["newStatus"] as? String } == ["active"])
+        #expect(told.map { $0["new_status"] as? String } == ["active"])
     }
 
     @Test("A connected agent is offline only if it reports that itself")
@@ -119,20 +119,20 @@ struct RegistryTests {
         world.link(0, 1)
         for i in 0...1 { #expect(names(i, status: "active") == ["w"]) }
         #expect(
-            world.ask(0, .post("/api/registry/agents/w/status"), #"{"status":"offline"}"#).text.contains(
+            world.ask(0, .post("/compat/registry/agents/w/status"), #"{"status":"offline"}"#).text.contains(
                 #""status":"offline""#))
         world.deliver()
         for i in 0...1 { #expect(names(i, status: "offline") == ["w"]) }
         #expect(
-            world.ask(1, .post("/api/registry/agents/w/status"), #"{"status":"idle"}"#).text.contains(
+            world.ask(1, .post("/compat/registry/agents/w/status"), #"{"status":"idle"}"#).text.contains(
                 #""status":"idle""#))
         world.deliver()
         #expect(names(0, status: "idle") == ["w"])
         #expect(
-            world.ask(0, .post("/api/registry/agents/w/status"), #"{"status":"odd"}"#).message.contains(
+            world.ask(0, .post("/compat/registry/agents/w/status"), #"{"status":"odd"}"#).message.contains(
                 #"expected one of active, idle, busy, offline, found "odd""#))
         #expect(
-            world.ask(0, .post("/api/registry/agents/w/status"), "{}").message.contains(
+            world.ask(0, .post("/compat/registry/agents/w/status"), "{}").message.contains(
                 "status: required, one of active, idle, busy, offline"))
     }
 
@@ -165,7 +165,7 @@ struct RegistryTests {
         world.deliver()
         for i in 0...1 { #expect(leastBusy(i, "x") == "b") }
         #expect(
-            world.ask(0, .get("/api/registry/least-busy?capability=x")).text.hasSuffix(
+            world.ask(0, .get("/compat/registry/least-busy?capability=x")).text.hasSuffix(
                 #""message_count":1,"claimed_tasks":0,"waiting_messages":1}"#))
         // Taken messages wait no more, but they were work.
         _ = world.ask(0, .post("/api/bus/mailbox/c/take?max=9"))
@@ -174,9 +174,9 @@ struct RegistryTests {
         _ = world.ask(0, .post("/api/bus/mailbox/b/take?max=9"))
         world.deliver()
         #expect(leastBusy(0, "x") == "b")
-        for name in ["b", "c"] { _ = world.ask(0, .delete("/api/manifests/\(name)")) }
+        for name in ["b", "c"] { _ = world.ask(0, .delete("/api/agents/\(name)")) }
         #expect(leastBusy(0, "x") == "a", "a busy one is better than none")
-        let nobody = world.ask(0, .get("/api/registry/least-busy?capability=z"))
+        let nobody = world.ask(0, .get("/compat/registry/least-busy?capability=z"))
         #expect(nobody.status == 404 && nobody.message.hasPrefix("no agent with the capability z is here"))
     }
 
@@ -202,14 +202,16 @@ struct RegistryTests {
             (#"{"name":"w","status":"odd"}"#, 400, "status: expected one of active, idle, busy, offline"),
             (#"{"name":"w","description":7}"#, 400, "description: expected a string, found the number 7"),
             (#"{"name":"w","metadata":[]}"#, 400, "metadata: expected an object, found an array"),
+            (#"{"name":"w","owner":"z"}"#, 400, "owner: unknown field"),
+            (#"{"name":"w","message_count":1}"#, 400, "message_count: is set by the node"),
             (#"{"name":"w","agent_type":""}"#, 400, "agent_type: expected a string of 1 to 1024 bytes"),
         ])
     mutating func refusals(body: String, status: Int, message: String) {
         let answer = register(0, body)
         #expect(Int(answer.status) == status && answer.message.contains(message), "\(answer)")
-        #expect(world.ask(0, .post("/api/registry/agents"), by: "v", #"{"name":"w"}"#).status == 403)
+        #expect(world.ask(0, .post("/compat/registry/agents"), by: "v", #"{"name":"w"}"#).status == 403)
         #expect(
-            world.ask(0, .post("/api/registry/agents"), by: "v", "{}").status == 201,
+            world.ask(0, .post("/compat/registry/agents"), by: "v", "{}").status == 201,
             "whoever asks need not name itself")
     }
 }

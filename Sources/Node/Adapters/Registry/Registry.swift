@@ -1,0 +1,162 @@
+import Agents
+import Engine
+import JSON
+import Kit
+import Mailboxes
+
+/// An agent registry for clients that expect agents as `AgentInfo` records. It has no state: a registration is another
+/// view of an agent's manifest (docs/guides/agents.md).
+package struct Registry: Service {
+    package init() {}
+
+    private static let tag = Tag("Registry", label: "agents")
+    private static let agent = "/compat/registry/agents/{agent_id}", owner = [Need.act(as: "{agent_id}")]
+    private static let changed: KeyValuePairs = [
+        200: "The registration.", 403: Agents.notYourself, 404: Agents.unknown,
+    ]
+
+    package static let routes: [Route<Self>] = [
+        Route(
+            .post, "/compat/registry/agents", "Register an agent",
+            about: "If the agent exists, the fields in the body are replaced and the others are kept.", tag: tag,
+            needs: [],
+            statuses: [200: "Registered again.", 201: "Registered.", 403: Agents.notYourself, 507: Agents.full]
+        ) { try register($1, &$2) }.with { $0.body?.isRequired = true },
+        Route(
+            .get, "/compat/registry/agents", "Find agents by type, status and capability",
+            about: "Ordered by name. All conditions must hold.", tag: tag, needs: [.read(.agent)]
+        ) { (_, query: RegistryQuery, tx) in
+            try tx.with(Agents.self) { try $0.list(query.filter, &$1, Registration.init) }
+        }.with { $0.listSource = Agents.self },
+        Route(
+            .get, agent, "Get an agent's registration", tag: tag, needs: [.read(.agent, "{agent_id}")],
+            statuses: [404: Agents.unknown]
+        ) { (_, path: AgentPath, tx) in
+            try respond(&tx) { (try AgentView(existing: path.agent, $1), Reply(status: 200)) }
+        },
+        Route(
+            .delete, agent, "Retire an agent", about: "The same as `DELETE /api/agents/{agent_id}`.", tag: tag,
+            needs: owner, statuses: [403: Agents.notYourself, 404: Agents.unknown]
+        ) { (_, path: AgentPath, tx) -> Response<NoContent> in
+            .noContent(stamp: try tx.with(Agents.self) { try $0.retire(path.agent, by: $1.caller, &$1) })
+        },
+        Route(
+            .post, agent + "/heartbeat", "Send a heartbeat",
+            about: "The same as `POST /api/agents/{agent_id}/heartbeat`.", tag: tag, needs: owner, statuses: changed
+        ) { (_, path: AgentPath, tx) in try respond(&tx) { try $0.heartbeat(of: path.agent, by: $1.caller, &$1) } },
+        Route(.post, agent + "/status", "Set an agent's status", tag: tag, needs: owner, statuses: changed) {
+            try setStatus($1, &$2)
+        },
+        Route(
+            .get, "/compat/registry/least-busy", "Find the least busy agent",
+            about: "The same choice as `GET /api/least-busy-agent`.", tag: tag, needs: [.read(.agent)],
+            statuses: [200: "The agent and its load.", 404: "No agent qualifies."]
+        ) { (_, query: LeastBusyQuery, tx) in
+            try tx.with(Agents.self) { try $0.leastBusy(query, &$1, Registration.init) }
+        },
+    ]
+
+    private static func register(_ draft: RegistrationDraft, _ tx: inout Transaction) throws -> Response<Registration> {
+        guard let agent = try tx.caller.agent(or: draft.name, "name") else {
+            throw NodeError.invalid(field: "name", "required, a non-empty string")
+        }
+        var changes = AgentChanges(of: agent, tx)
+        let isBack = changes.view.map { $0.status == "offline" } ?? true
+        if let status = draft.status ?? (isBack ? AgentView.defaultStatus : nil) {
+            changes.set(.status, .string(status))
+        }
+        if let type = draft.type { changes.set(.type, .string(type)) }
+        if let description = draft.description { changes.set(.description, .string(description)) }
+        if let capabilities = draft.capabilities { changes.replace(capabilities: capabilities) }
+        if let metadata = draft.metadata { try changes.replace(.metadata, with: metadata, in: "metadata") }
+        changes.set(.registered, .number(Int(tx.nowMs)))
+        return try respond(&tx) { agents, tx in
+            var (view, reply) = try agents.write(changes, by: tx.caller, &tx)
+            if changes.view?.value(.registered) == nil { reply.status = 201 }
+            return (view, reply)
+        }
+    }
+
+    private static func setStatus(_ change: StatusChange, _ tx: inout Transaction) throws -> Response<Registration> {
+        try tx.caller.check(is: change.path.agent)
+        var changes = AgentChanges(of: change.path.agent, tx)
+        guard let view = changes.view else { throw NodeError.unknownAgent(change.path.agent) }
+        changes.set(.status, .string(change.status))
+        // A status update also counts as a heartbeat.
+        if change.status != "offline", tx.nowMs >= view.aliveMs + Agents.signsOfLifeEveryMs {
+            changes.set(.heartbeat, .number(Int(tx.nowMs)))
+        }
+        return try respond(&tx) { try $0.write(changes, by: $1.caller, &$1) }
+    }
+
+    /// Runs an operation of the service `Agents`, and shows the resulting agent as a registration.
+    private static func respond(
+        _ tx: inout Transaction, _ operation: (inout Agents, inout Transaction) throws -> (AgentView, Reply)
+    ) throws -> Response<Registration> {
+        try tx.with(Agents.self) { agents, tx in
+            let (view, reply) = try operation(&agents, &tx)
+            return .with(reply, try Registration(agents, view, &tx))
+        }
+    }
+}
+
+private struct Registration: JSONView {
+    let agent: AgentView, isOffline: Bool, messages: Int
+
+    static let workStatus = JSONType<String>.oneOf(["active", "idle", "busy", "offline"])
+    static let schemaName: String? = "Registration"
+    static let fields: [JSONField<Self>] = [
+        .computed("name", \.agent.id, .anyName), .computed("agent_type", { $0.agent.text(.type) }, .optional(.text)),
+        .computed("capabilities", \.agent.capabilities, .record),
+        .computed(
+            "status", { $0.isOffline ? "offline" : $0.agent.status }, .text,
+            "`offline` after 300 s without a heartbeat or a session."),
+        .computed("description", { $0.agent.text(.description) }, .optional(.text)).omittingNull,
+        .computed("metadata", { $0.agent[.metadata] }, .members),
+        .computed("registered_at", { $0.agent.number(.registered) ?? $0.agent.createdMs }, .time),
+        .computed("last_heartbeat", \.agent.aliveMs, .time),
+        .computed("message_count", \.messages, .count, "The direct messages from and to it that this node has read."),
+    ]
+
+    init(_ agents: Agents, _ agent: AgentView, _ tx: inout Transaction) throws {
+        (self.agent, isOffline) = (agent, agents.isOffline(agent, tx))
+        messages = try tx.with(Mailboxes.self) { $0.load(of: agent.id, $1).messages }
+    }
+}
+
+private struct RegistrationDraft: JSONRecord {
+    var name: Name?, type: String?, capabilities: [AgentCapability]?, status: String?, description: String?
+    var metadata: AgentChanges.Fields?
+
+    static let requestSchemaName: String? = "RegistrationDraft"
+    static let computedFields = Registration.fieldNames
+    static let fields: [JSONField<Self>] = [
+        .field("name", \.name, .optional(.name), "Required, unless the request names its agent (`Hypha-Agent`)."),
+        .field("agent_type", \.type, .optional(.shortText)),
+        .field("capabilities", \.capabilities, .optional(AgentCapability.list)),
+        .field("status", \.status, .optional(Registration.workStatus)),
+        .field("metadata", \.metadata, .optional(.freeFields)), .field("description", \.description, .optional(.text)),
+    ]
+}
+
+private struct StatusChange: JSONRecord {
+    var path = AgentPath(), status = ""
+
+    static let fields: [JSONField<Self>] = [.inline(\.path), .required("status", \.status, Registration.workStatus)]
+}
+
+private struct RegistryQuery: JSONRecord {
+    var filter = AgentFilter()
+
+    static let fields: [JSONField<Self>] = [
+        .field("type", \.filter.type, .optional(.anyName), "Only agents of this type."),
+        .field(
+            "status", \.filter.status, .optional(.anyName), "Only agents with this status. Silent ones are `offline`."),
+        .capability(\.filter.capability), .inline(\.filter.page),
+    ]
+
+    mutating func validate() {
+        filter.isAlive = filter.status.map { $0 != "offline" }
+        if filter.isAlive == false { filter.status = nil }
+    }
+}

@@ -1,0 +1,113 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Mailboxes
+import Tasks
+
+/// Heartbeats, and the searches that depend on them.
+extension Agents {
+    /// A disconnected agent counts as offline after this long without a heartbeat.
+    private static let offlineAfterMs: UInt64 = 300_000
+
+    /// Records a heartbeat. An agent that was offline becomes active.
+    package mutating func heartbeat(
+        of agent: Name, by caller: Caller, _ tx: inout Transaction
+    ) throws(NodeError) -> (AgentView, Reply) {
+        try caller.check(is: agent)
+        var changes = AgentChanges(of: agent, tx)
+        guard let view = changes.view else { throw .unknownAgent(agent) }
+        let nowMs = tx.nowMs
+        let wasOffline = isOffline(view, tx)
+        if wasOffline || nowMs >= (view.number(.heartbeat) ?? 0) + Self.signsOfLifeEveryMs {
+            changes.set(.heartbeat, .number(Int(nowMs)))
+        }
+        if wasOffline { changes.set(.status, .string(AgentView.defaultStatus)) }
+        return try write(changes, by: caller, &tx)
+    }
+
+    /// Whether an agent has the status `offline`, or has no connection to any node and no recent heartbeat.
+    package func isOffline(_ view: AgentView, _ tx: borrowing Transaction) -> Bool {
+        view.status == "offline" || isSilent(view.id, since: view.aliveMs, tx)
+    }
+
+    /// The same check using the index, which must be up to date. `offline` is the term for that status.
+    private func isOffline(_ number: UInt32, _ offline: UInt32?, _ tx: borrowing Transaction) -> Bool {
+        index.has(number, offline) || isSilent(index.id(number), since: index.aliveMs(number), tx)
+    }
+
+    private func isSilent(
+        _ agent: @autoclosure () -> Name, since aliveMs: UInt64, _ tx: borrowing Transaction
+    ) -> Bool {
+        tx.nowMs > aliveMs + Self.offlineAfterMs && !tx.clients.presence.isOnline(agent(), now: tx.now)
+    }
+
+    /// Lists the agents that match a filter in the shape that `show` gives them. Agents that the caller may not read
+    /// are omitted.
+    package mutating func list<Item>(
+        _ filter: AgentFilter, _ tx: inout Transaction, _ show: (Agents, AgentView, inout Transaction) throws -> Item
+    ) throws(NodeError) -> Response<[Item]> {
+        index.refresh(tx.documents)
+        // Agents become offline as time passes, without a write.
+        let offline = index.term(.status, "offline")
+        let ids = find(
+            [(.status, filter.status), (.type, filter.type), (.resource, filter.resource)],
+            capability: filter.capability, after: filter.page.after, atMost: filter.page.limit, tx
+        ) { number in filter.isAlive.map { isOffline(number, offline, tx) != $0 } ?? true }
+        return try .list(ids, tx.meter, atMost: Paging.maximumBulkBytes) { id in
+            guard tx.may(.read, .agent, id), let view = AgentView(id, tx.documents) else { return nil }
+            tx.meter.charge(steps: view.steps)
+            return try show(self, view, &tx)
+        }
+    }
+
+    /// Returns the least busy agent with a capability, in the shape that `show` gives it.
+    package mutating func leastBusy<Item>(
+        _ query: LeastBusyQuery, _ tx: inout Transaction, _ show: (Agents, AgentView, inout Transaction) throws -> Item
+    ) throws -> Response<Load<Item>> {
+        let best = try tx.with(Tasks.self) { tasks, tx in
+            try tx.with(Mailboxes.self) { leastBusy(capability: query.capability, key: query.key, tasks, &$0, $1) }
+        }
+        guard let (id, load) = best, let view = AgentView(id, tx.documents) else {
+            let having = query.capability.map { " with the capability \($0.shown)" } ?? ""
+            throw NodeError.notFound(
+                "no agent\(having) is here that is not offline; see GET /api/agents, or wait for a heartbeat")
+        }
+        return .ok(Load(agent: try show(self, view, &tx), tasks: load.tasks, waiting: load.waiting))
+    }
+
+    private typealias Rank = (isBusy: Int, tasks: Int, waiting: Int, messages: Int, weight: UInt64)
+
+    /// Agents that are not busy rank first, then those with the fewest claimed tasks, waiting messages and total
+    /// messages. Ties are broken by `key`, in the same way at every node.
+    private mutating func leastBusy(
+        capability: Name?, key: Name?, _ tasks: Tasks, _ mailboxes: inout Mailboxes, _ tx: borrowing Transaction
+    ) -> (id: Name, load: Rank)? {
+        index.refresh(tx.documents)
+        let (offline, busy) = (index.term(.status, "offline"), index.term(.status, "busy"))
+        let text = (key ?? capability ?? "").bytes
+        let seed = XXH64.hash(text.span.bytes)
+        var best: (id: Name, load: Rank)?
+        // An agent may match several capabilities.
+        var judged: Set<UInt32> = []
+        let names = capability.map { tx.agents.capabilities(including: $0).map { Optional($0) } } ?? [nil]
+        func judge(_ number: UInt32) -> Bool {
+            guard names.count == 1 || judged.insert(number).inserted else { return true }
+            let isBusy = index.has(number, busy) ? 1 : 0
+            guard isBusy <= best?.load.isBusy ?? 1, !isOffline(number, offline, tx) else { return true }
+            let id = index.id(number)
+            let bytes = id.bytes
+            guard tx.may(.read, .agent, id), capability != AgentDirectory.gatewaySkill || tx.agents.isGateway(id) else {
+                return true
+            }
+            let mail = mailboxes.load(of: id, tx)
+            // Rendezvous hashing (Thaler, Ravishankar, 1998): a new agent takes over its own keys and moves no others.
+            let weight = ~XXH64.avalanche(seed ^ XXH64.hash(bytes.span.bytes))
+            let load: Rank = (isBusy, tasks.claimedCount(by: id), mail.waiting, mail.messages, weight)
+            if best.map({ load < $0.load }) ?? true { best = (id, load) }
+            return true
+        }
+        for name in names { index.find([(.skill, name)]) { judge($0) } }
+        return best
+    }
+}
