@@ -87,7 +87,7 @@ package struct JSONField<Record: Sendable>: Sendable {
             }
         }
         var rule = Part(name: "", role: .rule)
-        rule.validate = { (record) throws(NodeError) in try record[keyPath: path].validate(Inner.parts) }
+        rule.validate = { (record) throws(NodeError) in try record[keyPath: path].validate(Inner.fields) }
         field.parts.append(rule)
         return field
     }
@@ -155,7 +155,28 @@ enum FieldRole: Sendable {
     var isNamed: Bool { self == .field || self == .query || self == .header }
 }
 
+/// The position of a part in a table of fields.
+struct PartIndex: Equatable {
+    let field: Int, part: Int
+
+    init(_ field: Int, _ part: Int) { (self.field, self.part) = (field, part) }
+}
+
+extension Array {
+    func firstPart<Record>(where isWanted: (_ field: Int, _ part: Int) -> Bool) -> PartIndex?
+    where Element == JSONField<Record> {
+        for field in 0..<count {
+            for part in 0..<self[field].parts.count where isWanted(field, part) { return PartIndex(field, part) }
+        }
+        return nil
+    }
+}
+
 extension JSONField.Part {
+    var isRead: Bool { read != nil && role.isNamed }
+
+    func reads(_ key: String) -> Bool { name.isSame(as: key) && isRead }
+
     var responseProperty: Schema.Property? {
         guard write != nil, role.isNamed else { return nil }
         return Schema.Property(name: name, schema: schema(.response), isRequired: isAlwaysWritten, about: about)
@@ -163,7 +184,7 @@ extension JSONField.Part {
 
     /// A parameter cannot be null, while a field of a body can be unless it is required.
     func requestProperty(defaults: Record, isParameter: Bool = false) -> Schema.Property? {
-        guard read != nil, role.isNamed else { return nil }
+        guard isRead else { return nil }
         var (schema, about) = (schema(.request), about)
         if case .nullable(let inner) = schema, isParameter || !acceptsNull { schema = inner }
         if !isRequired, !isParameter, !acceptsNull { schema = .nullable(schema) }

@@ -63,16 +63,7 @@ extension JSONView {
 
     package static var fieldNames: [String] { parts.filter(\.role.isNamed).map(\.name) }
 
-    /// A key path or a `Sequence` algorithm here would look up generic metadata for every record that is read.
-    static var parts: [JSONField<Self>.Part] {
-        let fields = fields
-        var parts: [JSONField<Self>.Part] = []
-        parts.reserveCapacity(fields.count)
-        for index in 0..<fields.count {
-            for inner in 0..<fields[index].parts.count { parts.append(fields[index].parts[inner]) }
-        }
-        return parts
-    }
+    static var parts: [JSONField<Self>.Part] { fields.flatMap(\.parts) }
 
     fileprivate static var responseSchema: Schema {
         @Sendable func object() -> Schema { .object(parts.compactMap(\.responseProperty), isOpen: true) }
@@ -101,9 +92,9 @@ extension JSONRecord {
         JSONType(
             schema: { $0 == .request ? requestSchema(parts) : responseSchema }, expected: "an object",
             reader: { (json, strictness) throws(NodeError) in
-                var (record, parts) = (Self(), parts)
-                try record.read(json, into: parts, strictness)
-                if strictness != .stored { try record.validate(parts) }
+                var record = Self()
+                try record.read(json, into: fields, strictness)
+                if strictness != .stored { try record.validate(fields) }
                 return record
             }, writer: write)
     }
@@ -119,41 +110,49 @@ extension JSONRecord {
     }
 
     /// Reads the fields of an object. `ignored` names fields that the caller has read itself.
+    ///
+    /// It runs for every record, so it reads `fields` in place. A key path or a `Sequence` algorithm over them would look up
+    /// generic metadata each time.
     mutating func read(
-        _ json: JSONValue, into parts: [JSONField<Self>.Part], _ strictness: Strictness, ignoring ignored: [String] = []
+        _ json: JSONValue, into fields: [JSONField<Self>], _ strictness: Strictness, ignoring ignored: [String] = []
     ) throws(NodeError) {
         let json = strictness == .stored ? json : try Self.normalized(json)
         guard case .object(let given) = json else { throw .expected("an object", found: json) }
-        let known = (0..<parts.count).filter { parts[$0].read != nil && parts[$0].role.isNamed }
-        var isSeen = [Bool](repeating: false, count: parts.count)
-        var isSet = isSeen
+        var (seen, set) = ([PartIndex](), [PartIndex]())
         var others: [(key: String, value: JSONValue)] = []
         for (key, value) in given {
-            guard let index = known.first(where: { parts[$0].name.isSame(as: key) }) else {
+            guard let at = fields.firstPart(where: { fields[$0].parts[$1].reads(key) }) else {
                 if !ignored.contains(key) { others.append((key, value)) }
                 continue
             }
-            guard !isSeen[index] else { throw .duplicate(field: key) }
-            isSeen[index] = true
-            if case .null = value, !parts[index].acceptsNull { continue }
-            isSet[index] = true
-            do { try parts[index].read?(value, strictness, &self) } catch { throw error.located(at: key) }
+            guard !seen.contains(at) else { throw .duplicate(field: key) }
+            seen.append(at)
+            if case .null = value, !fields[at.field].parts[at.part].acceptsNull { continue }
+            set.append(at)
+            do { try fields[at.field].parts[at.part].read?(value, strictness, &self) } catch {
+                throw error.located(at: key)
+            }
         }
-        if let rest = (0..<parts.count).first(where: { parts[$0].role == .rest }) {
-            try parts[rest].read?(.object(others), strictness, &self)
+        if let rest = fields.firstPart(where: { fields[$0].parts[$1].role == .rest }) {
+            try fields[rest.field].parts[rest.part].read?(.object(others), strictness, &self)
         } else if strictness == .strict, let unknown = others.first {
             if Self.computedFields.contains(unknown.key) {
                 throw .invalid("\(unknown.key): is set by the node; leave it out")
             }
-            throw .unknown(field: unknown.key, known: known.map { parts[$0].name } + ignored)
+            throw .unknown(field: unknown.key, known: fields.flatMap(\.parts).filter(\.isRead).map(\.name) + ignored)
         }
-        if let missing = known.first(where: { !isSet[$0] && parts[$0].isRequired }) {
-            throw .invalid("\(parts[missing].name): required, \(parts[missing].expected)")
+        let missing = fields.firstPart {
+            fields[$0].parts[$1].isRequired && fields[$0].parts[$1].isRead && !set.contains(PartIndex($0, $1))
+        }
+        if let part = missing.map({ fields[$0.field].parts[$0.part] }) {
+            throw .invalid("\(part.name): required, \(part.expected)")
         }
     }
 
-    mutating func validate(_ parts: [JSONField<Self>.Part]) throws(NodeError) {
-        for part in parts { try part.validate?(&self) }
+    mutating func validate(_ fields: [JSONField<Self>]) throws(NodeError) {
+        for field in fields {
+            for part in field.parts { try part.validate?(&self) }
+        }
         try validate()
     }
 }

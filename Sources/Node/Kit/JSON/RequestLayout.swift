@@ -89,9 +89,9 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
         } else {
             let json = body.byteCount == 0 ? .object([]) : try JSONValue(request: body)
             guard case .object = json else { throw .invalid("the body must be one JSON object, not \(json.phrase)") }
-            try input.read(json, into: bodyParts, strictness)
+            try input.read(json, into: [JSONField(parts: bodyParts)], strictness)
         }
-        try input.validate(bodyParts)
+        try input.validate([JSONField(parts: bodyParts)])
         return input
     }
 }
@@ -100,8 +100,7 @@ extension JSONRecord {
     /// Reads a message whose envelope has further fields, such as `type` in a WebSocket command.
     package init(json: JSONValue, envelope: [String]) throws(NodeError) {
         self.init()
-        let parts = Self.parts
-        try read(json, into: parts, .strict, ignoring: envelope)
-        try validate(parts)
+        try read(json, into: Self.fields, .strict, ignoring: envelope)
+        try validate(Self.fields)
     }
 }
