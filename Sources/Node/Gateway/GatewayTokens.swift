@@ -29,14 +29,9 @@ final class GatewayTokens: Sendable {
         guard isLocal || !proof.isEmpty else {
             throw NodeError(status: 401, message: "a token of the cluster is needed: Authorization: Bearer hyt_…")
         }
-        let agent = isLocal && isSecret(proof) ? claimed : try verify(isToken ? proof : "", as: claimed)
+        let isSecret = !secret.isEmpty && secret.equalsInConstantTime(proof.utf8)
+        let agent = isLocal && isSecret ? claimed : try verify(isToken ? proof : "", as: claimed)
         return ModelCall.Asker(agent: agent, task: task.first, attempt: task.count > 1 ? task[1] : "")
-    }
-
-    /// Takes the same time wherever the first difference is.
-    private func isSecret(_ proof: String) -> Bool {
-        !secret.isEmpty && proof.utf8.count == secret.count
-            && zip(proof.utf8, secret).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
     }
 
     private func verify(_ token: String, as claimed: String) throws(NodeError) -> String {

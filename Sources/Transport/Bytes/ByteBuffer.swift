@@ -76,15 +76,6 @@ struct ByteBuffer: ~Copyable {
         }
     }
 
-    /// Lets `fill` write up to `room` bytes at the end. It returns how many it wrote.
-    mutating func append(upTo room: Int, _ fill: (UnsafeMutableRawBufferPointer) -> Int) -> Int {
-        reserve(room)
-        let written = fill(UnsafeMutableRawBufferPointer(start: base! + end, count: room))
-        precondition(written <= room, "a read returned more than was asked for")
-        if written > 0 { end += written }
-        return written
-    }
-
     /// Removes the first `count` bytes. An empty buffer frees its memory.
     mutating func consume(_ count: Int) {
         precondition(count <= self.count, "more was consumed than was there")

@@ -79,7 +79,6 @@ final class Fanout {
     }
 
     func slot(_ index: Int) -> Int32 { members[checked(Int32(index))].slot }
-    func isHeld(_ index: Int32) -> Bool { members[checked(index)].isHeld }
     func setHeld(_ index: Int32, _ isHeld: Bool) { members[checked(index)].isHeld = isHeld }
     func owes(_ index: Int32) -> Bool { members[checked(index)].reader.position < ring.head }
 

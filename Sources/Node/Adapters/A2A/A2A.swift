@@ -24,9 +24,7 @@ package struct A2A: Service {
             let message = "A2A-Version \(version.prefix(16)): 1.0 and 0.3 are spoken here"
             return Exchange(nil, .end(RemoteCall.error(request.id, -32_009, message)))
         }
-        var client = Client(request: request, target: agent, atMs: call.atMs)
-        client.key = call.headers["idempotency-key"]
-        let known = client
+        let known = Client(request: request, target: agent, atMs: call.atMs, key: call.headers["idempotency-key"])
         return call.begin(as: call.agent ?? name, refuse: { known.refuse(-32_603, $0) }) { agent in
             var client = known
             client.agent = agent

@@ -16,10 +16,6 @@ extension A2A {
         /// The same for a request that is sent again.
         var key: String?
 
-        init(request: RemoteCall, target: String?, atMs: UInt64) {
-            (self.request, self.target, self.atMs) = (request, target, atMs)
-        }
-
         private var params: JSONValue { request.params }
         private var dialect: Dialect { Dialect(isOld: request.method.contains("/")) }
 
@@ -88,16 +84,9 @@ extension A2A {
             return all
         }
 
-        /// Finds a task of this endpoint's agent. One that another node has just made may come in a moment.
-        private func find(_ id: String, isLast: Bool = false, then: @escaping @Sendable (APIResponse) -> ExchangeStep)
-            -> ExchangeStep
-        {
+        private func find(_ id: String, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
             guard !id.isEmpty else { return refuse(-32_602, "params.id: required, the id of a task") }
-            return .events(ofTask: id) { answer in
-                if answer.isGood { return then(answer) }
-                guard answer.status == 404, !isLast else { return refuse(answer) }
-                return .pause(milliseconds: 500) { find(id, isLast: true, then: then) }
-            }
+            return .find(task: id) { $0.isGood ? then($0) : refuse($0) }
         }
 
         private func cancel(_ id: String) -> ExchangeStep {
@@ -206,18 +195,11 @@ extension A2A {
                         dialect.update(task, dialect.artifact("result", [result]), isMore: false, isLast: true))
                 }
                 if new != state { updates.append(dialect.update(task)) }
-                return send(updates.map { request.result($0) }[...], isLast: new.isResting) {
-                    follow(id, answer.body["cursor"]?.string, new, said: all)
-                }
+                let messages = updates.map { request.result($0) }
+                if new.isResting, let last = messages.last { return .send(each: messages.dropLast()) { .end(last) } }
+                return .send(each: messages[...]) { follow(id, answer.body["cursor"]?.string, new, said: all) }
             }
         }
 
-        private func send(_ messages: ArraySlice<JSONValue>, isLast: Bool, then: @escaping @Sendable () -> ExchangeStep)
-            -> ExchangeStep
-        {
-            guard let first = messages.first else { return then() }
-            if isLast, messages.count == 1 { return .end(first) }
-            return .send(first) { send(messages.dropFirst(), isLast: isLast, then: then) }
-        }
     }
 }

@@ -86,15 +86,8 @@ extension MCP.Client {
                     changes.append(notification("notifications/tasks", members))
                 }
             }
-            return send(changes[...]) {
-                .pause(milliseconds: Self.watchMs) { watch(uris, tasks, seen: found) }
-            }
+            return .send(each: changes[...]) { .pause(milliseconds: Self.watchMs) { watch(uris, tasks, seen: found) } }
         }
-    }
-
-    private func send(_ messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> ExchangeStep) -> ExchangeStep {
-        guard let first = messages.first else { return then() }
-        return .send(first) { send(messages.dropFirst(), then: then) }
     }
 
     // MARK: - Prompts

@@ -33,31 +33,23 @@ extension MCP.Client {
     }
 
     /// The result of a tool that goes on as a task.
-    func handle(of task: JSONValue, type: String) -> ExchangeStep {
-        guard case .object(let members) = Self.shown(task) else { return refuse(-32_603, "the task has no form") }
+    func handle(of task: JSONValue, type: String, asked: String? = nil) -> ExchangeStep {
+        guard case .object(let members) = Self.shown(task, asked: asked) else {
+            return refuse(-32_603, "the task has no form")
+        }
         return .end(request.result(.object([("resultType", .string(type))] + members)))
     }
 
-    /// Asks for a task. One that another node has just made may come in a moment.
-    private func find(isLast: Bool = false, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
-        .events(ofTask: taskID, where: { $0["type"]?.string == "question" }) { answer in
-            if answer.isGood { return then(answer) }
-            guard answer.status == 404 else { return refuse(-32_603, answer.message) }
-            guard !isLast else { return refuse(-32_602, answer.message) }
-            return .pause(milliseconds: 500) { find(isLast: true, then: then) }
+    private func find(then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
+        .find(task: taskID, where: { $0["type"]?.string == "question" }) { answer in
+            answer.isGood ? then(answer) : refuse(answer.status == 404 ? -32_602 : -32_603, answer.message)
         }
     }
 
     private var taskID: String { request.params["taskId"]?.string ?? "" }
 
     func showTask() -> ExchangeStep {
-        find { answer in
-            let task = answer.body["task"] ?? .null
-            guard case .object(let members) = Self.shown(task, asked: Self.question(in: answer)) else {
-                return refuse(-32_603, "the task has no form")
-            }
-            return .end(request.result(.object([("resultType", "complete")] + members)))
-        }
+        find { handle(of: $0.body["task"] ?? .null, type: "complete", asked: Self.question(in: $0)) }
     }
 
     /// The id of the last question: each has another one, by which its answer is known.

@@ -105,18 +105,11 @@ extension MCP {
     private static func list(_ key: String, _ rows: String) -> JSONValue {
         .array(
             rows.split(separator: "\n").map { row in
-                let parts = row.split(separator: "|").map { $0.drop { $0 == " " } }
-                return [
-                    key: .string(trimmed(parts[0])), "name": .string(trimmed(parts[1])),
-                    "description": .string(trimmed(parts[2])), "mimeType": "application/json",
-                ]
+                let parts = row.split(separator: "|").map {
+                    JSONValue.string($0.split(separator: " ").joined(separator: " "))
+                }
+                return [key: parts[0], "name": parts[1], "description": parts[2], "mimeType": "application/json"]
             })
-    }
-
-    private static func trimmed(_ text: Substring) -> String {
-        var text = text
-        while text.last == " " { text.removeLast() }
-        return String(text)
     }
 
     static let resources = list(

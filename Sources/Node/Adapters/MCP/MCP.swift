@@ -130,10 +130,6 @@ extension MCP {
         var key: String?
         var issuesSession = false
 
-        init(request: RemoteCall, isModern: Bool, version: String, atMs: UInt64) {
-            (self.request, self.isModern, self.version, self.atMs) = (request, isModern, version, atMs)
-        }
-
         private var params: JSONValue { request.params }
 
         // MARK: - Answers
@@ -219,5 +215,3 @@ extension MCP {
         }
     }
 }
-
-private let prefix = "io.modelcontextprotocol/"

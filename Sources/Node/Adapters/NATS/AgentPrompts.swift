@@ -35,13 +35,8 @@ enum AgentPrompts {
                 agent["agent_type"]?.string != NATSWorker.type
                     && (words.count < 3 || segment(agent["agent_id"]?.plain ?? "") == words[2])
             }
-            return say(agents.map { service($0, verb) }[...])
+            return .send(each: agents.map { service($0, verb) }[...]) { .silence }
         }
-    }
-
-    private static func say(_ services: ArraySlice<JSONValue>) -> ExchangeStep {
-        guard let first = services.first else { return .silence }
-        return .send(first) { say(services.dropFirst()) }
     }
 
     private static func service(_ agent: JSONValue, _ verb: String) -> JSONValue {
@@ -118,26 +113,19 @@ enum AgentPrompts {
                 if let result = task["result"], result != .null, result.plain != said {
                     pieces.append(["type": "response", "data": .string(result.plain)])
                 }
-                return send(pieces[...]) { .end(nil) }
+                return .send(each: pieces[...]) { .end(nil) }
             case "open", "claimed", "waiting":
                 // Who hears nothing for long gives up.
                 if answer.body["events"]?.elements?.isEmpty ?? true {
                     pieces = [["type": "status", "data": "working"]]
                 }
-                return send(pieces[...]) { follow(id, answer.body["cursor"]?.string, said: all) }
+                return .send(each: pieces[...]) { follow(id, answer.body["cursor"]?.string, said: all) }
             default:
-                return send(pieces[...]) {
+                return .send(each: pieces[...]) {
                     fail(500, task["reason"]?.string ?? "the task is \(task["status"]?.plain ?? "over")")
                 }
             }
         }
-    }
-
-    private static func send(_ messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> ExchangeStep)
-        -> ExchangeStep
-    {
-        guard let first = messages.first else { return then() }
-        return .send(first) { send(messages.dropFirst(), then: then) }
     }
 
     /// Takes the answer to a question of an agent.

@@ -25,10 +25,8 @@ enum NATSWorker {
     }
 
     private static func claim(_ agent: String) -> ExchangeStep {
-        let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(60_000)]
-        return .ask(.post("/api/tasks/claim", body)) { answer in
-            guard answer.isGood else { return .pause(milliseconds: 2_000) { claim(agent) } }
-            guard let task = answer.body.elements?.first, let id = task["id"]?.string else { return claim(agent) }
+        .claimTask(for: agent) { task in
+            guard let id = task["id"]?.string else { return claim(agent) }
             let words = [agent, id, task["token"]?.plain ?? ""].map { Base64URL.encode(Array($0.utf8)) }
             var prompt = task["description"]?.string ?? ""
             if let input = task["input"], input != .null, input.plain != prompt {

@@ -1,3 +1,4 @@
+import JSON
 import Transport
 
 /// The authority that signs the certificates of a cluster's nodes. It is derived from a cluster key.
@@ -7,10 +8,8 @@ package enum ClusterAuthority {
         -> Authority
     {
         func derive(_ purpose: String) -> [UInt8] { library.derive(Array(key.utf8), for: purpose) }
-        let name = derive("hypha certificate authority name").prefix(4).map {
-            ($0 < 16 ? "0" : "") + String($0, radix: 16)
-        }
+        let name = derive("hypha certificate authority name").prefix(4).hex
         return Authority(
-            library, secret: derive("hypha certificate authority 1"), cluster: name.joined(), constraints: constraints)
+            library, secret: derive("hypha certificate authority 1"), cluster: name, constraints: constraints)
     }
 }

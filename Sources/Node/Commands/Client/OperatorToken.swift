@@ -1,4 +1,5 @@
 import Client
+import JSON
 import Transport
 
 /// The operator's credential. It is derived from a cluster key, whose holder already has full access.
@@ -10,7 +11,7 @@ package enum OperatorToken {
         let library: OpenSSL
         do throws(OpenSSL.Missing) { library = try OpenSSL.shared.get() } catch { throw Problem(error.description) }
         let bytes = library.derive(Array(key.utf8), for: "hypha operator token 1")
-        return prefix + bytes.map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }.joined()
+        return prefix + bytes.hex
     }
 }
 

@@ -5,14 +5,6 @@ import JSON
 /// Access control. For every kind of request, events and documents pass these checks on their way into or out of the
 /// log.
 extension Engine {
-    /// Runs work for a caller outside its request, for example when a waiting request resumes.
-    mutating func acting<Result, Failure>(
-        as caller: Caller, _ work: (inout Engine) throws(Failure) -> Result
-    ) throws(Failure) -> Result {
-        let before = exchange(&currentRequest.caller, with: caller)
-        defer { currentRequest.caller = before }
-        return try work(&self)
-    }
 
     /// Whether the current caller has a grant for a name.
     func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
@@ -115,9 +107,6 @@ extension Engine {
         let isOwn = currentRequest.caller.agent.map { agent.elementsEqual($0.canonical) } ?? false
         guard isOwn || grants.allows(.act, .agent, agent.span.bytes) else { throw lacking("act agent \(show(agent))") }
     }
-
-    /// Whether only nodes publish on a topic, given as canonical text.
-    func isReserved(topic: RawSpan) -> Bool { declarations.isReserved(topic) }
 
     /// Refuses a topic on which the caller may not publish.
     func checkMayPublish(on topic: String) throws(NodeError) {

@@ -69,12 +69,6 @@ extension Engine {
         }
     }
 
-    /// Refuses a deferred request.
-    mutating func refuseDeferred(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
-        refuse(id, error, &reaction)
-        completeRefusal(id, &reaction)
-    }
-
     /// Adds the common headers to the most recent reply, which ends a deferred request. `entry` is the write that the
     /// reply reports, from any node; if nil, the reply carries this node's version vector.
     package mutating func complete(

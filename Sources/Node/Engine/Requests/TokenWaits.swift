@@ -63,12 +63,6 @@ struct TokenWaits: Sendable {
         }
     }
 
-    /// Removes all waiters and returns their ids in order.
-    mutating func removeAll() -> [RequestID] {
-        defer { self = TokenWaits() }
-        return (due[taken...] + waiting).map(\.id)
-    }
-
     /// Whether the logs have changed since the last call of `look`.
     func isNews(_ vectorHash: UInt64) -> Bool { checked != vectorHash }
 

@@ -45,7 +45,6 @@ struct Journal: Sendable {
     }
 
     let limits: Limits
-    let cluster: String
     /// The newest segment, which is being written or about to be created.
     private(set) var number: UInt64
     /// The number of the last submitted commit.
@@ -98,9 +97,8 @@ struct Journal: Sendable {
         var members: [UInt8] = []
     }
 
-    init(_ found: Found, cluster: String, limits: Limits) {
+    init(_ found: Found, limits: Limits) {
         self.limits = limits
-        self.cluster = cluster
         number = found.segment
         commits = found.commits
         sealed = found.sealed

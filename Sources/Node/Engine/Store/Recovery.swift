@@ -497,7 +497,7 @@ struct Recovery: ~Copyable {
                 ))
         }
         engine.begin(
-            Journal(found, cluster: engine.settings.cluster, limits: limits), node: node, epoch: epoch + 1,
+            Journal(found, limits: limits), node: node, epoch: epoch + 1,
             remembered: remembered, now: now)
     }
 

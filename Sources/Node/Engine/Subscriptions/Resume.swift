@@ -251,29 +251,6 @@ extension Engine {
         return .done
     }
 
-    /// Adds private events to those that a resuming client is sent next.
-    package mutating func add(missed positions: [Int], to session: SessionID) {
-        guard !positions.isEmpty, var resume = sessions[session]?.resume else { return }
-        resume.positions = (resume.positions + positions).sorted()
-        sessions.setResume(session, resume)
-    }
-
-    /// Sends a private event to a resuming client. `event` appends its JSON.
-    mutating func sendMissed(
-        to session: SessionID, _ reaction: inout Reaction, _ event: (inout [UInt8]) -> Void
-    ) {
-        guard let state = sessions[session], var resume = state.resume else { return }
-        let cursor = resume.cursorText(cluster.log)
-        let start = reaction.bytes.count
-        EventFrame.open(state.form, cursor, into: &reaction.bytes)
-        event(&reaction.bytes)
-        EventFrame.close(state.form, from: start, cursor: state.wantsCursors ? cursor : nil, into: &reaction.bytes)
-        counters.replayed += 1
-        resume.sentBytes += reaction.bytes.count - start
-        sessions.setResume(session, resume)
-        reaction.effects.append(.send(session, start..<reaction.bytes.count))
-    }
-
     /// Sends an event unless the client has seen it or another copy of it.
     private mutating func show(
         _ position: Int, to session: SessionID, _ state: Sessions.Session, _ resume: Resume, _ filters: [Filter],

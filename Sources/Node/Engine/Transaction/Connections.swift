@@ -201,12 +201,23 @@ package struct Connections: ~Copyable, EngineView {
 
     /// Adds private events to those that a resuming client is offered next.
     package mutating func add(missed positions: [Int], to session: SessionID) {
-        engine.add(missed: positions, to: session)
+        guard !positions.isEmpty, var resume = engine.sessions[session]?.resume else { return }
+        resume.positions = (resume.positions + positions).sorted()
+        engine.sessions.setResume(session, resume)
     }
 
     /// Sends a private event to a resuming client. `event` appends its JSON.
     package mutating func sendMissed(to session: SessionID, _ event: (inout [UInt8]) -> Void) {
-        engine.sendMissed(to: session, &reaction, event)
+        guard let state = engine.sessions[session], var resume = state.resume else { return }
+        let cursor = resume.cursorText(engine.cluster.log)
+        let start = reaction.bytes.count
+        EventFrame.open(state.form, cursor, into: &reaction.bytes)
+        event(&reaction.bytes)
+        EventFrame.close(state.form, from: start, cursor: state.wantsCursors ? cursor : nil, into: &reaction.bytes)
+        engine.counters.replayed += 1
+        resume.sentBytes += reaction.bytes.count - start
+        engine.sessions.setResume(session, resume)
+        reaction.effects.append(.send(session, start..<reaction.bytes.count))
     }
 
     /// Whether the cursor of a resuming client covers a position. True for a client that is not resuming.
@@ -228,7 +239,8 @@ package struct Connections: ~Copyable, EngineView {
 
     /// Refuses a waiting request.
     package mutating func dismiss(_ id: RequestID, _ error: NodeError) {
-        engine.refuseDeferred(id, error, &reaction)
+        engine.refuse(id, error, &reaction)
+        engine.completeRefusal(id, &reaction)
         engine.news.occurrences.append(.abandoned(id))
     }
 }

@@ -77,20 +77,33 @@ package struct EventWriter: ~Copyable, EngineView {
     package func checkMayPublish(on topic: String) throws(NodeError) { try engine.checkMayPublish(on: topic) }
 
     /// Whether only nodes publish on a topic, given as canonical text.
-    package func isReserved(topic: RawSpan) -> Bool { engine.isReserved(topic: topic) }
+    package func isReserved(topic: RawSpan) -> Bool { engine.declarations.isReserved(topic) }
 
     /// Replaces the schemas that the data of bus events have to fit.
     package mutating func enforce(_ rules: [PayloadRule: PayloadSchema]) { engine.payloadRules = rules }
 
     // MARK: - In the node's name
 
-    /// Publishes a dead letter in the node's name.
+    /// Publishes a dead letter in the node's name. The JSON may be nested more deeply than a client's event.
     package mutating func publish(deadLetter json: RawSpan, id: UUID) throws(NodeError) {
-        try engine.publish(deadLetter: json, id: id, &reaction)
+        try engine.checkWritable()
+        let draft = try engine.busDraft(BusFields(json, isStored: true), json)
+        try engine.writeEvent(draft, json, id: id, &reaction)
+        engine.counters.accepted += 1
     }
 
     /// Strengthens a signal in the node's name, or weakens it if `amount` is negative. `trace` names the cause.
     package mutating func adjustSignal(
         _ pattern: String, in scope: String, by amount: Double, trace: String
-    ) throws(NodeError) { try engine.judge(pattern, in: scope, by: amount, trace: trace, &reaction) }
+    ) throws(NodeError) {
+        let event = JSONValue.members([
+            "type": amount < 0 ? "penalty" : "reward", "scope": .string(scope), "trace_id": .string(trace),
+            "agent_id": .string(engine.settings.name),
+            "payload": ["pattern": .string(pattern), "value": .number("\(abs(amount))"), "alpha": .number(1)],
+        ]).encoded()
+        let draft = try SEMPDraft(try SEMPFields(event.span.bytes), event.span.bytes)
+        let id = engine.newID()
+        try engine.writeEvent(draft, event.span.bytes, id: id, patterns: [JSONText.canonical(pattern)], &reaction)
+        engine.counters.announced += 1
+    }
 }

@@ -80,7 +80,17 @@ package struct LogReader: ~Copyable, EngineView {
     package func stamp(before text: String?) throws(NodeError) -> HybridTimestamp? { try engine.stamp(before: text) }
 
     /// The other copies of an event, which nodes have accepted under the same id within ten minutes.
-    package func copies(of position: Int) -> [Int] { engine.copies(of: position) }
+    package func copies(of position: Int) -> [Int] {
+        guard let id = index.id(at: position) else { return [] }
+        let copies = index.positions(of: id)
+        guard copies.count > 1 else { return [] }
+        let time = stamp(at: position).milliseconds
+        return copies.filter { copy in
+            guard copy != position, copy >= firstRemembered else { return false }
+            let other = stamp(at: copy).milliseconds
+            return max(time, other) - min(time, other) <= EventIndex.sameEventMs
+        }
+    }
 
     // MARK: - Entries
 
@@ -97,7 +107,10 @@ package struct LogReader: ~Copyable, EngineView {
 
     package func stamp(at position: Int) -> HybridTimestamp { engine.cluster.log.stamp(at: position) }
 
-    package func name(ofEntryAt position: Int) -> EntryName { engine.name(ofEntryAt: position) }
+    package func name(ofEntryAt position: Int) -> EntryName {
+        let record = engine.cluster.log.record(at: position)
+        return EntryName(log: engine.cluster.log.replica(in: Int(record.slot)), sequence: record.sequence)
+    }
 
     package func byteCount(at position: Int) -> Int { Int(engine.cluster.log.record(at: position).length) }
 
@@ -119,8 +132,6 @@ package struct LogReader: ~Copyable, EngineView {
     }
 
     package func hasRead(_ entry: EntryName) -> Bool { engine.cluster.log.hasRead(entry.log, entry.sequence) }
-
-    package func hasRead(_ vector: VersionVector) -> Bool { engine.cluster.log.hasRead(vector) }
 
     /// The last sequence number of a log that this node has read.
     package func head(of log: ReplicaID) -> UInt64 { engine.cluster.log.head(of: log) }
@@ -179,7 +190,20 @@ package struct LogReader: ~Copyable, EngineView {
 
     /// The signals that an event has changed, as the API shows them now, each with the canonical text of its scope.
     package func signals(changedAt position: Int) -> [(scope: [UInt8], json: [UInt8])] {
-        engine.readSignals(at: position, atMs: engine.cluster.stampMs(reaction.now))
+        let atMs = engine.cluster.stampMs(reaction.now)
+        return engine.readEvent(at: position) { json in
+            var found: [(scope: [UInt8], json: [UInt8])] = []
+            guard let view = EventView(json) else { return found }
+            let scope = json.extracting(view.address)
+            view.eachPattern(json) { pattern in
+                let reading = engine.signals.reading(scope: scope, pattern: pattern, atMs: atMs)
+                let (scope, pattern) = (scope.withUnsafeBytes { Array($0) }, pattern.withUnsafeBytes { Array($0) })
+                var text: [UInt8] = []
+                engine.append(signal: pattern, in: scope, reading, atMs: atMs, into: &text)
+                found.append((scope, text))
+            }
+            return found
+        }
     }
 
     /// Appends a signal as the API shows it. Its pattern and scope are canonical text.

@@ -131,7 +131,8 @@ package struct Transaction: ~Copyable {
     package mutating func staged<Result>(
         _ work: (inout Transaction) throws -> Result
     ) throws(NodeError) -> (result: Result, stamps: [HybridTimestamp: HybridTimestamp]) {
-        engine.beginTransaction()
+        engine.beginRehearsal()
+        engine.rehearsal?.staged = []
         do { return (try work(&self), engine.commitTransaction(&reaction)) } catch {
             engine.endRehearsal()
             throw NodeError(error)

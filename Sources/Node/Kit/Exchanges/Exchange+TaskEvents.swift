@@ -30,4 +30,24 @@ extension ExchangeStep {
             return .events(ofTask: id, after: cursor.string, where: isWanted, collected: (events, steps), then: then)
         }
     }
+
+    /// Reads a task and its events. One that another node has just created may arrive in a moment, so a 404 is retried.
+    package static func find(
+        task id: String, where isWanted: @escaping @Sendable (JSONValue) -> Bool = { _ in true },
+        then: @escaping @Sendable (APIResponse) -> ExchangeStep
+    ) -> ExchangeStep {
+        .events(ofTask: id, where: isWanted) { answer in
+            guard answer.status == 404 else { return then(answer) }
+            return .pause(milliseconds: 500) { .events(ofTask: id, where: isWanted, then: then) }
+        }
+    }
+
+    /// Waits until an agent has claimed a task, and continues with that task.
+    package static func claimTask(for agent: String, then: @escaping @Sendable (JSONValue) -> Self) -> Self {
+        let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(60_000)]
+        return .ask(.post("/api/tasks/claim", body)) { answer in
+            guard answer.isGood else { return .pause(milliseconds: 2_000) { .claimTask(for: agent, then: then) } }
+            return answer.body.elements?.first.map(then) ?? .claimTask(for: agent, then: then)
+        }
+    }
 }

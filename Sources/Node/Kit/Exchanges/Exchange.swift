@@ -113,6 +113,11 @@ package indirect enum ExchangeStep: Sendable {
     {
         .ask([request]) { then($0[0]) }
     }
+    /// Sends several messages, one after the other.
+    package static func send(each messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> Self) -> Self {
+        guard let first = messages.first else { return then() }
+        return .send(first) { .send(each: messages.dropFirst(), then: then) }
+    }
     package static func end(_ body: JSONValue?, status: Int = 200) -> ExchangeStep {
         .end(Ending(status: status, body: body))
     }

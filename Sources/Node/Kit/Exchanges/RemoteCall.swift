@@ -10,9 +10,6 @@ package struct RemoteCall: Sendable {
     package enum Fault: Int, Error {
         case parse = -32_700
         case request = -32_600
-        case method = -32_601
-        case params = -32_602
-        case other = -32_603
     }
 
     package init(_ bytes: [UInt8]) throws(Fault) {
@@ -32,11 +29,8 @@ package struct RemoteCall: Sendable {
     }
 
     package static func error(_ id: JSONValue?, _ code: Int, _ message: String, data: JSONValue? = nil) -> JSONValue {
-        let error: [(key: String, value: JSONValue)] = [("code", .number("\(code)")), ("message", .string(message))]
-        return [
-            "jsonrpc": "2.0", "id": id ?? .null,
-            "error": .object(error + (data.map { [(key: "data", value: $0)] } ?? [])),
-        ]
+        let error = JSONValue.members(["code": .number(code), "message": .string(message), "data": data])
+        return ["jsonrpc": "2.0", "id": id ?? .null, "error": error]
     }
 
     /// The error response for a request that cannot be parsed.
@@ -47,16 +41,6 @@ package struct RemoteCall: Sendable {
             : "expected one request of JSON-RPC 2.0: {\"jsonrpc\":\"2.0\",\"id\":1,\"method\":…}"
         return error(nil, fault.rawValue, message)
     }
-}
-
-extension JSONValue {
-    /// An object with these fields, omitting those that are null.
-    package static func members(_ members: KeyValuePairs<String, JSONValue?>) -> JSONValue {
-        .object(members.compactMap { key, value in value.map { (key, $0) } })
-    }
-
-    /// The value as an integer; nil for anything else.
-    package var wholeNumber: Int? { double.flatMap { Int(exactly: $0) } }
 }
 
 extension RemoteCall {

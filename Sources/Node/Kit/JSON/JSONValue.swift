@@ -64,9 +64,7 @@ package enum JSONValue: Equatable, Sendable {
             return .array(elements)
         case .string: return .string(JSONText.text(try scanner.value(bytes), bytes))
         case .number:
-            let number = try scanner.value(bytes)
-            return .number(
-                bytes.extracting(number.range).withUnsafeBytes { String(decoding: $0, as: UTF8.self) })
+            return .number(bytes.extracting(try scanner.value(bytes).range).string)
         case .true_, .false_: return .bool(try scanner.value(bytes).kind == .true_)
         case .null:
             _ = try scanner.value(bytes)
@@ -83,6 +81,9 @@ package enum JSONValue: Equatable, Sendable {
     package var double: Double? { if case .number(let text) = self { Double(text) } else { nil } }
     /// The number, if it is an integer in 0..<2^53. JSON parsers keep these exactly, and small sums cannot overflow.
     package var whole: UInt64? { double.flatMap { UInt64(exactly: $0) }.flatMap { $0 < 1 << 53 ? $0 : nil } }
+    /// The value as an integer; nil for anything else.
+    package var wholeNumber: Int? { double.flatMap { Int(exactly: $0) } }
+
     package var elements: [JSONValue]? { if case .array(let elements) = self { elements } else { nil } }
 
     /// The form for tables: a string without its quotes, anything else as JSON.
@@ -110,14 +111,12 @@ package enum JSONValue: Equatable, Sendable {
             }
             out.append(UInt8(ascii: "]"))
         case .object(let fields):
-            out.append(UInt8(ascii: "{"))
-            for (index, field) in fields.enumerated() {
-                if index > 0 { out.append(UInt8(ascii: ",")) }
-                out.append(json: field.key)
-                out.append(UInt8(ascii: ":"))
-                field.value.write(into: &out)
+            var object = JSONObjectWriter(&out)
+            for (key, value) in fields {
+                object.key(key, into: &out)
+                value.write(into: &out)
             }
-            out.append(UInt8(ascii: "}"))
+            object.close(into: &out)
         }
     }
 
@@ -211,6 +210,11 @@ extension JSONValue {
 
     /// A time in milliseconds since the Unix epoch, as RFC 3339 text.
     package static func time(_ milliseconds: UInt64) -> JSONValue { .string(ISOTime.text(milliseconds: milliseconds)) }
+
+    /// An object with these fields, omitting those that are nil.
+    package static func members(_ members: KeyValuePairs<String, JSONValue?>) -> JSONValue {
+        .object(members.compactMap { key, value in value.map { (key, $0) } })
+    }
 
     package static func number(_ value: Int) -> JSONValue { .number("\(value)") }
 

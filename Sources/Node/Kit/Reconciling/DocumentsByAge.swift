@@ -76,11 +76,6 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
 
     /// The index or insertion point of a document created at `stamp`.
     private func position(of stamp: HybridTimestamp) -> Int {
-        var (low, high) = (start, order.count)
-        while low < high {
-            let middle = (low + high) / 2
-            if order[middle].created < stamp { low = middle + 1 } else { high = middle }
-        }
-        return low
+        order[start...].partitionPoint { $0.created >= stamp }
     }
 }

@@ -133,12 +133,7 @@ package struct TextIndex: Sendable {
 
     /// The index or insertion point of a text in a posting list.
     private func position(of text: UInt32, in list: [Posting]) -> Int {
-        var (low, high) = (0, list.count)
-        while low < high {
-            let middle = (low + high) / 2
-            if list[middle].text < text { low = middle + 1 } else { high = middle }
-        }
-        return low
+        list.partitionPoint { $0.text >= text }
     }
 
     /// Forgets terms that no text has.

@@ -277,7 +277,7 @@ final class AdapterExchanges: LoopPart {
             return true
         }
         // The payload follows the first line.
-        let text = message.extracting(2..<message.byteCount).withUnsafeBytes { Array($0) }
+        let text = message.extracting(2..<message.byteCount).array
         exchange.heard.append(Array(text[((text.firstIndex(of: 10) ?? -1) + 1)...].dropLast(2)))
         if case .listen? = exchange.next { ready.append(exchange) }
         return true

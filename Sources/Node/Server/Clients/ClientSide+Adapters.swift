@@ -11,7 +11,7 @@ extension ClientSide {
         _ claim: Claim
     ) -> AdapterCall {
         var call = AdapterCall()
-        call.body = body.withUnsafeBytes { Array($0) }
+        call.body = body.array
         call.agent = claim.agent?.text
         call.isProven = !claim.credential.isAnonymous
         call.base = base(of: connection, head, bytes)

@@ -85,7 +85,7 @@ final class NATSClients {
             value = isPlain ? value * 10 + UInt32(digit - 48) : .max
         }
         guard value == .max else { return value }
-        let name = id.withUnsafeBytes { Array($0) }
+        let name = id.array
         if let known = clients[connection]?.numbers[name] { return known }
         guard let client = clients[connection], client.numbers.count < Self.maximumNames else { return nil }
         let number = client.nextName
@@ -248,7 +248,7 @@ final class NATSClients {
                 return nil
             }
             if clients[connection]?.subjects.count ?? 0 < Self.maximumNames {
-                clients[connection]?.subjects[number] = bytes.extracting(subject).withUnsafeBytes { Array($0) }
+                clients[connection]?.subjects[number] = bytes.extracting(subject).array
             }
             return .subscribe(number: number, subject: subject, queue: queue)
         case .unsubscribe(let id, let after):
@@ -293,7 +293,7 @@ final class NATSClients {
         }
         let request = NATSAdapter.Request(
             subject: name, headers: bytes.text(headers),
-            payload: bytes.extracting(payload).withUnsafeBytes { Array($0) }, name: client.name,
+            payload: bytes.extracting(payload).array, name: client.name,
             isProven: !client.credential.isAnonymous)
         side.exchanges.begin(
             NATSAdapter.begin(request), for: connection, client.credential, answeringTo: bytes.text(reply))

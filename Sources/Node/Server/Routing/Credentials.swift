@@ -4,6 +4,7 @@ import Client
 import Commands
 import Engine
 import Gossip
+import JSON
 import Kit
 import Transport
 
@@ -49,7 +50,7 @@ struct Credentials {
         _ head: HTTPHead, _ bytes: RawSpan, query key: String?, isStream: Bool
     ) throws(Refusal) -> Credential? {
         if let header = head.header("authorization", in: bytes) {
-            let text = bytes.extracting(header).withUnsafeBytes { Array($0) }
+            let text = bytes.extracting(header).array
             if let found = known[text], isStillRight(found) { return found }
             let words = String(decoding: text, as: UTF8.self).split(separator: " ")
             guard words.count == 2, words[0].lowercased() == "bearer" else {
@@ -62,7 +63,7 @@ struct Credentials {
             bytes.equals(range, "dev-identity-admin") ? nil : range
         }
         if let header = head.header("x-api-key", in: bytes) ?? admin {
-            let text = bytes.extracting(header).withUnsafeBytes { Array($0) }
+            let text = bytes.extracting(header).array
             if let found = known[text], isStillRight(found) { return found }
             return try note(text, String(decoding: text, as: UTF8.self))
         }
@@ -108,7 +109,9 @@ struct Credentials {
             }
         }
         if token.hasPrefix(OperatorToken.prefix) {
-            if let found = operatorTokens.first(where: { Self.areSame($0.token, token) }) { return .key(found.key) }
+            if let found = operatorTokens.first(where: { $0.token.utf8.equalsInConstantTime(token.utf8) }) {
+                return .key(found.key)
+            }
             throw Self.refusal(
                 "this is no token of this cluster's operator; `hypha key show --token` prints the present one")
         }
@@ -124,11 +127,6 @@ struct Credentials {
         return name.count == 2 ? .tenant(String(name[0]), proof, issuedMs: .max) : proof
     }
 
-    /// Compares in constant time for texts of the right length.
-    private static func areSame(_ a: String, _ b: String) -> Bool {
-        a.utf8.count == b.utf8.count && zip(a.utf8, b.utf8).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
-    }
-
     private static func digest(_ secret: String) throws(Refusal) -> [UInt8] {
         do throws(OpenSSL.Missing) {
             return try OpenSSL.shared.get().mac(Array("hypha token 1".utf8), Array(secret.utf8))
@@ -141,7 +139,7 @@ struct Credentials {
 
     /// A new token, with the fingerprint of the cluster's authority if there is one.
     static func draw(_ fingerprint: String?, tenant: String) throws(Refusal) -> NewToken {
-        let id = SystemCipher.randomBytes(6).map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }.joined()
+        let id = SystemCipher.randomBytes(6).hex
         let secret = Base64URL.encode(SystemCipher.randomBytes(32))
         return NewToken(
             id: id,

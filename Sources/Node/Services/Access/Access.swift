@@ -110,11 +110,7 @@ package struct Access: Service {
             guard let token = try Token(Name(id), tx.documents) else {
                 throw refusal("is unknown here; if it is new, this node may be behind its peers: retry in a moment")
             }
-            // Constant-time comparison.
-            guard token.digest.count == digest.count, zip(token.digest, digest).reduce(0, { $0 | ($1.0 ^ $1.1) }) == 0
-            else {
-                throw refusal("is false")
-            }
+            guard token.digest.equalsInConstantTime(digest) else { throw refusal("is false") }
             guard token.revokedMs == nil else { throw refusal("was revoked") }
             guard token.untilMs > now else { throw refusal("has expired; an operator can make another") }
             found = try Self.rights(

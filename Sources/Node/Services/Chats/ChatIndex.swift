@@ -197,16 +197,7 @@ struct ChatIndex: Sendable {
 
     /// The index of the first element of `order` that does not sort before the chat.
     private func rank(_ time: UInt64, _ chat: Int) -> Int {
-        var (low, high) = (0, order.count)
-        while low < high {
-            let middle = (low + high) / 2
-            if isBefore(order[middle].createdAt, order[middle].chat, time, chat) {
-                low = middle + 1
-            } else {
-                high = middle
-            }
-        }
-        return low
+        order.partitionPoint { !isBefore($0.createdAt, $0.chat, time, chat) }
     }
 
     /// Orders chats by creation time, then by id, so that every node lists them in the same order.

@@ -84,9 +84,7 @@ struct ChatTimeline: Sendable {
         }
         var chunk = chunks.count - 1
         while chunk > 0, Self.isBefore(entry, chunks[chunk].entries[0], log) { chunk -= 1 }
-        let at = Self.firstIndex(in: 0..<chunks[chunk].entries.count) {
-            Self.isBefore(entry, chunks[chunk].entries[$0], log)
-        }
+        let at = chunks[chunk].entries.partitionPoint { Self.isBefore(entry, $0, log) }
         chunks[chunk].entries.insert(entry, at: at)
         chunks[chunk].note(entry.position)
         guard chunks[chunk].entries.count > Self.chunkSize else { return }
@@ -173,7 +171,7 @@ struct ChatTimeline: Sendable {
         var chunk = firstChunk(reaching: time)
         while chunk < chunks.count, chunks[chunk].entries[0].time <= time {
             let count = chunks[chunk].entries.count
-            var entry = Self.firstIndex(in: 0..<count) { chunks[chunk].entries[$0].time >= time }
+            var entry = chunks[chunk].entries[..<count].partitionPoint { $0.time >= time }
             while entry < count, chunks[chunk].entries[entry].time == time {
                 if chunks[chunk].entries[entry].position == position { return (chunk, entry) }
                 entry += 1
@@ -186,7 +184,7 @@ struct ChatTimeline: Sendable {
     /// Calls `body` with the entries up to a packed time (nil: all), the newest first, until it returns false.
     func descending(from time: UInt64?, _ body: (Entry) -> Bool) {
         var chunk = chunks.count - 1
-        if let time { chunk = Self.firstIndex(in: 0..<chunks.count) { chunks[$0].entries[0].time > time } - 1 }
+        if let time { chunk = chunks.partitionPoint { $0.entries[0].time > time } - 1 }
         while chunk >= 0 {
             var at = chunks[chunk].entries.count
             while at > 0 {
@@ -267,22 +265,13 @@ struct ChatTimeline: Sendable {
     }
 
     private static func share(of participant: UInt32, in shares: ContiguousArray<Share>) -> Int {
-        let at = firstIndex(in: 0..<shares.count) { shares[$0].participant >= participant }
+        let at = shares.partitionPoint { $0.participant >= participant }
         return at < shares.count && shares[at].participant == participant ? Int(shares[at].count) : 0
     }
 
     /// The first chunk that may hold an entry of this time or later.
     private func firstChunk(reaching time: UInt64) -> Int {
-        Self.firstIndex(in: 0..<chunks.count) { (chunks[$0].entries.last?.time ?? 0) >= time }
+        chunks.partitionPoint { ($0.entries.last?.time ?? 0) >= time }
     }
 
-    /// Binary search for the first index that satisfies `isPast`. All later indices must satisfy it too.
-    private static func firstIndex(in range: Range<Int>, _ isPast: (Int) -> Bool) -> Int {
-        var (low, high) = (range.lowerBound, range.upperBound)
-        while low < high {
-            let middle = (low + high) / 2
-            if isPast(middle) { high = middle } else { low = middle + 1 }
-        }
-        return low
-    }
 }

@@ -268,12 +268,8 @@ struct GroupDecider: Sendable {
     // MARK: - Consumers
 
     func index(of consumer: ConsumerID) -> Int? {
-        var (low, high) = (0, consumers.count)
-        while low < high {
-            let middle = (low + high) / 2
-            if consumers[middle].id < consumer { low = middle + 1 } else { high = middle }
-        }
-        return low < consumers.count && consumers[low].id == consumer ? low : nil
+        let at = consumers.partitionPoint { $0.id >= consumer }
+        return at < consumers.count && consumers[at].id == consumer ? at : nil
     }
 
     private mutating func join(_ consumer: ConsumerID, _ limit: Int) {
@@ -358,12 +354,7 @@ struct GroupDecider: Sendable {
     /// Queues an item for its next attempt. The oldest goes first, to preserve log order as far as possible.
     mutating func retry(_ key: EntryKey) {
         guard let position = items[key]?.position else { return }
-        var (low, high) = (0, retries.count)
-        while low < high {
-            let middle = (low + high) / 2
-            if retries[middle].position > position { low = middle + 1 } else { high = middle }
-        }
-        retries.insert((position, key), at: low)
+        retries.insert((position, key), at: retries.partitionPoint { $0.position <= position })
     }
 
     /// The entry to hand out next. Entries that are no longer wanted are settled and skipped.

@@ -107,9 +107,7 @@ struct EventMessage {
 
     /// The bus event that a message becomes, as JSON.
     static func event(of message: SubjectMessage, _ bytes: RawSpan, source: String) -> [UInt8] {
-        func text(_ range: Range<Int>) -> String {
-            bytes.extracting(range).withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
-        }
+        func text(_ range: Range<Int>) -> String { bytes.extracting(range).string }
         var (type, source, id) = ("message", source, nil as String?)
         var names: [String] = []
         var values: [String: [String]] = [:]
@@ -157,7 +155,7 @@ struct EventMessage {
             out.append(constant: ",\"data\":")
             return out.append(copying: payload.extracting(value.range))
         }
-        let bytes = payload.withUnsafeBytes { Array($0) }
+        let bytes = payload.array
         var json: [UInt8] = []
         if let text = String(validating: bytes, as: UTF8.self), CombiningMarks.areFew(in: text) {
             json.append(json: text)

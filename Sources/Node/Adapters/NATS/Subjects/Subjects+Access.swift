@@ -31,8 +31,8 @@ extension Subjects {
             }
         }
         guard !tx.caller.isOperator, !message.headers.isEmpty else { return }
-        if tx.may(.relay, .topic, Name(Self.text(subject))) { return }
-        for line in Self.text(bytes.extracting(message.headers)).split(whereSeparator: { $0.isNewline }) {
+        if tx.may(.relay, .topic, Name(subject.string)) { return }
+        for line in bytes.extracting(message.headers).string.split(whereSeparator: { $0.isNewline }) {
             guard let colon = line.firstIndex(of: ":"),
                 line[..<colon].lowercased().filter({ !$0.isWhitespace }) == "ce-source"
             else { continue }
@@ -40,15 +40,11 @@ extension Subjects {
         }
     }
 
-    private static func text(_ bytes: RawSpan) -> String {
-        bytes.withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
-    }
-
     private func checkMayWrite(_ subject: RawSpan, _ tx: borrowing Transaction) throws(NodeError) {
         let start = subject.extracting(0..<min(subject.byteCount, Self.nodePrefix.count))
         if start.isEqual(to: Self.nodePrefix) { throw Self.reserved }
         if tx.posting.isReserved(topic: subject) { throw Self.reserved }
-        if !tx.caller.isOperator { try tx.posting.checkMayPublish(on: Self.text(subject)) }
+        if !tx.caller.isOperator { try tx.posting.checkMayPublish(on: subject.string) }
     }
 
     private static var reserved: NodeError { NodeError(status: 403, message: "only nodes publish on this subject") }

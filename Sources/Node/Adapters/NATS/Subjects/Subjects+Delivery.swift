@@ -184,7 +184,7 @@ extension Subjects {
         _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ tx: inout Transaction
     ) {
         counters.unheard += 1
-        let subject = bytes.extracting(message.reply).withUnsafeBytes { Array($0) }
+        let subject = bytes.extracting(message.reply).array
         let all = subject + Array("NATS/1.0 503\r\n\r\n".utf8)
         let answer = SubjectMessage(
             subject: 0..<subject.count, reply: 0..<0, headers: subject.count..<all.count, payload: all.count..<all.count
@@ -219,7 +219,7 @@ extension Subjects {
         let kind = try cursor.u8(bytes)
         var queues: Set<[UInt8]> = []
         for _ in 0..<(try cursor.count(bytes, limit: 65_536)) {
-            queues.insert(bytes.extracting(try cursor.block(bytes, limit: 4_096)).withUnsafeBytes { Array($0) })
+            queues.insert(bytes.extracting(try cursor.block(bytes, limit: 4_096)).array)
         }
         let subject = try cursor.block(bytes, limit: 4_096)
         let reply = try cursor.block(bytes, limit: 4_096)

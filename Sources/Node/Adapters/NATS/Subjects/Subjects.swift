@@ -164,15 +164,18 @@ package struct Subjects: Service {
         _ command: SubjectCommand, of session: SessionID, _ settings: SubjectClient, _ bytes: RawSpan,
         _ tx: inout Transaction
     ) {
-        func text(_ range: Range<Int>) -> String {
-            bytes.extracting(range).withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
+        func refuse(_ error: NodeError, _ action: String, _ subject: Range<Int>) {
+            counters.refused += 1
+            refusals.append(error)
+            let violation = "Permissions Violation for \(action) to \"\(bytes.extracting(subject).string)\""
+            say("-ERR '\(error.status == 401 || error.status == 403 ? violation : error.message)'", to: session, &tx)
         }
         switch command {
         case .ping: return say("PONG", to: session, &tx)
         case .subscribe(let number, let subject, let queue):
             do throws(NodeError) {
-                let pattern = bytes.extracting(subject).withUnsafeBytes { Array($0) }
-                let queue = bytes.extracting(queue).withUnsafeBytes { Array($0) }
+                let pattern = bytes.extracting(subject).array
+                let queue = bytes.extracting(queue).array
                 var interest = Interest(pattern: pattern, queue: queue)
                 if InboxOwners.name(in: bytes.extracting(subject)) != nil {
                     interest.owner = clients[session]?.owner ?? []
@@ -180,11 +183,7 @@ package struct Subjects: Service {
                 }
                 try subscribe(session, number, interest, tx)
             } catch {
-                counters.refused += 1
-                refusals.append(error)
-                let isRight = error.status == 401 || error.status == 403
-                let words = isRight ? "Permissions Violation for Subscription to \"\(text(subject))\"" : error.message
-                return say("-ERR '\(words)'", to: session, &tx)
+                return refuse(error, "Subscription", subject)
             }
         case .unsubscribe(let number, let most): unsubscribe(session, number, after: most)
         case .publish(let subject, let reply, let headers, let payload, let isStored):
@@ -204,11 +203,7 @@ package struct Subjects: Service {
                     }
                 }
             } catch {
-                counters.refused += 1
-                refusals.append(error)
-                let isRight = error.status == 401 || error.status == 403
-                let words = isRight ? "Permissions Violation for Publish to \"\(text(subject))\"" : error.message
-                return say("-ERR '\(words)'", to: session, &tx)
+                return refuse(error, "Publish", subject)
             }
         }
         if settings.isVerbose { say("+OK", to: session, &tx) }
@@ -359,9 +354,9 @@ package struct Subjects: Service {
         addresses[peer] = try cursor.text(bytes, limit: 1_024)
         for _ in 0..<(try cursor.count(bytes, limit: SubjectFrame.maximumChanges)) {
             let isNew = try cursor.u8(bytes) == 1
-            let pattern = bytes.extracting(try cursor.block(bytes, limit: 4_096)).withUnsafeBytes { Array($0) }
-            let queue = bytes.extracting(try cursor.block(bytes, limit: 4_096)).withUnsafeBytes { Array($0) }
-            let owner = bytes.extracting(try cursor.block(bytes, limit: 4_096)).withUnsafeBytes { Array($0) }
+            let pattern = bytes.extracting(try cursor.block(bytes, limit: 4_096)).array
+            let queue = bytes.extracting(try cursor.block(bytes, limit: 4_096)).array
+            let owner = bytes.extracting(try cursor.block(bytes, limit: 4_096)).array
             let interest = Interest(pattern: pattern, queue: queue, owner: owner)
             guard let pattern = AddressPattern(pattern) else { throw .badValue(field: "pattern") }
             if !isNew {

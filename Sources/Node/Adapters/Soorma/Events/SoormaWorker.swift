@@ -18,14 +18,7 @@ package enum SoormaWorker {
         more == 0 ? claim(agent) : .beside(claim(agent)) { begin(agent, more - 1) }
     }
 
-    private static func claim(_ agent: String) -> ExchangeStep {
-        let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(60_000)]
-        return .ask(.post("/api/tasks/claim", body)) { answer in
-            guard answer.isGood else { return .pause(milliseconds: 2_000) { claim(agent) } }
-            guard let task = answer.body.elements?.first else { return claim(agent) }
-            return run(task, agent)
-        }
-    }
+    private static func claim(_ agent: String) -> ExchangeStep { .claimTask(for: agent) { run($0, agent) } }
 
     private static func run(_ task: JSONValue, _ agent: String) -> ExchangeStep {
         let given = Given(agent: agent, id: task["id"]?.string ?? "", token: task["token"] ?? .null)

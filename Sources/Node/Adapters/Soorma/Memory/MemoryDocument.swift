@@ -42,12 +42,8 @@ package struct MemoryDocument: Sendable {
 
     /// The JSON of a field; nil if the document has no such field.
     package subscript(name: String) -> [UInt8]? {
-        var (low, high) = (0, fields.count)
-        while low < high {
-            let middle = (low + high) / 2
-            if fields[middle].name.utf8.lexicographicallyPrecedes(name.utf8) { low = middle + 1 } else { high = middle }
-        }
-        return low < fields.count && fields[low].name.isSame(as: name) ? fields[low].value : nil
+        let at = fields.partitionPoint { !$0.name.utf8.lexicographicallyPrecedes(name.utf8) }
+        return at < fields.count && fields[at].name.isSame(as: name) ? fields[at].value : nil
     }
 
     /// The value of a field; nil if the document has no such field.

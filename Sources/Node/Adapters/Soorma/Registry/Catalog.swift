@@ -84,10 +84,7 @@ struct Catalog: Sendable {
                 return
             }
             let definition = kind == .eventType ? meter.parse(value) : nil
-            var name = field.dropping(prefix: prefix)
-            // Before event types had several topics, they had one definition, which names its topic.
-            if field == "definition" { name = definition?["topic"]?.string }
-            guard let name else { return }
+            guard let name = field.dropping(prefix: prefix) else { return }
             var variant = Variant(document: document, field: field, name: Name(name), stamp: stamp)
             variant.isEnforced = definition?["enforced"] == .bool(true)
             if variant.isEnforced { variant.schemaName = definition?["payloadSchemaName"]?.string.map { Name($0) } }

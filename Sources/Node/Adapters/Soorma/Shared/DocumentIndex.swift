@@ -127,13 +127,7 @@ package struct DocumentIndex: Sendable {
 
     /// Where a position stands among those of a term, or would.
     private func index(of position: Position, _ term: Name) -> Int {
-        guard let all = positions[term] else { return 0 }
-        var (low, high) = (0, all.count)
-        while low < high {
-            let middle = (low + high) / 2
-            if all[middle].isBefore(position) { low = middle + 1 } else { high = middle }
-        }
-        return low
+        positions[term]?.partitionPoint { !$0.isBefore(position) } ?? 0
     }
 
     // MARK: - Finding

@@ -13,9 +13,6 @@ package enum SoormaTopic: String, CaseIterable, Sendable {
     case planEvents = "plan-events"
     case taskEvents = "task-events"
 
-    /// All topics, for messages.
-    package static let all = allCases.map(\.rawValue).joined(separator: ", ")
-
     /// The topics that match any of the patterns. A pattern without a match is no mistake: SDKs ask for topics that
     /// never existed.
     package static func matching(_ patterns: [String]) -> [SoormaTopic] {

@@ -50,12 +50,6 @@ extension Engine {
         documents.leads = cluster.log.leads
     }
 
-    /// Starts staging writes. Call `commitTransaction` to write them, or `endRehearsal` to discard them.
-    mutating func beginTransaction() {
-        beginRehearsal()
-        rehearsal?.staged = []
-    }
-
     /// Appends the staged writes. Returns the final stamp for each provisional stamp of a put.
     mutating func commitTransaction(_ reaction: inout Reaction) -> [HybridTimestamp: HybridTimestamp] {
         let staged = rehearsal?.staged ?? []

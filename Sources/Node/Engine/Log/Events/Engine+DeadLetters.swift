@@ -39,13 +39,6 @@ extension EventView {
 }
 
 extension Engine {
-    /// Writes a dead letter with the node's authority. The JSON may be nested more deeply than a client's event.
-    mutating func publish(deadLetter json: RawSpan, id: UUID, _ reaction: inout Reaction) throws(NodeError) {
-        try checkWritable()
-        let draft = try busDraft(BusFields(json, isStored: true), json)
-        try writeEvent(draft, json, id: id, &reaction)
-        counters.accepted += 1
-    }
 
     /// Whether a reader may see the event in the `data` of a dead letter.
     func mayRead(enclosed event: EnclosedEvent, in data: RawSpan, for reader: Caller) -> Bool {

@@ -471,9 +471,6 @@ extension Engine {
         return cluster.log.read(position) { body($0.extracting(offset..<$0.byteCount)) }
     }
 
-    /// The positions of all held events of a kind, copies included, in the order of the log.
-    func positions(of kind: EventKind) -> [Int] { index.positions(of: kind) }
-
     /// The log and sequence number of the event with this id.
     package func entry(of event: UUID) -> (log: ReplicaID, sequence: UInt64)? {
         guard let position = index.newest(event, log: cluster.log) else { return nil }
@@ -508,13 +505,6 @@ extension Engine {
             (end, size) = (batch.last?.stamp, size * 8)
         }
         return found
-    }
-
-    /// The positions of the first page, for responses that show only the newest events.
-    func newest(
-        _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
-    ) -> [Int] {
-        page(candidates, before: before, most: most, where: matches).positions
     }
 
     /// The candidates with the highest stamps. Avoids sorting all candidates for a small page.

@@ -28,24 +28,4 @@ extension Engine {
         counters.announced += 1
     }
 
-    /// Writes a reward from this node for a signal, or a penalty if `amount` is negative. `trace` identifies the cause.
-    mutating func judge(
-        _ pattern: String, in scope: String, by amount: Double, trace: String, _ reaction: inout Reaction
-    ) throws(NodeError) {
-        let event = JSONValue.object([
-            ("type", .string(amount < 0 ? "penalty" : "reward")), ("scope", .string(scope)),
-            ("trace_id", .string(trace)),
-            ("agent_id", .string(settings.name)),
-            (
-                "payload",
-                .object([
-                    ("pattern", .string(pattern)), ("value", .number("\(abs(amount))")), ("alpha", .number(1)),
-                ])
-            ),
-        ]).encoded()
-        let draft = try SEMPDraft(try SEMPFields(event.span.bytes), event.span.bytes)
-        try writeEvent(
-            draft, event.span.bytes, id: newID(), patterns: [JSONText.canonical(pattern)], &reaction)
-        counters.announced += 1
-    }
 }

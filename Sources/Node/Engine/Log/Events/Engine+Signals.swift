@@ -3,22 +3,6 @@ import Gossip
 import JSON
 
 extension Engine {
-    /// The signals that an event has changed, as the API shows them now, each with the canonical text of its scope.
-    func readSignals(at position: Int, atMs: UInt64) -> [(scope: [UInt8], json: [UInt8])] {
-        readEvent(at: position) { json in
-            var found: [(scope: [UInt8], json: [UInt8])] = []
-            guard let view = EventView(json) else { return found }
-            let scope = json.extracting(view.address)
-            view.eachPattern(json) { pattern in
-                let reading = signals.reading(scope: scope, pattern: pattern, atMs: atMs)
-                let (scope, pattern) = (scope.withUnsafeBytes { Array($0) }, pattern.withUnsafeBytes { Array($0) })
-                var text: [UInt8] = []
-                append(signal: pattern, in: scope, reading, atMs: atMs, into: &text)
-                found.append((scope, text))
-            }
-            return found
-        }
-    }
 
     /// Appends a signal as JSON for clients. A signal without a reading has faded, and is shown with strength 0 at
     /// `atMs`.

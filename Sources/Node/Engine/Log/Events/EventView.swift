@@ -6,8 +6,6 @@ import JSON
 package struct EventView: Equatable {
     package let id: UUID
     package let kind: EventKind
-    /// Nil unless this is a SEMP event.
-    package let type: SEMPType?
     /// The type's canonical text.
     @Narrow package var typeText: Range<Int>
     /// The canonical text of the scope, the topic, the receiver of a direct message, or the chat id.
@@ -49,14 +47,13 @@ package struct EventView: Equatable {
 
     /// Creates a view from known values, so that a newly rendered event need not be parsed.
     package init(
-        id: UUID, kind: EventKind, type: SEMPType? = nil, typeText: Range<Int> = 0..<0, address: Range<Int> = 0..<0,
+        id: UUID, kind: EventKind, typeText: Range<Int> = 0..<0, address: Range<Int> = 0..<0,
         trace: Range<Int> = 0..<0, agent: Range<Int> = 0..<0, correlation: Range<Int> = 0..<0,
         receiver: Range<Int> = 0..<0, isPrivate: Bool = false, content: Range<Int> = 0..<0, signals: Range<Int> = 0..<0,
         operation: SignalOperation = .touch
     ) {
         self.id = id
         self.kind = kind
-        self.type = type
         self.typeText = typeText
         self.address = address
         self.trace = trace
@@ -85,11 +82,10 @@ package struct EventView: Equatable {
             let signalsValue = fields[.signals], idValue.kind == .string, typeValue.kind == .string,
             scopeValue.kind == .string, traceValue.kind == .string, agentValue.kind == .string,
             signalsValue.kind == .array, let id = UUID(json.extracting(idValue.inner)),
-            let type = SEMPType(typeValue, json),
-            fields.timestampKey >= idValue.range.upperBound
+            let type = SEMPType(typeValue, json), fields.timestampKey >= idValue.range.upperBound
         else { return nil }
         self.init(
-            id: id, kind: .semp, type: type, typeText: typeValue.inner, address: scopeValue.inner,
+            id: id, kind: .semp, typeText: typeValue.inner, address: scopeValue.inner,
             trace: traceValue.inner, agent: agentValue.inner,
             content: idValue.range.upperBound..<fields.timestampKey, signals: signalsValue.range,
             operation: signalsValue.inner.isEmpty

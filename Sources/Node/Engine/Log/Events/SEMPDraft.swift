@@ -111,7 +111,7 @@ struct SEMPDraft: EventDraft {
         _ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]
     ) -> EventView {
         let operation = accepted.signals.isEmpty ? .touch : details.operation(of: type, bytes, own: accepted.alpha)
-        var view = EventView(id: id, kind: .semp, type: type, operation: operation)
+        var view = EventView(id: id, kind: .semp, operation: operation)
         out.appendEvent(&view, from: bytes, accepted) { out, view in
             out.append(constant: ",\"type\":\"")
             let typeStart = out.count

@@ -49,12 +49,7 @@ struct Conversations: Sendable {
         var ownWrites = 0
 
         private func position(of stamp: HybridTimestamp) -> Int {
-            var (low, high) = (0, entries.count)
-            while low < high {
-                let middle = (low + high) / 2
-                if entries[middle].stamp < stamp { low = middle + 1 } else { high = middle }
-            }
-            return low
+            entries.partitionPoint { $0.stamp >= stamp }
         }
 
         func has(_ stamp: HybridTimestamp) -> Bool {

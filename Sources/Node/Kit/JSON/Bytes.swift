@@ -1,8 +1,11 @@
 import CRDT
 
-/// Reads single values from document fields without building a tree.
+/// Conversions, and readers for single values of document fields that build no tree.
 extension RawSpan {
     package var array: [UInt8] { withUnsafeBytes { Array($0) } }
+
+    /// The bytes as text. Invalid UTF-8 is repaired with U+FFFD.
+    package var string: String { withUnsafeBytes { String(decoding: $0, as: UTF8.self) } }
 
     /// The text of a JSON string as UTF-8; nil for any other value.
     package var jsonText: [UInt8]? {
@@ -30,12 +33,6 @@ extension RawSpan {
 }
 
 extension [UInt8] {
-    /// Appends a text in quotes, given as UTF-8.
-    package mutating func append(json text: [UInt8]) {
-        append(UInt8(ascii: "\""))
-        JSONText.escape(text.span.bytes, into: &self)
-        append(UInt8(ascii: "\""))
-    }
 
     /// Appends milliseconds since the Unix epoch as ISO 8601 text; `null` for nil and for times from 2^47 ms.
     package mutating func append(time milliseconds: UInt64?) {
@@ -43,5 +40,15 @@ extension [UInt8] {
         append(UInt8(ascii: "\""))
         ISOTime.write(milliseconds: milliseconds, into: &self)
         append(UInt8(ascii: "\""))
+    }
+}
+
+extension Collection<UInt8> {
+    /// Two lower-case hexadecimal digits for each byte.
+    package var hex: String { String(decoding: flatMap { [$0 >> 4, $0 & 15] }.map(JSONText.hexDigit), as: UTF8.self) }
+
+    /// Compares secrets. For equal lengths, the time does not depend on where they differ.
+    package func equalsInConstantTime(_ other: some Collection<UInt8>) -> Bool {
+        count == other.count && zip(self, other).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
     }
 }
