@@ -12,6 +12,24 @@ package struct KeyMaterial: Sendable {
     package init(_ bytes: [UInt8]) { self.bytes = bytes }
 }
 
+/// The measurements that need clocks and sockets, which the server attaches to `/health` and `/metrics`.
+package struct ServerStatus: Sendable {
+    let connections: Int
+    /// The longest turn of the event loop in the last ten seconds.
+    let longestTurnMicroseconds: UInt64
+    /// A disk fault that a tenant's core has found. The node's own core may not have written since.
+    let tenantProblem: HealthProblem?
+    let writeMetrics: @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
+
+    package init(
+        connections: Int, longestTurnMicroseconds: UInt64, tenantProblem: HealthProblem?,
+        writeMetrics: @escaping @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
+    ) {
+        (self.connections, self.longestTurnMicroseconds) = (connections, longestTurnMicroseconds)
+        (self.tenantProblem, self.writeMetrics) = (tenantProblem, writeMetrics)
+    }
+}
+
 /// The routes about the node itself and its cluster. They need the engine, so no service can have them.
 extension NodeCore {
     private typealias Entry = (Operation, Endpoint.Target)
@@ -45,23 +63,23 @@ extension NodeCore {
     // MARK: - Health and metrics
 
     private struct Health: JSONView {
-        let engine: EngineHealth, groups: Int, server: ShellMetrics
+        let engine: EngineHealth, groups: Int, server: ServerStatus?
 
         static let schemaName: String? = "Health"
         static let fields: [JSONField<Self>] = [
             .inline(computed: \.engine), .computed("groups", \.groups, .count),
-            .computed("connections", \.server.clients.connections, .count),
-            .computed("loop_lag_ms", { Double($0.server.loop.longestMicroseconds) / 1_000 }, .number),
+            .computed("connections", { $0.server?.connections ?? 0 }, .count),
+            .computed("loop_lag_ms", { Double($0.server?.longestTurnMicroseconds ?? 0) / 1_000 }, .number),
         ]
     }
 
     private static func health(_ path: String) -> Entry {
         route(.get, path, "Check the node's health", label: "health", needs: []) {
-            $0.attachment = ShellMetrics.self
+            $0.attachment = ServerStatus.self
             $0.respond(503, "The node should get no traffic; `status` says why.", Health.self)
         } _: { (core, _: NoInput, request, reaction) -> Response<Health> in
-            let server = request.attachment as? ShellMetrics ?? ShellMetrics()
-            let engine = EngineHealth(core.engine, now: reaction.now, problem: server.tenantProblem)
+            let server = request.attachment as? ServerStatus
+            let engine = EngineHealth(core.engine, now: reaction.now, problem: server?.tenantProblem)
             let health = Health(engine: engine, groups: core.service(Queues.self).count, server: server)
             return .with(Reply(status: engine.isHealthy ? 200 : 503), health)
         }
@@ -77,12 +95,12 @@ extension NodeCore {
     private static var metrics: Entry {
         route(.get, "/metrics", "Read the metrics for Prometheus", label: "metrics", needs: [.read(.cluster, "status")])
         {
-            $0.attachment = ShellMetrics.self
+            $0.attachment = ServerStatus.self
         } _: { (core, _: NoInput, request, reaction) -> Response<Exposition> in
             var out = MetricsWriter()
             core.engine.measure(now: reaction.now, into: &out)
             core.services.measure(into: &out)
-            (request.attachment as? ShellMetrics ?? ShellMetrics()).measure(core.engine, into: &out)
+            (request.attachment as? ServerStatus)?.writeMetrics(core.engine.cluster, &out)
             return .ok(Exposition(bytes: out.bytes))
         }
     }
@@ -225,16 +243,5 @@ extension NodeCore {
             return .ok(found)
         }
         return [list, one]
-    }
-}
-
-extension ShellMetrics {
-    func measure(_ engine: borrowing Engine, into out: inout MetricsWriter) {
-        clients.writeMetrics(into: &out)
-        links.writeMetrics(engine.cluster, into: &out)
-        datagrams.writeMetrics(into: &out)
-        out.counter("network_errors_total", "Sends the system refused.", networkErrors)
-        loop.writeMetrics(into: &out)
-        disk?.writeMetrics(into: &out)
     }
 }

@@ -84,7 +84,8 @@ final class Shell {
     var datagrams: DatagramSocket!
     private let keys: KeyStore
     let certificates: Certificates
-    private var meters: Meters!
+    /// The duration of the loop's turns.
+    private var turns = Histogram(.seconds)
     private var orders: Orders?
     var knownSeeds = SeedResolver.Found()
     /// For each address: the earliest time to log again that it connected without a key, in microseconds.
@@ -130,7 +131,8 @@ final class Shell {
                 ($0.tickets, $0.operatorTokens) = (Tickets(found.secrets), Self.operatorTokens(found.secrets))
             }
         }
-        meters = Meters(loop, links) { [unowned self] took in
+        loop.onTurnMeasured = { [unowned self] took in
+            turns.observe(took)
             if threads == nil { sides[0].turnEnded(took: took) }
         }
         settings = NodeSettings(
@@ -530,10 +532,12 @@ final class Shell {
         let type = request.endpoint?.operation.attachment
         if type == KeyMaterial.self { return KeyMaterial(SystemCipher.randomBytes(36)) }
         if type == NewToken.self { return try? Credentials.draw(certificates.fingerprint, tenant: instance.tenant) }
-        var measurements = meters.read(clients.metrics, datagrams, disk: instance.store?.health)
+        let metrics = ServerMetrics(
+            clients: clients.metrics, links: links.counters, traffic: links.traffic, datagrams: datagrams.counters,
+            turns: turns, longestTurnMicroseconds: loop.longestTurn(), processorMicroseconds: ProcessorClock.now(),
+            disk: instance.store?.health)
         let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
-        measurements.tenantProblem = [.diskFull, .diskStuck].first(where: problems.contains)
-        return measurements
+        return metrics.status(tenantProblem: [.diskFull, .diskStuck].first(where: problems.contains))
     }
 
     /// Notifies the client sides and the tenants' cores when the set of nodes has changed.

@@ -9,9 +9,11 @@ import Testing
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
+@testable import Server
 @testable import SoormaMemory
 @testable import SoormaRegistry
 @testable import Tasks
+@testable import Transport
 
 /// A family of metrics: what the page says of it, or what a node shows.
 private struct Family: Hashable, Comparable, CustomStringConvertible {
@@ -58,16 +60,16 @@ private func shown(_ text: String) -> [Family] {
 @Suite("Metrics")
 struct MetricsTests {
     /// All that the shell can measure, with at least one sample of everything that has labels.
-    private func everything(_ links: [LinkID]) -> ShellMetrics {
-        var shell = ShellMetrics()
+    private func everything(_ links: [LinkID]) -> ServerStatus {
+        var shell = ServerMetrics()
         shell.disk = DiskHealth()
         shell.clients.http = HTTPMetrics(labels: ["other"])
         shell.clients.http.answered(0, status: 201, since: 5, turn: 5)
         shell.clients.http.turnEnded(now: 105, took: 100)
-        shell.links.links = links.map {
-            .init(id: $0, bytesIn: 1, bytesOut: 2, framesIn: 3, framesOut: 4, unsentBytes: 5)
+        shell.traffic = links.map {
+            .init(id: .init($0.rawValue), framesIn: 3, framesOut: 4, bytesIn: 1, bytesOut: 2, unsentBytes: 5)
         }
-        return shell
+        return shell.status()
     }
 
     @Test("The docs list exactly the metric families that a node exports, with their types and labels")
@@ -93,7 +95,7 @@ struct MetricsTests {
                 "a node shows \(missing); give it a row in \(pagePath) (name, type, labels), or correct it")
         }
         for stray in Set(page).subtracting(families).sorted() {
-            let advice = "correct the row, or write the family where its noun is (Sources/Node/Core/Metrics)"
+            let advice = "correct the row, or write the family where its noun is"
             Issue.record("\(pagePath) names \(stray), which no node shows like that; \(advice)")
         }
     }
@@ -101,7 +103,7 @@ struct MetricsTests {
     @Test("An in-memory node exports no disk metrics")
     func inMemory() throws {
         var world = NodeWorld()
-        let names = Set(shown(world.ask(0, .get("/metrics")).text).map(\.name))
+        let names = Set(shown(world.ask(0, .get("/metrics").attaching(ServerMetrics().status())).text).map(\.name))
         #expect(names.contains("hypha_events") && !names.contains("hypha_fsync_seconds"))
         #expect(!names.contains("hypha_commit_seconds"))
     }

@@ -157,24 +157,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
 
     var metrics: ClientMetrics {
         server.reportAnswers()
-        let seen = server.counters
-        var all = ClientMetrics()
-        all.connections = seen.open
-        all.accepted = seen.accepted
-        all.refused = seen.refusedConnections
-        all.webSockets = seen.webSockets
-        all.eventStreams = seen.eventStreams
-        all.badRequests = seen.badRequests
-        all.messages = seen.messages
-        all.badFrames = seen.badFrames
-        all.bytesIn = seen.bytesIn
-        all.bytesOut = seen.bytesOut
-        all.deliveries = seen.deliveries
-        all.slowSubscribers = seen.slowSubscribers
-        all.sendErrors = seen.sendErrors
-        all.timeouts = seen.timeouts
-        all.http = http
-        return all
+        return ClientMetrics(counters: server.counters, http: http)
     }
 
     // MARK: - In

@@ -5,7 +5,7 @@ import Engine
 /// Latency runs from the start of the event loop turn in which the request was fully received to the end of the turn in
 /// which its response was written to the socket. That is the client's whole wait at this node, including other work in
 /// those turns. No clock is read per request, and a response in the same turn costs one addition.
-package struct HTTPMetrics: Sendable {
+struct HTTPMetrics: Sendable {
     private static let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"]
 
     /// The values of the label `route`, which the transport refers to by index. Index 0 is for requests that were
@@ -20,7 +20,7 @@ package struct HTTPMetrics: Sendable {
     /// Responses in the current turn to requests from earlier turns.
     private var late: [(label: Int, since: UInt64, count: UInt64)] = []
 
-    package init(labels: [String] = []) {
+    init(labels: [String] = []) {
         self.labels = labels
         answers = Array(repeating: 0, count: labels.count * 5)
         times = Array(repeating: Histogram(.seconds), count: labels.count)
@@ -29,7 +29,7 @@ package struct HTTPMetrics: Sendable {
 
     /// Records responses. `since` is the start of the turn that received the requests, and `turn` the start of the
     /// current one, in microseconds.
-    package mutating func answered(_ label: Int, status: UInt16, since: UInt64, turn: UInt64, count: UInt64 = 1) {
+    mutating func answered(_ label: Int, status: UInt16, since: UInt64, turn: UInt64, count: UInt64 = 1) {
         let index = label < labels.count ? label : 0
         let rank = status < 200 ? 0 : status < 300 ? 1 : status < 400 ? 2 : status < 500 ? 3 : 4
         answers[index * 5 + rank] &+= count
@@ -43,7 +43,7 @@ package struct HTTPMetrics: Sendable {
 
     /// Records latencies once the turn's responses are written. `now` is in microseconds of the same clock, and `took`
     /// is the duration of the turn.
-    package mutating func turnEnded(now: UInt64, took: UInt64) {
+    mutating func turnEnded(now: UInt64, took: UInt64) {
         if promptCount > 0 {
             promptCount = 0
             for index in prompt.indices where prompt[index] > 0 {
@@ -64,7 +64,7 @@ package struct HTTPMetrics: Sendable {
     }
 
     /// Routes without any requests are omitted.
-    package func writeMetrics(into out: inout MetricsWriter) {
+    func writeMetrics(into out: inout MetricsWriter) {
         out.family("http_requests_total", .counter, "Requests answered.")
         for (index, label) in labels.enumerated() {
             for (rank, code) in Self.classes.enumerated() {

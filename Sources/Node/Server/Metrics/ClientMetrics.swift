@@ -1,0 +1,40 @@
+import Engine
+import Transport
+
+/// The counts of one `ClientSide`, or the sum of several.
+struct ClientMetrics: Sendable {
+    var counters = TransportCounters()
+    var http = HTTPMetrics()
+
+    mutating func add(_ other: ClientMetrics) {
+        for count in [
+            \TransportCounters.open, \.accepted, \.refusedConnections, \.webSockets, \.eventStreams, \.badRequests,
+            \.messages, \.badFrames, \.bytesIn, \.bytesOut, \.deliveries, \.slowSubscribers, \.sendErrors, \.timeouts,
+        ] { counters[keyPath: count] += other.counters[keyPath: count] }
+        http.add(other.http)
+    }
+
+    func writeMetrics(into out: inout MetricsWriter) {
+        out.gauge("connections", "Open client connections.", counters.open)
+        out.counter("connections_accepted_total", "Client connections taken in.", counters.accepted)
+        out.counter(
+            "connections_refused_total", "Client connections refused by the system or the limit.",
+            counters.refusedConnections)
+        out.counter("client_received_bytes_total", "Bytes read from clients.", counters.bytesIn)
+        out.counter("client_sent_bytes_total", "Bytes given to the system for clients.", counters.bytesOut)
+        out.counter("client_send_errors_total", "Client connections that failed while written to.", counters.sendErrors)
+        out.counter("client_timeouts_total", "Client connections closed for silence or slowness.", counters.timeouts)
+        http.writeMetrics(into: &out)
+        out.counter(
+            "http_bad_requests_total", "Requests that could not be read or came too slowly.", counters.badRequests)
+        out.gauge("websockets", "Open WebSocket connections.", counters.webSockets)
+        out.gauge("event_streams", "Open event streams.", counters.eventStreams)
+        out.counter("websocket_messages_total", "Messages from WebSocket clients.", counters.messages)
+        out.counter("websocket_bad_frames_total", "WebSocket clients that broke the protocol.", counters.badFrames)
+        out.counter(
+            "subscriber_writes_total", "Writes of broadcast events to one subscriber's socket.", counters.deliveries)
+        out.counter(
+            "subscriber_dropped_total", "Times a subscriber lost what it was owed for reading too slowly.",
+            counters.slowSubscribers)
+    }
+}
