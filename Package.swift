@@ -102,7 +102,7 @@ let package = Package(
         module("Commands", uses: system + programs),
         .executableTarget(
             name: "Server",
-            dependencies: kit + ["NodeCore", "Transport", "CEpoll", "Client", "Commands", "Console", "Access", "NATS"],
+            dependencies: kit + ["NodeCore", "Transport", "CEpoll", "Client", "Commands", "Console", "Access"],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(
             name: "Simulate", dependencies: node, path: "Simulations", exclude: ["Seeds.txt", "Mutants/Edits"],

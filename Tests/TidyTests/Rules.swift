@@ -131,7 +131,7 @@ enum Rules {
         ("Sources/Node/Commands/", system.union(programs)),
         (
             "Sources/Node/Server/",
-            kit.union(system).union(["NodeCore", "Access", "Console", "NATS", "Client", "Commands"])
+            kit.union(system).union(["NodeCore", "Access", "Console", "Client", "Commands"])
         ),
         ("Simulations/", parts.union(["NodeCore"])),
         ("Simulations/Harness/Terminal.swift", ["Glibc"]),

@@ -11,8 +11,8 @@ package struct BridgeFilter: Sendable {
     /// The value of `filters` in a subscription.
     var json: JSONValue {
         var filters: [JSONValue] = []
-        for topic in topics { filters.append(.object([("topic", .string(topic))])) }
-        for scope in scopes { filters.append(.object([("scope", .string(scope))])) }
+        for topic in topics { filters.append(["topic": .string(topic)]) }
+        for scope in scopes { filters.append(["scope": .string(scope)]) }
         return .array(filters)
     }
 

@@ -51,9 +51,9 @@ package final class BridgeLane: Sendable {
         var cursor = try storedCursor()
         var socket = try WebSocketClient(to: node, path: "/ws", token: source.token)
         try socket.send(
-            JSONValue.object([
-                ("type", "subscribe"), ("filters", filter.json),
-                ("cursor", .string(cursor ?? (isFromStart ? "earliest" : ""))),
+            JSONValue.members([
+                "type": "subscribe", "filters": filter.json,
+                "cursor": .string(cursor ?? (isFromStart ? "earliest" : "")),
             ]).encoded())
         var storedAt: UInt64 = 0
         while true {
@@ -102,20 +102,15 @@ package final class BridgeLane: Sendable {
 
     /// Writes events and the cursor that follows them. Events that the target cluster rejects are skipped.
     private func publish(_ events: ArraySlice<JSONValue>, _ cursor: String?) throws(ClientError) {
-        var writes = events.map { JSONValue.object([("event", $0)]) }
+        var writes = events.map { JSONValue.members(["event": $0]) }
         if let cursor {
-            let value = JSONValue.object([("cursor", .string(cursor))])
+            let value: JSONValue = ["cursor": .string(cursor)]
             writes.append(
-                .object([
-                    (
-                        "context",
-                        .object([("namespace", .string(Self.namespace)), ("key", .string(key)), ("value", value)])
-                    )
-                ]))
+                ["context": ["namespace": .string(Self.namespace), "key": .string(key), "value": value]])
         }
         guard !writes.isEmpty else { return }
         do throws(ClientError) {
-            try target.cluster.ask("POST", "/api/batch", .object([("writes", .array(writes))]))
+            try target.cluster.ask("POST", "/api/batch", ["writes": .array(writes)])
         } catch {
             guard case .refused(let status, let message) = error, status < 500, status != 401, !events.isEmpty else {
                 throw error

@@ -12,7 +12,7 @@ enum BridgedEvent {
     static func make(of event: JSONValue, from source: String, to target: String) -> JSONValue? {
         guard case .object(let members) = event else { return nil }
         guard let cell = event[member], let name = cell["name"]?.string else {
-            let cell = JSONValue.object([("name", .string(source)), ("timestamp", event["timestamp"] ?? .null)])
+            let cell: JSONValue = ["name": .string(source), "timestamp": event["timestamp"] ?? .null]
             return .object(members.filter { !ownMembers.contains($0.key) && $0.key != member } + [(member, cell)])
         }
         return name == target ? nil : .object(members.filter { !ownMembers.contains($0.key) })

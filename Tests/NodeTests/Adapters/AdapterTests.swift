@@ -37,7 +37,7 @@ extension JSONValue {
 @Suite("Adapters for other protocols")
 struct AdapterTests {
     private func nats(_ subject: String, _ payload: String = "", headers: String = "") -> Exchange {
-        NATSAdapter.begin(
+        NATSAdapter.routes.first { subject.utf8.starts(with: $0.prefix) }!.begin(
             .init(subject: subject, headers: headers, payload: Array(payload.utf8), name: "ada", isProven: false))
     }
 

@@ -64,12 +64,12 @@ enum AgentPrompts {
     // MARK: - Prompts
 
     /// The text of a prompt, which comes as JSON or as it is.
-    static func prompt(_ request: NATSAdapter.Request) -> String {
+    static func prompt(_ request: SubjectCall) -> String {
         request.value["prompt"]?.string ?? request.value.plain
     }
 
     /// Lets an agent do what a prompt says, and sends what it says in pieces. An empty message ends the answer.
-    static func ask(_ request: NATSAdapter.Request, _ segment: String, by caller: String) -> ExchangeStep {
+    static func ask(_ request: SubjectCall, _ segment: String, by caller: String) -> ExchangeStep {
         let agent = name(segment)
         let task: JSONValue = [
             "created_by": .string(caller), "description": .string(prompt(request)), "assigned_to": [.string(agent)],
@@ -129,7 +129,7 @@ enum AgentPrompts {
     }
 
     /// Takes the answer to a question of an agent.
-    static func answer(_ request: NATSAdapter.Request, to task: String) -> ExchangeStep {
+    static func answer(_ request: SubjectCall, to task: String) -> ExchangeStep {
         .ask(.post("/api/tasks/\(String(base64: task) ?? "")/input", ["text": .string(prompt(request))])) { _ in
             .silence
         }

@@ -5,7 +5,7 @@ import Kit
 /// Key-value buckets of NATS over shared context: a bucket is a namespace, and a revision the time of the write. `create` and `update` are
 /// decided by one node for the whole cluster, so locks can be built on them. Other streams of JetStream are not kept here.
 enum KeyValue {
-    static func answer(_ request: NATSAdapter.Request) -> ExchangeStep {
+    static func answer(_ request: SubjectCall) -> ExchangeStep {
         if request.subject.hasPrefix("$KV.") {
             let parts = request.subject.dropFirst(4).split(separator: ".", maxSplits: 1)
             guard parts.count == 2 else {
@@ -100,7 +100,7 @@ enum KeyValue {
         return (stamp >> 16) << 12 | min(stamp & 0xffff, 0xfff)
     }
 
-    private static func write(_ request: NATSAdapter.Request, _ bucket: String, _ key: String) -> ExchangeStep {
+    private static func write(_ request: SubjectCall, _ bucket: String, _ key: String) -> ExchangeStep {
         let url: URLText = "/api/context/\(bucket)/\(key)"
         guard let condition = request.header("nats-expected-last-subject-sequence") else {
             return write(request, bucket, url, [])
@@ -119,7 +119,7 @@ enum KeyValue {
     private static func wrong(_ last: UInt64) -> JSONValue { refusal("", 400, 10_071, "wrong last sequence: \(last)") }
 
     private static func write(
-        _ request: NATSAdapter.Request, _ bucket: String, _ url: URLText, _ conditions: [(name: String, value: String)]
+        _ request: SubjectCall, _ bucket: String, _ url: URLText, _ conditions: [(name: String, value: String)]
     ) -> ExchangeStep {
         let removes = request.header("kv-operation") != nil
         var asked: APIRequest = removes ? .delete(url) : .put(url, ["value": value(request.payload)])
@@ -151,7 +151,7 @@ enum KeyValue {
         return Array(value.plain.utf8)
     }
 
-    private static func read(_ request: NATSAdapter.Request, _ bucket: String) -> ExchangeStep {
+    private static func read(_ request: SubjectCall, _ bucket: String) -> ExchangeStep {
         let type = "io.nats.jetstream.api.v1.stream_msg_get_response"
         let prefix = "$KV.\(bucket)."
         guard let subject = request.value["last_by_subj"]?.string, subject.hasPrefix(prefix) else {

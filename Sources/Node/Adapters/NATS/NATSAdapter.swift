@@ -5,68 +5,23 @@ import Kit
 /// What clients of NATS ask of the node itself (docs/guides/nats.md): its whole API, SEMP events, messages to agents, and shared context
 /// as key-value buckets. Besides that it lets those who speak Synadia's agent protocol and all other agents ask each other.
 package enum NATSAdapter {
-    /// How the subjects begin that are for the node.
-    package static let prefixes = [
-        "$HYPHA.api", "$HYPHA.scope.", "$HYPHA.mail.", "$HYPHA.task.", "$HYPHA.answer.", "$KV.", "$JS.API.",
-        AgentPrompts.subject,
-        AgentPrompts.status, "$SRV.", NATSWorker.heartbeat,
-    ].map { Array($0.utf8) }
-
-    /// Whether clients get it, too.
-    package static func isForAll(_ subject: String) -> Bool {
-        subject.hasPrefix("$SRV.") || subject.hasPrefix(NATSWorker.heartbeat)
-    }
-
-    /// Whether one such message from a client is enough for as long as it is connected.
-    package static func isForGood(_ subject: String) -> Bool { subject.hasPrefix(NATSWorker.heartbeat) }
-
-    /// A message on one of them.
-    package struct Request: Sendable {
-        let subject: String
-        let headers: [(name: String, value: String)]
-        let payload: [UInt8]
-        /// What the client calls itself.
-        let name: String
-        let isProven: Bool
-
-        /// `headers` as they came: lines behind `NATS/1.0`.
-        package init(subject: String, headers: String, payload: [UInt8], name: String, isProven: Bool) {
-            (self.subject, self.payload, self.name, self.isProven) = (subject, payload, name, isProven)
-            self.headers = headers.split(separator: "\r\n").dropFirst().compactMap { line in
-                line.firstIndex(of: ":").map { colon in
-                    (line[..<colon].lowercased(), String(line[line.index(after: colon)...].drop { $0 == " " }))
-                }
-            }
-        }
-
-        func header(_ name: String) -> String? { headers.first { $0.name == name }?.value }
-        /// The payload as JSON, or else as text.
-        var value: JSONValue { (try? JSONValue(payload)) ?? .string(String(decoding: payload, as: UTF8.self)) }
-    }
-
-    package static func begin(_ request: Request) -> Exchange {
-        // Who proves who it is acts under that name; others say it.
-        let agent = request.header("hypha-agent") ?? (request.isProven ? nil : request.name)
-        func rest(_ prefix: String) -> String? {
-            request.subject.hasPrefix(prefix) ? String(request.subject.dropFirst(prefix.count)) : nil
-        }
-        if let scope = rest("$HYPHA.scope.") {
-            return Exchange(agent, isInOrder: true, emit(request, in: scope, by: agent ?? request.name))
-        }
-        if let receiver = rest("$HYPHA.mail.") {
-            return Exchange(agent, isInOrder: true, send(request, to: receiver, by: agent ?? request.name))
-        }
-        if request.subject == "$HYPHA.api" { return call(request, by: agent) }
-        if let name = rest(NATSWorker.heartbeat) { return NATSWorker.begin(name) }
-        if let task = rest("$HYPHA.task.") { return NATSWorker.take(request, for: task) }
-        if let task = rest("$HYPHA.answer.") { return Exchange(agent, AgentPrompts.answer(request, to: task)) }
-        if let name = rest(AgentPrompts.subject) {
-            return Exchange(agent, AgentPrompts.ask(request, name, by: agent ?? request.name))
-        }
-        if rest(AgentPrompts.status) != nil { return Exchange(agent, .end(["type": "status", "data": "ready"])) }
-        if let question = rest("$SRV.") { return Exchange(agent, AgentPrompts.introduce(question)) }
-        return Exchange(agent, isInOrder: request.subject.hasPrefix("$KV."), KeyValue.answer(request))
-    }
+    package static let routes = [
+        SubjectRoute("$HYPHA.api") { $1.isEmpty ? call($0, by: $0.agent) : Exchange($0.agent, KeyValue.answer($0)) },
+        SubjectRoute("$HYPHA.scope.") {
+            Exchange($0.agent, isInOrder: true, emit($0, in: $1, by: $0.agent ?? $0.name))
+        },
+        SubjectRoute("$HYPHA.mail.") { Exchange($0.agent, isInOrder: true, send($0, to: $1, by: $0.agent ?? $0.name)) },
+        SubjectRoute("$HYPHA.task.") { NATSWorker.take($0, for: $1) },
+        SubjectRoute("$HYPHA.answer.") { Exchange($0.agent, AgentPrompts.answer($0, to: $1)) },
+        SubjectRoute("$KV.") { request, _ in Exchange(request.agent, isInOrder: true, KeyValue.answer(request)) },
+        SubjectRoute("$JS.API.") { request, _ in Exchange(request.agent, KeyValue.answer(request)) },
+        SubjectRoute(AgentPrompts.subject) { Exchange($0.agent, AgentPrompts.ask($0, $1, by: $0.agent ?? $0.name)) },
+        SubjectRoute(AgentPrompts.status) { request, _ in
+            Exchange(request.agent, .end(["type": "status", "data": "ready"]))
+        },
+        SubjectRoute("$SRV.", isPassedOn: true) { Exchange($0.agent, AgentPrompts.introduce($1)) },
+        SubjectRoute(NATSWorker.heartbeat, isPassedOn: true, isOnce: true) { NATSWorker.begin($1) },
+    ]
 
     /// `{"method": "GET", "path": "/api/signals", "body": …, "agent_id": "ada"}`.
     private struct APICall: JSONRecord {
@@ -83,7 +38,7 @@ package enum NATSAdapter {
         ]
     }
 
-    private static func call(_ request: Request, by agent: String?) -> Exchange {
+    private static func call(_ request: SubjectCall, by agent: String?) -> Exchange {
         let call: APICall
         do { call = try APICall(json: request.value) } catch { return Exchange(agent, .end(answer(400, error.json))) }
         let asked = APIRequest(call.method ?? (call.body == nil ? .get : .post), "\(encoded: call.path)", call.body)
@@ -95,7 +50,7 @@ package enum NATSAdapter {
         ["status": .number(status), "body": body]
     }
 
-    private static func emit(_ request: Request, in scope: String, by agent: String) -> ExchangeStep {
+    private static func emit(_ request: SubjectCall, in scope: String, by agent: String) -> ExchangeStep {
         guard case .object(let members) = request.value else {
             return .end(["message": "expected a SEMP event without its scope, as an object"])
         }
@@ -107,7 +62,7 @@ package enum NATSAdapter {
         return .ask(.post("/api/events", .object(event))) { .end($0.body) }
     }
 
-    private static func send(_ request: Request, to receiver: String, by agent: String) -> ExchangeStep {
+    private static func send(_ request: SubjectCall, to receiver: String, by agent: String) -> ExchangeStep {
         let message: JSONValue = [
             "sender": .string(agent), "receiver": .string(receiver), "message_type": "notification",
             "content": request.value,

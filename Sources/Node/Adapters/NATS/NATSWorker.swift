@@ -34,7 +34,7 @@ enum NATSWorker {
             }
             let publication = ExchangeStep.Publication(
                 subject: "agents.prompt.\(agent)", reply: "$HYPHA.task.\(words.joined(separator: "."))",
-                payload: JSONValue.object([("prompt", .string(prompt))]).encoded())
+                payload: JSONValue.members(["prompt": .string(prompt)]).encoded())
             return .publish(publication) { wait(for: id, agent) }
         }
     }
@@ -50,7 +50,7 @@ enum NATSWorker {
     // MARK: - Answers
 
     /// Takes a piece of what an agent answers to a prompt.
-    static func take(_ request: NATSAdapter.Request, for task: String) -> Exchange {
+    static func take(_ request: SubjectCall, for task: String) -> Exchange {
         let words = task.split(separator: ".").map { String(base64: $0) ?? "" }
         guard words.count == 3, let token = Int(words[2]) else {
             return Exchange(nil, .silence)
@@ -58,7 +58,7 @@ enum NATSWorker {
         return Exchange(words[0], isInOrder: true, take(request, from: words[0], for: words[1], token))
     }
 
-    private static func take(_ request: NATSAdapter.Request, from agent: String, for id: String, _ token: Int)
+    private static func take(_ request: SubjectCall, from agent: String, for id: String, _ token: Int)
         -> ExchangeStep
     {
         @Sendable func report(_ verb: String, _ members: KeyValuePairs<String, JSONValue?>) -> APIRequest {
@@ -102,7 +102,7 @@ enum NATSWorker {
             }
             let text = data["text"]?.plain ?? data["data"]?.plain ?? data.plain
             let publication = ExchangeStep.Publication(
-                subject: subject, payload: JSONValue.object([("prompt", .string(text))]).encoded())
+                subject: subject, payload: JSONValue.members(["prompt": .string(text)]).encoded())
             return .publish(publication) { .silence }
         }
     }

@@ -145,6 +145,9 @@ extension Router {
     /// The standard services and one more, for trying it out.
     package static func adding(_ service: any Service.Type) -> Router { Router(Services.all + [service]) }
 
+    /// The subjects on which publish-subscribe clients call the node.
+    package static let subjectRoutes = NATSAdapter.routes
+
     package var reference: APIReference {
         APIReference(version: Engine.version, operations: endpoints.map(\.operation))
     }

@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import Kit
-import NATS
 import NodeCore
 import Transport
 

@@ -2,14 +2,13 @@ import CRDT
 import Engine
 import JSON
 import Kit
-import NATS
 import NodeCore
 import Transport
 
 /// Reads and writes the NATS protocol for the clients of one loop.
 ///
 /// Most operations go to the core (`Subjects`). Requests to the node itself, on subjects such as `$HYPHA.api`, are
-/// handled by `NATSAdapter`.
+/// handled by their `SubjectRoute`.
 final class NATSClients {
     private struct Client {
         var name = "nats"
@@ -18,7 +17,7 @@ final class NATSClients {
         var numbers: [[UInt8]: UInt32] = [:]
         var names: [UInt32: [UInt8]] = [:]
         var nextName = NATSClients.firstOfNames
-        /// Subjects it has published on that need only one message per connection (`NATSAdapter.isForGood`).
+        /// Subjects it has published on that need only one message per connection (`SubjectRoute.isOnce`).
         var known: Set<String> = []
         /// Its subscriptions, by number.
         var subjects: [UInt32: [UInt8]] = [:]
@@ -110,6 +109,11 @@ final class NATSClients {
         side.server.close(connection, code: 1_008, reason: "-ERR '\(why)'\r\n")
     }
 
+    /// Sends an error, and keeps the connection.
+    private func report(_ why: String, to connection: ConnectionID) {
+        side.server.send(connection, .text, Array("-ERR '\(why)'\r\n".utf8).span.bytes)
+    }
+
     func overran(_ connection: ConnectionID) { refuse(connection, "Slow Consumer") }
 
     // MARK: - In
@@ -162,24 +166,20 @@ final class NATSClients {
                         || !CombiningMarks.areFew(in: bytes.extracting(headers))
                 {
                     flush()
-                    let refusal = Array("-ERR 'More Than 64 Combining Marks in a Subject or Header'\r\n".utf8)
-                    side.server.send(connection, .text, refusal.span.bytes)
+                    report("More Than 64 Combining Marks in a Subject or Header", to: connection)
                     continue
                 }
                 // A responder that published on such a subject would call the node with its own rights.
-                if case .publish(_, let reply, _, _) = operation, !reply.isEmpty, isForNode(reply, bytes) {
+                if case .publish(_, let reply, _, _) = operation, !reply.isEmpty, route(reply, bytes) != nil {
                     flush()
-                    let subject = bytes.text(reply)
-                    let refusal = Array(
-                        "-ERR 'Permissions Violation for Publish with Reply of \"\(subject)\"'\r\n".utf8)
-                    side.server.send(connection, .text, refusal.span.bytes)
+                    report("Permissions Violation for Publish with Reply of \"\(bytes.text(reply))\"", to: connection)
                     continue
                 }
                 if case .publish(let subject, let reply, let headers, let payload) = operation,
-                    isForNode(subject, bytes)
+                    let at = route(subject, bytes)
                 {
                     flush()
-                    ask(connection, bytes, subject, reply, headers, payload)
+                    ask(Router.subjectRoutes[at], connection, bytes, subject, reply, headers, payload)
                 } else if let command = command(operation, of: connection, bytes) {
                     if case .publish(_, _, let headers, let payload, let isStored) = command {
                         if isStored, headers.count + payload.count > Self.maximumEvent {
@@ -243,8 +243,7 @@ final class NATSClients {
             return .publish(subject: subject, reply: reply, headers: headers, payload: payload, isStored: isStored)
         case .subscribe(let subject, let queue, let id):
             guard let number = number(of: bytes.extracting(id), connection) else {
-                let refusal = Array("-ERR 'maximum subscriptions exceeded'\r\n".utf8)
-                side.server.send(connection, .text, refusal.span.bytes)
+                report("maximum subscriptions exceeded", to: connection)
                 return nil
             }
             if clients[connection]?.subjects.count ?? 0 < Self.maximumNames {
@@ -266,37 +265,36 @@ final class NATSClients {
 
     // MARK: - Requests to the node
 
-    private func isForNode(_ subject: Range<Int>, _ bytes: RawSpan) -> Bool {
+    private static let prefixes = Router.subjectRoutes.map(\.prefix)
+
+    /// The index of a subject's route; nil for subjects that the node does not handle.
+    private func route(_ subject: Range<Int>, _ bytes: RawSpan) -> Int? {
         let first = bytes.unsafeLoad(fromByteOffset: subject.lowerBound, as: UInt8.self)
-        guard first == UInt8(ascii: "$") || first == UInt8(ascii: "a") else { return false }
+        guard first == UInt8(ascii: "$") || first == UInt8(ascii: "a") else { return nil }
         let name = bytes.extracting(subject)
-        return NATSAdapter.prefixes.contains { prefix in
-            name.byteCount >= prefix.count && name.extracting(0..<prefix.count).isEqual(to: prefix)
-        }
+        return Self.prefixes.firstIndex { name.byteCount >= $0.count && name.extracting(0..<$0.count).isEqual(to: $0) }
     }
 
     private func ask(
-        _ connection: ConnectionID, _ bytes: RawSpan, _ subject: Range<Int>, _ reply: Range<Int>, _ headers: Range<Int>,
-        _ payload: Range<Int>
+        _ route: SubjectRoute, _ connection: ConnectionID, _ bytes: RawSpan, _ subject: Range<Int>, _ reply: Range<Int>,
+        _ headers: Range<Int>, _ payload: Range<Int>
     ) {
         guard let client = clients[connection] else { return }
         let name = bytes.text(subject)
-        if NATSAdapter.isForAll(name) {
+        if route.isPassedOn {
             let command = SubjectCommand.publish(
                 subject: subject, reply: reply, headers: headers, payload: payload, isStored: false)
             side.feed(.subjects(.pass(SessionID(connection.rawValue), command)), bytes)
         }
-        if NATSAdapter.isForGood(name),
+        if route.isOnce,
             client.known.count >= Self.maximumNames || clients[connection]?.known.insert(name).inserted != true
         {
             return
         }
-        let request = NATSAdapter.Request(
-            subject: name, headers: bytes.text(headers),
-            payload: bytes.extracting(payload).array, name: client.name,
+        let call = SubjectCall(
+            subject: name, headers: bytes.text(headers), payload: bytes.extracting(payload).array, name: client.name,
             isProven: !client.credential.isAnonymous)
-        side.exchanges.begin(
-            NATSAdapter.begin(request), for: connection, client.credential, answeringTo: bytes.text(reply))
+        side.exchanges.begin(route.begin(call), for: connection, client.credential, answeringTo: bytes.text(reply))
     }
 
     /// Whether a client is subscribed to a subject.
@@ -319,7 +317,7 @@ final class NATSClients {
         if message.payload.count > Self.maximumAnswer {
             let text =
                 "the answer has \(message.payload.count) bytes, which no message holds; ask for fewer with limit="
-            message.payload = JSONValue.object([("status", .number(413)), ("body", ["message": .string(text)])])
+            message.payload = JSONValue.members(["status": .number(413), "body": ["message": .string(text)]])
                 .encoded()
         }
         var (bytes, ranges) = ([UInt8](), [Range<Int>]())

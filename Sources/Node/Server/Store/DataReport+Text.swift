@@ -107,18 +107,18 @@ func showJSON(_ report: DataReport, _ purpose: LockMark.State?) -> JSONValue {
     func number(_ value: some BinaryInteger) -> JSONValue { .number("\(value)") }
     func text(_ value: String?) -> JSONValue { value.map(JSONValue.string) ?? .null }
     let files = report.files.map { file in
-        JSONValue.object([
-            ("name", .string(file.file.name)), ("bytes", number(file.size)), ("records", number(file.records)),
-            ("entries", number(file.entries)), ("problem", text(file.problem)), ("note", text(file.note)),
+        JSONValue.members([
+            "name": .string(file.file.name), "bytes": number(file.size), "records": number(file.records),
+            "entries": number(file.entries), "problem": text(file.problem), "note": text(file.note),
         ])
     }
     var tenants: [(key: String, value: JSONValue)] = []
     for (realm, tenant) in report.tenants { tenants.append((key: realm, value: showJSON(tenant, purpose))) }
-    return .object([
-        ("cluster", .string(report.cluster)), ("replica", text(report.replica.map { "\($0)" })),
-        ("epoch", number(report.epoch)), ("purpose", text(purpose?.rawValue)), ("events", number(report.events)),
-        ("documents", number(report.documents)), ("signals", number(report.signals)),
-        ("logs", .object(report.logs.map { ("\($0.replica)", number($0.head)) })), ("files", .array(files)),
-        ("damage", .array(report.allDamage.map(JSONValue.string))), ("tenants", .object(tenants)),
-    ])
+    return [
+        "cluster": .string(report.cluster), "replica": text(report.replica.map { "\($0)" }),
+        "epoch": number(report.epoch), "purpose": text(purpose?.rawValue), "events": number(report.events),
+        "documents": number(report.documents), "signals": number(report.signals),
+        "logs": .object(report.logs.map { ("\($0.replica)", number($0.head)) }), "files": .array(files),
+        "damage": .array(report.allDamage.map(JSONValue.string)), "tenants": .object(tenants),
+    ]
 }

@@ -61,11 +61,11 @@ extension SoormaTracker {
         let (plan, tenancy) = (report.plan, report.tenancy)
         let name = DocumentKind.plan.name(Tenancy.key(tenancy.tenant, plan))
         let owner = MemoryDocument(name, tx.documents)?.value("goalData")?["agent_id"]?.asName
-        let event = JSONValue.object([
-            ("id", .string(tx.newID().text)), ("topic", .string(SoormaTopic.taskEvents.rawValue)),
-            ("type", "task.progress"), ("source", .name(report.agent ?? owner ?? "tracker")),
-            ("correlation_id", .name(plan)), ("data", report.json), ("specversion", "1.0"), ("time", .time(tx.nowMs)),
-            ("plan_id", .name(plan)), ("tenant_id", .name(tenancy.tenant)), ("user_id", .name(tenancy.user)),
+        let event = JSONValue.members([
+            "id": .string(tx.newID().text), "topic": .string(SoormaTopic.taskEvents.rawValue), "type": "task.progress",
+            "source": .name(report.agent ?? owner ?? "tracker"), "correlation_id": .name(plan), "data": report.json,
+            "specversion": "1.0", "time": .time(tx.nowMs), "plan_id": .name(plan), "tenant_id": .name(tenancy.tenant),
+            "user_id": .name(tenancy.user),
         ]).encoded()
         _ = try tx.posting.post(try BusDraft(event.span.bytes), event.span.bytes)
         return Recorded(plan: plan, task: report.task)
