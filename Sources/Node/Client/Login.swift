@@ -46,18 +46,11 @@ package struct Login {
             made += "/" + part
             mkdir(made, 0o700)
         }
-        try Self.write("\(node)\n\(token)\n", to: Self.path)
+        try writePrivateFile(Array("\(node)\n\(token)\n".utf8), to: Self.path)
         guard let authority else { return }
-        try Self.write(authority, to: Self.authority)
+        try writePrivateFile(Array(authority.utf8), to: Self.authority)
         let system = Self.systemBundles.lazy.compactMap { try? Surroundings.current.readFile($0).get() }.first ?? ""
-        try Self.write(system + authority, to: Self.bundle)
+        try writePrivateFile(Array((system + authority).utf8), to: Self.bundle)
     }
 
-    private static func write(_ text: String, to path: String) throws(Problem) {
-        unlink(path)
-        let file = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
-        guard file >= 0 else { throw Problem("cannot write \(path): \(systemMessage(errno))") }
-        writeAll(Array(text.utf8), to: file)
-        close(file)
-    }
 }

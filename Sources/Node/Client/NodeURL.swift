@@ -24,6 +24,12 @@ package struct NodeURL: Equatable, Sendable, CustomStringConvertible {
         }
         return NodeURL(target: target, isSecure: scheme == "https://")
     }
+
+    /// Splits a URL into its server and its path, which may be empty.
+    package static func split(_ url: String) -> (node: NodeURL, path: String)? {
+        let slash = url.dropFirst(url.hasPrefix("https://") ? 8 : 7).firstIndex(of: "/") ?? url.endIndex
+        return (try? read(String(url[..<slash]))).map { ($0, String(url[slash...])) }
+    }
 }
 
 /// Percent-encodes `text` as one path segment.

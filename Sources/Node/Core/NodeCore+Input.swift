@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import Kit
 
 extension NodeCore {
     /// One request of a burst, and the range of its body in the input's bytes.

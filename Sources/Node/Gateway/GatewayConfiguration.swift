@@ -28,12 +28,10 @@ package struct GatewayConfiguration: JSONRecord {
             guard let url = url ?? (kind == .anthropic ? "https://api.anthropic.com/v1" : nil) else {
                 throw .invalid("url: required, for example http://127.0.0.1:11434/v1")
             }
-            let scheme = url.hasPrefix("https://") ? 8 : 7
-            let slash = url.dropFirst(scheme).firstIndex(of: "/") ?? url.endIndex
-            guard let node = try? NodeURL.read(String(url[..<slash])), url.hasPrefix("http") else {
+            guard let parts = NodeURL.split(url), url.hasPrefix("http") else {
                 throw .invalid("url: \(url): expected http:// or https:// and a host")
             }
-            (self.node, path) = (node, String(url[slash...]))
+            (node, path) = parts
             if path.hasSuffix("/") { path.removeLast() }
         }
     }

@@ -25,12 +25,7 @@ final class GatewayServer: ClientHandler {
             waker.wake()
         }
 
-        func take() -> [Output] {
-            outputs.withLock { outputs in
-                defer { outputs = [] }
-                return outputs
-            }
-        }
+        func take() -> [Output] { outputs.withLock { exchange(&$0, with: []) } }
     }
 
     /// One question under way.
@@ -82,7 +77,7 @@ final class GatewayServer: ClientHandler {
         }
         let path = bytes.text(head.path.range)
         switch (head.method, path) {
-        case (.get, "/health"): return answer(200, JSONValue.object([("status", "ok")]).encoded())
+        case (.get, "/health"): return answer(200, JSONValue.members(["status": "ok"]).encoded())
         case (.get, "/metrics"):
             let lines = gateway.counters.withLock { $0 }.sorted { $0.key < $1.key }.map {
                 "hypha_llm_\($0)_total \($1)\n"
@@ -102,9 +97,9 @@ final class GatewayServer: ClientHandler {
         if head.method == .get, path == "/v1/models" {
             let names = gateway.configuration.models.keys.sorted().filter { $0 != "*" }
             let models = names.map {
-                JSONValue.object([("id", .string($0)), ("object", "model"), ("owned_by", "hypha")])
+                JSONValue.members(["id": .string($0), "object": "model", "owned_by": "hypha"])
             }
-            return answer(200, JSONValue.object([("object", "list"), ("data", .array(models))]).encoded())
+            return answer(200, JSONValue.members(["object": "list", "data": .array(models)]).encoded())
         }
         guard head.method == .post else { return refuse(405, "send a POST") }
         guard let question = try? JSONValue(body), case .object = question else {

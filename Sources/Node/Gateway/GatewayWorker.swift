@@ -53,13 +53,13 @@ final class GatewayWorker: Sendable {
     }
 
     private func serve(_ node: NodeURL, _ connected: () -> Void) throws(ClientError) {
-        let about = JSONValue.object([
-            ("status", "active"), ("capabilities", .array(["llm"])), ("description", "asks models"),
-            ("metadata", ["url": .string(url)]),
-        ])
+        let about: JSONValue = [
+            "status": "active", "capabilities": ["llm"], "description": "asks models",
+            "metadata": ["url": .string(url)],
+        ]
         _ = try HTTPClient(node).json("PUT", "/api/agents/\(part(name))", body: about.encoded())
         var socket = try WebSocketClient(to: node, path: "/ws?agent=\(part(name))")
-        try socket.send(JSONValue.object([("type", "work"), ("max", .number(Self.room))]).encoded())
+        try socket.send(JSONValue.members(["type": "work", "max": .number(Self.room)]).encoded())
         while true {
             guard case .text(let bytes) = try socket.next(milliseconds: 10_000), let message = try? JSONValue(bytes)
             else {
@@ -98,9 +98,9 @@ final class GatewayWorker: Sendable {
         let input = task["input"] ?? .null
         var messages: [JSONValue] = []
         if let system = prompt["system_prompt"], system != "" {
-            messages.append(.object([("role", "system"), ("content", system)]))
+            messages.append(["role": "system", "content": system])
         }
-        messages.append(.object([("role", "user"), ("content", .string(input.plain))]))
+        messages.append(["role": "user", "content": .string(input.plain)])
         var body: [(key: String, value: JSONValue)] = [
             ("model", prompt["model"] ?? .null), ("messages", .array(messages)),
         ]
@@ -131,9 +131,9 @@ final class GatewayWorker: Sendable {
     private func embed(_ message: JSONValue) -> JSONValue {
         var answer: [(key: String, value: JSONValue)] = [("type", "embedded"), ("id", message["id"] ?? .null)]
         guard gateway.configuration.models["embeddings"] != nil else { return .object(answer) }
-        let body = JSONValue.object([
-            ("model", "embeddings"), ("input", message["texts"] ?? .array([])), ("encoding_format", "float"),
-        ])
+        let body: JSONValue = [
+            "model": "embeddings", "input": message["texts"] ?? .array([]), "encoding_format": "float",
+        ]
         let (status, found) = ask("/embeddings", body, ModelCall.Asker(agent: name))
         if status == 200, let data = found["data"]?.elements {
             answer.append(("vectors", .array(data.map { $0["embedding"] ?? .array([]) })))
@@ -152,10 +152,9 @@ final class GatewayWorker: Sendable {
     /// that, so scores are counted from there.
     private func unrelated() -> Double {
         if let known = alikeness.withLock({ $0 }) { return known }
-        let body = JSONValue.object([
-            ("model", "embeddings"), ("input", .array(Self.strangers.map { .string($0) })),
-            ("encoding_format", "float"),
-        ])
+        let body: JSONValue = [
+            "model": "embeddings", "input": .array(Self.strangers.map { .string($0) }), "encoding_format": "float",
+        ]
         let (status, found) = ask("/embeddings", body, ModelCall.Asker(agent: name))
         let vectors = (found["data"]?.elements ?? []).map { ($0["embedding"]?.elements ?? []).compactMap(\.double) }
         guard status == 200, vectors.count == Self.strangers.count else { return 0 }

@@ -70,10 +70,10 @@ final class KeptAnswers: Sendable {
     /// Keeps an answer where every gateway finds it.
     func keepForTask(_ answer: Answer, to question: Question) {
         guard let address = question.address, answer.body.count <= Self.maximumBytes else { return }
-        let value = JSONValue.object([
-            ("stream", .bool(answer.isStream)), ("body", .string(String(decoding: answer.body, as: UTF8.self))),
-        ])
+        let value: JSONValue = [
+            "stream": .bool(answer.isStream), "body": .string(String(decoding: answer.body, as: UTF8.self)),
+        ]
         _ = try? cluster.ask(
-            "PUT", address, .object([("value", value), ("ttl_ms", .number(Self.taskMs))]))
+            "PUT", address, ["value": value, "ttl_ms": .number(Self.taskMs)])
     }
 }

@@ -52,11 +52,8 @@ struct ModelCall {
     }
 
     static func error(_ message: String, type: String, code: JSONValue = .null) -> [UInt8] {
-        JSONValue.object([
-            (
-                "error",
-                .object([("message", .string(message)), ("type", .string(type)), ("param", .null), ("code", code)])
-            )
+        JSONValue.members([
+            "error": ["message": .string(message), "type": .string(type), "param": .null, "code": code]
         ]).encoded()
     }
 

@@ -67,10 +67,10 @@ struct AgentFolder {
 
     private func read(_ file: String, isExecutable: Bool) -> Entry {
         let path = "\(path)/\(file)"
-        let bytes: [UInt8]
-        do throws(Problem) { bytes = try Self.beginning(of: path) } catch { return .problem("\(path): \(error)") }
         let name = String(file.prefix { $0 != "." })
         do throws(Problem) {
+            // Programs may be larger, and only their first lines matter.
+            let bytes = try readFile(path, enough: 1 << 20)
             if let type = Self.descriptions.first(where: { file.hasSuffix($0) }) {
                 if type == ".workflow.json" { return .workflow(name: name, definition: bytes) }
                 return .agent(
@@ -82,20 +82,4 @@ struct AgentFolder {
         }
     }
 
-    /// The first MiB of a file: programs may be larger.
-    private static func beginning(of path: String) throws(Problem) -> [UInt8] {
-        let descriptor = open(path, O_RDONLY | O_CLOEXEC)
-        guard descriptor >= 0 else { throw Problem(systemMessage(errno)) }
-        defer { close(descriptor) }
-        var bytes: [UInt8] = []
-        var chunk = [UInt8](repeating: 0, count: 65_536)
-        while bytes.count < 1 << 20 {
-            let count = chunk.withUnsafeMutableBytes { Glibc.read(descriptor, $0.baseAddress, $0.count) }
-            if count < 0, errno == EINTR { continue }
-            guard count >= 0 else { throw Problem(systemMessage(errno)) }
-            if count == 0 { break }
-            bytes += chunk[..<count]
-        }
-        return bytes
-    }
 }

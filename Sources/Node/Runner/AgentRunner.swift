@@ -104,11 +104,10 @@ final class AgentRunner: Sendable {
         let (capabilities, description) = state.withLock { ($0.capabilities, $0.description) }
         try around.cluster.ask(
             "PUT", "/api/agents/\(part(program.name))",
-            .object([
-                ("status", .string(problem == nil ? "active" : "failed")),
-                ("capabilities", .array(capabilities.map { .string($0) })), ("description", .string(description)),
-                ("metadata", ["problem": .optional(problem)]),
-            ]), as: program.name)
+            [
+                "status": .string(problem == nil ? "active" : "failed"), "capabilities": .texts(capabilities),
+                "description": .string(description), "metadata": ["problem": .optional(problem)],
+            ], as: program.name)
     }
 
     /// How much it takes now: nothing while its program is gone.
@@ -120,7 +119,7 @@ final class AgentRunner: Sendable {
         while !isDone {
             let most = room
             if most != said {
-                try socket.send(JSONValue.object([("type", "work"), ("max", .number(most))]).encoded())
+                try socket.send(JSONValue.members(["type": "work", "max": .number(most)]).encoded())
                 if said < 0 { log("takes tasks at \(node)") }
                 said = most
             }
@@ -170,7 +169,7 @@ final class AgentRunner: Sendable {
             return (state.tasks[id] ?? 0, state.process)
         }
         if pid > 0 { kill(-pid, SIGTERM) }
-        process?.tell("cancel", .object([("task", .string(id))]))
+        process?.tell("cancel", ["task": .string(id)])
     }
 
     private func perform(_ id: String, _ task: JSONValue) -> TaskOutcome {
@@ -194,9 +193,9 @@ final class AgentRunner: Sendable {
                     retry: false)
             }
             let input = task["input"] ?? .null
-            let arguments: JSONValue = if case .object = input { input } else { .object([("input", input)]) }
+            let arguments: JSONValue = if case .object = input { input } else { ["input": input] }
             let name = String(tool.dropFirst(program.name.count + 1))
-            return ask("tools/call", .object([("name", .string(name)), ("arguments", arguments)]))
+            return ask("tools/call", ["name": .string(name), "arguments": arguments])
         case .remote(let url): return RemoteAgent(url).perform(task, timeoutMs: program.timeoutMs)
         }
     }
@@ -303,10 +302,7 @@ final class AgentRunner: Sendable {
         do throws(ClientError) {
             let made = try around.cluster.ask(
                 "POST", "/api/access/tokens",
-                .object([
-                    ("subject", .string(program.name)), ("roles", .array(["agent"])),
-                    ("expires_at", .number(Int(now + Self.tokenMs))),
-                ]))
+                ["subject": .string(program.name), "roles": ["agent"], "expires_at": .number(Int(now + Self.tokenMs))])
             guard let token = made["token"]?.string else { throw .notANode(node, reason: "its response has no token") }
             state.withLock { $0.token = (token, now + Self.tokenMs / 2) }
             return token
@@ -370,10 +366,10 @@ final class AgentRunner: Sendable {
 
     /// The first words with an MCP server (specification 2025-06-18, "Lifecycle"), and its tools.
     private func greet(_ process: ServingProcess) throws(Problem) {
-        let me = JSONValue.object([("name", "hypha"), ("version", "1")])
+        let me: JSONValue = ["name": "hypha", "version": "1"]
         _ = try process.ask(
             "initialize",
-            .object([("protocolVersion", "2025-06-18"), ("capabilities", .object([])), ("clientInfo", me)]),
+            ["protocolVersion": "2025-06-18", "capabilities": [:], "clientInfo": me],
             timeoutMs: 30_000)
         process.tell("notifications/initialized", .object([]))
         let tools = try process.ask("tools/list", .object([]), timeoutMs: 30_000)["result"]?["tools"]?.elements ?? []

@@ -1,3 +1,4 @@
+import CEpoll
 import Client
 import Glibc
 import Transport
@@ -47,34 +48,15 @@ package struct ChildProcess {
             close(outputWrite)
         }
         lifeline = inputWrite
-        var actions = posix_spawn_file_actions_t()
-        posix_spawn_file_actions_init(&actions)
-        defer { posix_spawn_file_actions_destroy(&actions) }
-        posix_spawn_file_actions_adddup2(&actions, inputRead, STDIN_FILENO)
-        posix_spawn_file_actions_adddup2(&actions, outputWrite, STDOUT_FILENO)
-        posix_spawn_file_actions_adddup2(&actions, outputWrite, STDERR_FILENO)
-
-        var attributes = SpawnAttributes()
-
-        var words: [UnsafeMutablePointer<CChar>?] = (["hypha"] + arguments).map { strdup($0) } + [nil]
-        let added: [UnsafeMutablePointer<CChar>?] = given.map { strdup("\($0)=\($1)") }
-        var variables = added
-        var entry = environ
-        while let text = entry.pointee {
-            if strncmp(text, "HYPHA_", 6) != 0 { variables.append(text) }
-            entry += 1
-        }
-        variables.append(nil)
-        defer { for word in words + added { free(word) } }
-        var started: pid_t = 0
-        let code = posix_spawn(&started, executable, &actions, &attributes.value, &words, &variables)
-        guard code == 0 else {
+        do throws(Problem) {
+            pid = try spawn(
+                executable, ["hypha"] + arguments, variables: given, streams: [inputRead, outputWrite, outputWrite])
+        } catch {
             close(inputWrite)
             close(outputRead)
-            throw Problem("cannot start \(executable): \(systemMessage(code))")
+            throw error
         }
         _ = fcntl(outputRead, F_SETFL, O_NONBLOCK)
-        pid = started
         output = outputRead
     }
 
@@ -82,21 +64,10 @@ package struct ChildProcess {
 
     /// Reads the output of the child and gives whole lines to `handle`.
     package mutating func readLines(_ handle: (ArraySlice<UInt8>) -> Void) {
-        guard output >= 0 else { return }
-        var chunk = [UInt8](repeating: 0, count: 65_536)
-        while true {
-            let count = chunk.withUnsafeMutableBytes { read(output, $0.baseAddress, $0.count) }
-            if count > 0 {
-                lines.feed(chunk[..<count], handle)
-            } else if count == 0 {
-                lines.finish(handle)
-                close(output)
-                output = -1
-                return
-            } else if errno != EINTR {
-                return
-            }
-        }
+        guard output >= 0, !Pipes.read(output, { lines.feed($0, handle) }) else { return }
+        lines.finish(handle)
+        close(output)
+        output = -1
     }
 
     /// Notices the end of the child. True once, after it has ended.
@@ -130,22 +101,39 @@ package struct ChildProcess {
     }
 }
 
-/// How programs are started: in a process group of their own, and with signals as usual. This program blocks them and reads them from a
-/// descriptor.
-struct SpawnAttributes: ~Copyable {
-    var value = posix_spawnattr_t()
+/// Starts a program in a process group of its own, with no signals blocked. It inherits the variables of this process,
+/// except for `HYPHA_…` and those in `variables`. `streams` become its standard input, output and error.
+func spawn(
+    _ executable: String, _ arguments: [String], in directory: String? = nil, variables: [String: String],
+    streams: [Int32]
+) throws(Problem) -> pid_t {
+    var actions = posix_spawn_file_actions_t()
+    posix_spawn_file_actions_init(&actions)
+    defer { posix_spawn_file_actions_destroy(&actions) }
+    for (number, stream) in streams.enumerated() { posix_spawn_file_actions_adddup2(&actions, stream, Int32(number)) }
+    if let directory { posix_spawn_file_actions_addchdir_np(&actions, directory) }
 
-    init() {
-        posix_spawnattr_init(&value)
-        var none = sigset_t()
-        sigemptyset(&none)
-        posix_spawnattr_setsigmask(&value, &none)
-        posix_spawnattr_setpgroup(&value, 0)
-        posix_spawnattr_setflags(&value, Int16(POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETPGROUP))
-    }
+    var (attributes, none) = (posix_spawnattr_t(), sigset_t())
+    posix_spawnattr_init(&attributes)
+    defer { posix_spawnattr_destroy(&attributes) }
+    sigemptyset(&none)
+    posix_spawnattr_setsigmask(&attributes, &none)
+    posix_spawnattr_setpgroup(&attributes, 0)
+    posix_spawnattr_setflags(&attributes, Int16(POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETPGROUP))
 
-    deinit {
-        var value = value
-        posix_spawnattr_destroy(&value)
+    var words: [UnsafeMutablePointer<CChar>?] = arguments.map { strdup($0) } + [nil]
+    var environment: [UnsafeMutablePointer<CChar>?] = variables.map { strdup("\($0)=\($1)") }
+    var entry = environ
+    while let text = entry.pointee {
+        let name = String(String(cString: text).prefix { $0 != "=" })
+        if !name.hasPrefix("HYPHA_"), variables[name] == nil { environment.append(strdup(text)) }
+        entry += 1
     }
+    environment.append(nil)
+    defer { for text in words + environment { free(text) } }
+
+    var pid: pid_t = 0
+    let code = posix_spawnp(&pid, executable, &actions, &attributes, &words, &environment)
+    guard code == 0 else { throw Problem("cannot start \(executable): \(systemMessage(code))") }
+    return pid
 }

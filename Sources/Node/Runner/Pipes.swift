@@ -23,34 +23,14 @@ struct Pipes: ~Copyable {
             }
             ends += pair
         }
-        let (childInput, childOutput, childErrors) = (ends[0], ends[3], ends[5])
-        let mine = [ends[1], ends[2], ends[4]]
-        defer { for end in [childInput, childOutput, childErrors] { close(end) } }
-        var actions = posix_spawn_file_actions_t()
-        posix_spawn_file_actions_init(&actions)
-        defer { posix_spawn_file_actions_destroy(&actions) }
-        posix_spawn_file_actions_adddup2(&actions, childInput, STDIN_FILENO)
-        posix_spawn_file_actions_adddup2(&actions, childOutput, STDOUT_FILENO)
-        posix_spawn_file_actions_adddup2(&actions, childErrors, STDERR_FILENO)
-        posix_spawn_file_actions_addchdir_np(&actions, directory)
-        var attributes = SpawnAttributes()
-        var words: [UnsafeMutablePointer<CChar>?] = command.map { strdup($0) } + [nil]
-        var variables: [UnsafeMutablePointer<CChar>?] = environment.map { strdup("\($0.key)=\($0.value)") }
-        var entry = environ
-        while let text = entry.pointee {
-            let variable = String(cString: text)
-            if !variable.hasPrefix("HYPHA_"), environment[String(variable.prefix { $0 != "=" })] == nil {
-                variables.append(strdup(text))
-            }
-            entry += 1
-        }
-        variables.append(nil)
-        defer { for text in words + variables { free(text) } }
-        var started: pid_t = 0
-        let code = posix_spawnp(&started, command[0], &actions, &attributes.value, &words, &variables)
-        guard code == 0 else {
+        let (theirs, mine) = ([ends[0], ends[3], ends[5]], [ends[1], ends[2], ends[4]])
+        defer { for end in theirs { close(end) } }
+        let started: pid_t
+        do throws(Problem) {
+            started = try spawn(command[0], command, in: directory, variables: environment, streams: theirs)
+        } catch {
             for end in mine { close(end) }
-            throw Problem("cannot start \(command[0]): \(systemMessage(code))")
+            throw error
         }
         for end in mine { _ = fcntl(end, F_SETFL, O_NONBLOCK) }
         (pid, input, output, errors) = (started, mine[0], mine[1], mine[2])
@@ -68,6 +48,17 @@ struct Pipes: ~Copyable {
     mutating func endInput() {
         closeInput()
         input = -1
+    }
+
+    /// Reads the available bytes of a non-blocking pipe; false at its end.
+    static func read(_ descriptor: Int32, _ handle: (ArraySlice<UInt8>) -> Void) -> Bool {
+        var chunk = [UInt8](repeating: 0, count: 65_536)
+        while true {
+            let count = chunk.withUnsafeMutableBytes { Glibc.read(descriptor, $0.baseAddress, $0.count) }
+            if count > 0 { handle(chunk[..<count]) }
+            if count == 0 { return false }
+            if count < 0, errno != EINTR { return errno == EAGAIN }
+        }
     }
 
     /// Ends the program and its children, and waits for it. Returns how it ended.

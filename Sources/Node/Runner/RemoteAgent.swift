@@ -10,30 +10,24 @@ struct RemoteAgent {
     init(_ url: String) { self.url = url }
 
     func perform(_ task: JSONValue, timeoutMs: Int) -> TaskOutcome {
-        let scheme = url.hasPrefix("https://") ? 8 : 7
-        let slash = url.dropFirst(scheme).firstIndex(of: "/") ?? url.endIndex
-        guard let node = try? NodeURL.read(String(url[..<slash])) else {
+        guard let (node, path) = NodeURL.split(url) else {
             return .failure("\(url) is no address: expected http:// or https:// and a host", retry: false)
         }
-        let path = slash == url.endIndex ? "/" : String(url[slash...])
-        let text = task["input"]?.string ?? String(decoding: (task["input"] ?? .null).encoded(), as: UTF8.self)
+        var client = HTTPClient(node, token: "")
+        client.answerMs = timeoutMs
+        let text = JSONValue.string((task["input"] ?? .null).plain)
         // The names differ from version to version; an agent knows one of them.
-        for (method, role, part) in [
-            ("SendMessage", "ROLE_USER", [("text", .string(text))]),
-            ("message/send", "user", [("kind", "text"), ("text", .string(text))]),
-        ] as [(String, String, [(key: String, value: JSONValue)])] {
-            let message = JSONValue.object([
-                ("messageId", .string(UUID(random: Entropy.next(), Entropy.next()).text)), ("role", .string(role)),
-                ("parts", .array([.object(part)])), ("kind", "message"),
-            ])
-            let body = JSONValue.object([
-                ("jsonrpc", "2.0"), ("id", .number(1)), ("method", .string(method)),
-                ("params", .object([("message", message)])),
-            ])
-            var client = HTTPClient(node, token: "")
-            client.answerMs = timeoutMs
+        let versions: [(method: JSONValue, role: JSONValue, part: JSONValue)] = [
+            ("SendMessage", "ROLE_USER", ["text": text]), ("message/send", "user", ["kind": "text", "text": text]),
+        ]
+        for (method, role, part) in versions {
+            let id = UUID(random: Entropy.next(), Entropy.next()).text
+            let message: JSONValue = ["messageId": .string(id), "role": role, "parts": [part], "kind": "message"]
+            let body: JSONValue = [
+                "jsonrpc": "2.0", "id": .number(1), "method": method, "params": ["message": message],
+            ]
             let answer: JSONValue
-            do throws(ClientError) { answer = try client.json("POST", path, body: body.encoded()).0 } catch {
+            do { answer = try client.json("POST", path.isEmpty ? "/" : path, body: body.encoded()).0 } catch {
                 return .failure("\(error)")
             }
             if let error = answer["error"], error != .null {

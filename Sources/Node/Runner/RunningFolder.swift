@@ -48,10 +48,7 @@ package struct RunningFolder {
             throw Problem("cannot make a folder in \(root): \(systemMessage(errno))")
         }
         let path = String(decoding: template.dropLast().map { UInt8(bitPattern: $0) }, as: UTF8.self)
-        let file = open("\(path)/hypha.py", O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
-        guard file >= 0 else { throw Problem("cannot write \(path)/hypha.py: \(systemMessage(errno))") }
-        writeAll(ClientLibraries.python, to: file)
-        close(file)
+        try writePrivateFile(ClientLibraries.python, to: "\(path)/hypha.py")
         return path
     }
 
@@ -75,7 +72,7 @@ package struct RunningFolder {
 
     private mutating func follow(_ file: String, _ change: AgentFolder.Change) {
         // The new version takes new tasks; the old one ends with those that it has.
-        if change != .removed || runners[file] != nil { runners.removeValue(forKey: file)?.retire() }
+        runners.removeValue(forKey: file)?.retire()
         switch change {
         case .removed: around.log(file, "is gone")
         case .added(let entry), .replaced(let entry):

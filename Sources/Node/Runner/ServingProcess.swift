@@ -63,7 +63,7 @@ final class ServingProcess: Sendable {
             ]
             guard poll(&entries, 2, -1) > 0 else { continue }
             if entries[1].revents != 0 {
-                isOpen.errors = TaskProcess.read(errors) { bytes in
+                isOpen.errors = Pipes.read(errors) { bytes in
                     complaints.feed(bytes) { line in
                         last = String(decoding: line, as: UTF8.self)
                         handle(.line(last))
@@ -71,7 +71,7 @@ final class ServingProcess: Sendable {
                 }
             }
             if entries[0].revents != 0 {
-                isOpen.output = TaskProcess.read(output) { lines.feed($0) { hear($0, handle) } }
+                isOpen.output = Pipes.read(output) { lines.feed($0) { hear($0, handle) } }
             }
         }
         // A program that closes its output has nothing more to say.
@@ -92,7 +92,7 @@ final class ServingProcess: Sendable {
             return handle(.line(String(decoding: line.prefix(1_000), as: UTF8.self)))
         }
         if let method = message["method"]?.string { return handle(.message(method, message["params"] ?? .null)) }
-        guard let id = message["id"]?.double.flatMap({ Int(exactly: $0) }),
+        guard let id = message["id"]?.wholeNumber,
             let question = state.withLock({ $0.questions.removeValue(forKey: id) })
         else { return }
         question.answer.withLock { $0 = message }
@@ -101,7 +101,7 @@ final class ServingProcess: Sendable {
 
     /// Sends a notification.
     func tell(_ method: String, _ params: JSONValue) {
-        send(.object([("jsonrpc", "2.0"), ("method", .string(method)), ("params", params)]))
+        send(["jsonrpc": "2.0", "method": .string(method), "params": params])
     }
 
     private func send(_ message: JSONValue) {
@@ -127,7 +127,7 @@ final class ServingProcess: Sendable {
             state.questions[state.number] = question
             return state.number
         }
-        send(.object([("jsonrpc", "2.0"), ("id", .number(number)), ("method", .string(method)), ("params", params)]))
+        send(["jsonrpc": "2.0", "id": .number(number), "method": .string(method), "params": params])
         let isInTime = question.answered.wait(milliseconds: timeoutMs)
         if let answer = question.answer.withLock({ $0 }) { return answer }
         let end = state.withLock { state in

@@ -45,7 +45,7 @@ enum TaskProcess {
                 if given.isEmpty || sent < 0 && errno != EAGAIN && errno != EINTR { pipes.endInput() }
             }
             if entries[0].revents != 0 {
-                isOpen.output = read(pipes.output) { output += $0 }
+                isOpen.output = Pipes.read(pipes.output) { output += $0 }
                 guard output.count <= maximumOutput else {
                     _ = Pipes.end(pipes.pid)
                     return .failure(
@@ -53,7 +53,7 @@ enum TaskProcess {
                     )
                 }
             }
-            if entries[1].revents != 0 { isOpen.errors = read(pipes.errors) { lines.feed($0, note) } }
+            if entries[1].revents != 0 { isOpen.errors = Pipes.read(pipes.errors) { lines.feed($0, note) } }
         }
         lines.finish(note)
         switch Pipes.wait(for: pipes.pid) {
@@ -62,14 +62,4 @@ enum TaskProcess {
         }
     }
 
-    /// Reads what there is; false at the end.
-    static func read(_ descriptor: Int32, _ handle: (ArraySlice<UInt8>) -> Void) -> Bool {
-        var chunk = [UInt8](repeating: 0, count: 65_536)
-        while true {
-            let count = chunk.withUnsafeMutableBytes { Glibc.read(descriptor, $0.baseAddress, $0.count) }
-            if count > 0 { handle(chunk[..<count]) }
-            if count == 0 { return false }
-            if count < 0, errno != EINTR { return errno == EAGAIN }
-        }
-    }
 }

@@ -13,41 +13,36 @@ final class LogWriter: Sendable {
         var isBusy = false
     }
 
-    /// The state shared by both threads. The writing thread lives as long as the process.
-    private final class Shared: Sendable {
-        let state = Mutex(State())
-        let descriptor: Int32
-        let signal = Semaphore()
+    private static let limitBytes = 1 << 20
 
-        init(_ descriptor: Int32) { self.descriptor = descriptor }
+    private let state = Mutex(State())
+    private let descriptor: Int32
+    private let signal = Semaphore()
 
-        func run() -> Never {
-            while true {
-                signal.wait()
-                let bytes = state.withLock { state in
-                    let bytes = state.waiting
-                    state.waiting = []
-                    state.isBusy = !bytes.isEmpty
-                    return bytes
-                }
-                guard !bytes.isEmpty else { continue }
-                writeAll(bytes, to: descriptor)
-                state.withLock { $0.isBusy = false }
-            }
-        }
+    /// Starts the writing thread, which lives as long as the process.
+    init(_ descriptor: Int32) {
+        self.descriptor = descriptor
+        BackgroundThread.start { self.run() }
     }
 
-    private static let limitBytes = 1 << 20
-    private let shared: Shared
-
-    init(_ descriptor: Int32) {
-        shared = Shared(descriptor)
-        BackgroundThread.start { [shared] in shared.run() }
+    private func run() -> Never {
+        while true {
+            signal.wait()
+            let bytes = state.withLock { state in
+                let bytes = state.waiting
+                state.waiting = []
+                state.isBusy = !bytes.isEmpty
+                return bytes
+            }
+            guard !bytes.isEmpty else { continue }
+            writeAll(bytes, to: descriptor)
+            state.withLock { $0.isBusy = false }
+        }
     }
 
     /// Takes one whole line, and returns at once.
     func write(_ line: [UInt8]) {
-        shared.state.withLock { state in
+        state.withLock { state in
             guard state.waiting.count + line.count <= Self.limitBytes else {
                 state.dropped += 1
                 return
@@ -58,7 +53,7 @@ final class LogWriter: Sendable {
             }
             state.waiting += line
         }
-        shared.signal.signal()
+        signal.signal()
     }
 
     /// Opens a file for appending.
@@ -72,14 +67,14 @@ final class LogWriter: Sendable {
     func reopen(_ path: String) throws(Problem) {
         let fresh = FileDescriptor(adopting: try Self.open(path))
         // The writing thread keeps its descriptor number.
-        _ = dup2(fresh.raw, shared.descriptor)
-        _ = fcntl(shared.descriptor, F_SETFD, FD_CLOEXEC)
+        _ = dup2(fresh.raw, descriptor)
+        _ = fcntl(descriptor, F_SETFD, FD_CLOEXEC)
     }
 
     /// Waits at most 200 ms for the lines to be written, at the end of the process.
     func close() {
         for _ in 0..<50 {
-            if shared.state.withLock({ $0.waiting.isEmpty && !$0.isBusy }) { return }
+            if state.withLock({ $0.waiting.isEmpty && !$0.isBusy }) { return }
             usleep(4_000)
         }
     }

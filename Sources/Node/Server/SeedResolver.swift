@@ -21,63 +21,48 @@ final class SeedResolver: Sendable {
         var isBusy = false
     }
 
-    private final class Shared: Sendable {
-        let state = Mutex(State())
-        let signal = Semaphore()
-        let waker: EventLoop.Waker
+    private let state = Mutex(State())
+    private let signal = Semaphore()
 
-        init(_ waker: EventLoop.Waker) { self.waker = waker }
+    /// Wakes the loop when a lookup has a result. The thread lives as long as the process.
+    init(_ waker: EventLoop.Waker) { BackgroundThread.start { self.run(waker) } }
 
-        func run() -> Never {
-            while true {
-                signal.wait()
-                var found = Found()
-                for seed in state.withLock({ $0.seeds }) {
-                    do throws(SocketError) {
-                        found.addresses += try seed.resolve()
-                    } catch {
-                        found.problems.append("cannot join at \(seed), and keeps trying: \(error)")
-                    }
+    private func run(_ waker: EventLoop.Waker) -> Never {
+        while true {
+            signal.wait()
+            var found = Found()
+            for seed in state.withLock({ $0.seeds }) {
+                do throws(SocketError) {
+                    found.addresses += try seed.resolve()
+                } catch {
+                    found.problems.append("cannot join at \(seed), and keeps trying: \(error)")
                 }
-                state.withLock { ($0.found, $0.isBusy) = (found, !found.problems.isEmpty) }
-                waker.wake()
-                // Retry here: an unresolved name causes no join attempt, so nothing else would trigger another lookup.
-                if !found.problems.isEmpty {
-                    sleep(2)
-                    signal.signal()
-                }
+            }
+            state.withLock { ($0.found, $0.isBusy) = (found, !found.problems.isEmpty) }
+            waker.wake()
+            // Retry here: an unresolved name causes no join attempt, so nothing else would trigger another lookup.
+            if !found.problems.isEmpty {
+                sleep(2)
+                signal.signal()
             }
         }
     }
 
-    private let shared: Shared
-
-    /// Wakes the loop when a lookup has a result.
-    init(_ waker: EventLoop.Waker) {
-        shared = Shared(waker)
-        BackgroundThread.start { [shared] in shared.run() }
-    }
-
     /// The seeds to look up from now on.
     var seeds: [HostPort] {
-        get { shared.state.withLock { $0.seeds } }
-        set { shared.state.withLock { $0.seeds = newValue } }
+        get { state.withLock { $0.seeds } }
+        set { state.withLock { $0.seeds = newValue } }
     }
 
     /// Begins a look-up, unless one is under way, and returns at once.
     func look() {
-        let begins = shared.state.withLock { state in
+        let begins = state.withLock { state in
             defer { state.isBusy = state.isBusy || !state.seeds.isEmpty }
             return !state.isBusy && !state.seeds.isEmpty
         }
-        if begins { shared.signal.signal() }
+        if begins { signal.signal() }
     }
 
     /// The new result since the last call, if any.
-    func take() -> Found? {
-        shared.state.withLock { state in
-            defer { state.found = nil }
-            return state.found
-        }
-    }
+    func take() -> Found? { state.withLock { $0.found.take() } }
 }

@@ -228,15 +228,14 @@ final class Shell {
         let wall = WallClock.milliseconds()
         var settings = settings
         openMarker(&settings, directory: store?.path)
-        guard let store else {
-            let now = Instant(microseconds: loop.now)
-            return Instance(
-                tenant: settings.tenant ?? "", realm: realm, number: number, store: nil,
-                NodeCore(settings, wallMilliseconds: wall, now: now, dice: dice))
-        }
-        return Instance(
-            tenant: settings.tenant ?? "", realm: realm, number: number, store: store,
-            try store.open(settings, acceptsLoss: acceptsLoss, wallMilliseconds: wall, dice: dice, waker: loop.waker))
+        let core =
+            if let store {
+                try store.open(
+                    settings, acceptsLoss: acceptsLoss, wallMilliseconds: wall, dice: dice, waker: loop.waker)
+            } else {
+                NodeCore(settings, wallMilliseconds: wall, now: Instant(microseconds: loop.now), dice: dice)
+            }
+        return Instance(tenant: settings.tenant ?? "", realm: realm, number: number, store: store, core)
     }
 
     /// Opens a core's decision marker, and passes it the crashes of its earlier processes. A node without a data

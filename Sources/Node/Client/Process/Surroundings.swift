@@ -1,5 +1,4 @@
 import Glibc
-import Transport
 
 /// A command's inputs other than its arguments. Tests replace them.
 package struct Surroundings {
@@ -30,29 +29,17 @@ package struct Surroundings {
         if name.withUnsafeMutableBytes({ gethostname($0.baseAddress!, $0.count - 1) }) == 0, name[0] != 0 {
             found.hostName = String(decoding: name.prefix { $0 != 0 }, as: UTF8.self)
         }
-        found.readFile = readSettings
+        found.readFile = { path in Result { () throws(Problem) in try readSettings(path) } }
         return found
     }
 
     /// Reads a settings file of at most 1 MiB.
-    private static func readSettings(_ path: String) -> Result<String, Problem> {
-        let descriptor = open(path, O_RDONLY | O_CLOEXEC)
-        guard descriptor >= 0 else { return .failure(Problem(systemMessage(errno))) }
-        defer { close(descriptor) }
-        var bytes: [UInt8] = []
-        var chunk = [UInt8](repeating: 0, count: 65_536)
-        while bytes.count <= 1 << 20 {
-            let count = chunk.withUnsafeMutableBytes { Glibc.read(descriptor, $0.baseAddress, $0.count) }
-            if count < 0, errno == EINTR { continue }
-            guard count >= 0 else { return .failure(Problem(systemMessage(errno))) }
-            if count == 0 {
-                // Editors on Windows begin a file with a byte order mark.
-                if bytes.starts(with: [0xef, 0xbb, 0xbf]) { bytes.removeFirst(3) }
-                let text = String(validating: bytes, as: UTF8.self)
-                return text.map { .success($0) } ?? .failure(Problem("it is not UTF-8 text"))
-            }
-            bytes += chunk[..<count]
-        }
-        return .failure(Problem("it is larger than 1 MiB"))
+    private static func readSettings(_ path: String) throws(Problem) -> String {
+        var bytes = try Client.readFile(path, enough: 1 << 20 + 1)
+        guard bytes.count <= 1 << 20 else { throw Problem("it is larger than 1 MiB") }
+        // Editors on Windows begin a file with a byte order mark.
+        if bytes.starts(with: [0xef, 0xbb, 0xbf]) { bytes.removeFirst(3) }
+        guard let text = String(validating: bytes, as: UTF8.self) else { throw Problem("it is not UTF-8 text") }
+        return text
     }
 }

@@ -33,19 +33,12 @@ struct BenchExecutionsCommand: Command {
 
     /// Each step returns its input.
     private func definition(run: UInt32) -> JSONValue {
-        .object([
-            (
-                "steps",
-                .array(
-                    (1...steps).map { number in
-                        .object([
-                            ("id", .string("s\(number)")),
-                            ("agent_id", .string(BenchAgents.name(number % agents, run: run))),
-                            ("input", .string(number == 1 ? "{{input}}" : "{{s\(number - 1).output}}")),
-                        ])
-                    })
-            )
-        ])
+        let all = (1...steps).map { number -> JSONValue in
+            let input = number == 1 ? "{{input}}" : "{{s\(number - 1).output}}"
+            let agent = agentName(number % agents, run: run)
+            return ["id": .string("s\(number)"), "agent_id": .string(agent), "input": .string(input)]
+        }
+        return ["steps": .array(all)]
     }
 
     func run() throws -> Int32 {
@@ -54,7 +47,7 @@ struct BenchExecutionsCommand: Command {
         let run = UInt32(truncatingIfNeeded: Entropy.next())
         let path = "/api/workflows/bench-\(run)"
         _ = try HTTPClient(load.nodes[0]).json("PUT", path, body: definition(run: run).encoded())
-        let agents = try BenchAgents(count: agents, nodes: load.nodes, run: run, loop: loop)
+        let agents = try startAgents(count: agents, nodes: load.nodes, run: run, loop: loop)
         let publishers = try Publishers(
             count: connections, pipeline: 1, nodes: load.nodes,
             request: FixedRequest("\(path)/execute", body: #"{"input":1}"#, host: load.nodes[0].target.description),
@@ -64,25 +57,7 @@ struct BenchExecutionsCommand: Command {
         while MonotonicClock.nanoseconds() < settled { loop.turn(waitingAtMost: 10_000) }
 
         let before = try cpuSeconds()
-        let times = Timetable(load, start: MonotonicClock.nanoseconds())
-        var delays = DelayHistogram()
-        var ended = 0
-        publishers.onAnswer = { connection, sentAt in
-            let now = MonotonicClock.nanoseconds()
-            ended += 1
-            if times.isMeasured(now) { delays.record(now &- sentAt) }
-            if now < times.stop { publishers.publish(on: connection, at: now) }
-        }
-        defer { publishers.onAnswer = { _, _ in } }
-        for connection in publishers.connections.indices {
-            publishers.publish(on: connection, at: MonotonicClock.nanoseconds())
-        }
-        while MonotonicClock.nanoseconds() < times.stop || publishers.waiting > 0 {
-            publishers.flush()
-            let isLost = MonotonicClock.nanoseconds() >= times.stop + Timetable.drainNanoseconds
-            if isLost || publishers.closed == connections { break }
-            loop.turn(waitingAtMost: 10_000)
-        }
+        let (delays, ended) = publishers.saturate(for: load, loop)
         let cpu = try cpuSeconds() - before
         let result = BenchResult(
             title: "executions: \(connections) at a time, \(steps) steps", load: load, unit: "executions",
@@ -107,65 +82,18 @@ struct BenchExecutionsCommand: Command {
     }
 }
 
-/// Agents that complete each task with its input as the result.
-private final class BenchAgents: EventHandler {
-    private var connections: [LoadConnection] = []
-    private var receivers: [WebSocketReceiver] = []
-    private let buffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 256 << 10, alignment: 16)
+/// The name of an agent that completes each task with its input as the result.
+private func agentName(_ number: Int, run: UInt32) -> String { "bench-\(run)-\(number)" }
 
-    static func name(_ number: Int, run: UInt32) -> String { "bench-\(run)-\(number)" }
-
-    init(count: Int, nodes: [NodeURL], run: UInt32, loop: EventLoop) throws {
-        for index in 0..<count {
-            let node = nodes[index % nodes.count]
-            let socket = try ClientSocket(to: node, milliseconds: 5_000)
-            let (received, start) = try WebSocketClient.shakeHands(
-                socket, node, "/ws?agent=\(Self.name(index, run: run))")
-            connections.append(
-                try LoadConnection(socket, index: index, input: Array(received[start...]), loop: loop, handler: self))
-            receivers.append(WebSocketReceiver(.client))
-            send(.object([("type", .string("work")), ("max", .number(1_000))]), index)
-            connections[index].flush()
-        }
-    }
-
-    deinit { buffer.deallocate() }
-
-    var closed: Int { connections.count { !$0.isOpen } }
-
-    private func send(_ message: JSONValue, _ index: Int) {
-        connections[index].write {
-            WebSocketFrame.appendFromClient(.text, message.encoded().span.bytes, mask: 0x5a5a_5a5a, into: &$0)
-        }
-    }
-
-    func ready(_ token: UInt32, _ readiness: Readiness) {
-        let index = Int(token)
-        connections[index].receive(into: buffer) { bytes, used in
-            var span = bytes.mutableBytes
-            while true {
-                switch receivers[index].read(&span, at: &used) {
-                case .needMore: return
-                case .message(_, let range): answer(UnsafeRawBufferPointer(rebasing: bytes[range]).bytes, index)
-                case .assembled:
-                    let whole = receivers[index].assembly
-                    answer(whole.span.bytes, index)
-                case .ping, .pong: continue
-                case .close, .failed:
-                    used = bytes.count
-                    return connections[index].end()
-                }
-            }
-        }
-        connections[index].flush()
-    }
-
-    private func answer(_ message: RawSpan, _ index: Int) {
+private func startAgents(count: Int, nodes: [NodeURL], run: UInt32, loop: EventLoop) throws -> LoadSockets {
+    let sockets = try LoadSockets(count: count, nodes: nodes, loop: loop) { "/ws?agent=\(agentName($0, run: run))" }
+    sockets.onMessage = { [unowned sockets] message, index, _ in
         guard let task = (try? JSONValue(message))?["data"], let id = task["id"], let token = task["token"] else {
             return
         }
-        send(
-            .object([("type", .string("complete")), ("task", id), ("token", token), ("result", task["input"] ?? .null)]
-            ), index)
+        sockets.send(["type": "complete", "task": id, "token": token, "result": task["input"] ?? .null], on: index)
     }
+    for index in 0..<count { sockets.send(["type": "work", "max": .number(1_000)], on: index) }
+    sockets.flush()
+    return sockets
 }

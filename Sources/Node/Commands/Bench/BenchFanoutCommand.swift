@@ -74,9 +74,9 @@ struct BenchFanoutCommand: Command {
             load: load, unit: "deliveries", delays: subscribers.delays,
             faults: [
                 ("missing", subscribers.missing(publishers)), ("duplicates", subscribers.duplicates),
-                ("out_of_order", subscribers.late), ("errors", Int(publishers.errors) + subscribers.errors),
-                ("closed", publishers.closed + subscribers.closed),
-            ], firstError: publishers.firstError ?? subscribers.firstError)
+                ("out_of_order", subscribers.late), ("errors", Int(publishers.errors) + subscribers.sockets.errors),
+                ("closed", publishers.closed + subscribers.sockets.closed),
+            ], firstError: publishers.firstError ?? subscribers.sockets.firstError)
         say(result.output(json: load.json))
         return result.isClean ? 0 : 1
     }

@@ -33,25 +33,7 @@ struct BenchPostCommand: Command {
         let publishers = try Publishers(
             count: connections, pipeline: pipeline, nodes: load.nodes,
             run: UInt32(truncatingIfNeeded: Entropy.next()), loop: loop)
-        let times = Timetable(load, start: MonotonicClock.nanoseconds())
-        var delays = DelayHistogram()
-        publishers.onAnswer = { connection, sentAt in
-            let now = MonotonicClock.nanoseconds()
-            if times.isMeasured(now) { delays.record(now &- sentAt) }
-            if now < times.stop { publishers.publish(on: connection, at: now) }
-        }
-        defer { publishers.onAnswer = { _, _ in } }
-        for connection in publishers.connections.indices {
-            for _ in 0..<pipeline { publishers.publish(on: connection, at: MonotonicClock.nanoseconds()) }
-        }
-        while true {
-            publishers.flush()
-            let now = MonotonicClock.nanoseconds()
-            let isOver =
-                now >= times.stop && (publishers.waiting == 0 || now >= times.stop + Timetable.drainNanoseconds)
-            if isOver || publishers.closed == connections { break }
-            loop.turn(waitingAtMost: 10_000)
-        }
+        let (delays, _) = publishers.saturate(for: load, loop)
         let result = BenchResult(
             title: "post: \(connections) connections, pipeline \(pipeline)", load: load, unit: "requests",
             delays: delays,

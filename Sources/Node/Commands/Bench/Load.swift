@@ -13,9 +13,7 @@ struct Load {
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, Load>) -> [Flag<Settings>] {
         [
-            .list(
-                "node", "URL,…", path.appending(path: \.nodes), "Nodes to spread the load over",
-                default: "\(NodeURL.standard)", NodeURL.read),
+            nodesFlag(path.appending(path: \.nodes), "Nodes to spread the load over"),
             .value(
                 "seconds", "SECONDS", path.appending(path: \.seconds), "How long to measure", default: "3",
                 variable: false, Read.decimal("a number of seconds from 0.1 to 600") { (0.1...600).contains($0) }),

@@ -44,7 +44,7 @@ final class Publishers: EventHandler {
     /// The first of these errors, for the result.
     private(set) var firstError: String?
     /// Called after each response, with the time at which its request was sent.
-    var onAnswer: (_ connection: Int, _ sentAt: UInt64) -> Void = { _, _ in }
+    private var onAnswer: (_ connection: Int, _ sentAt: UInt64) -> Void = { _, _ in }
 
     /// Posts events.
     convenience init(count: Int, pipeline: Int, nodes: [NodeURL], run: UInt32, loop: EventLoop) throws {
@@ -94,6 +94,30 @@ final class Publishers: EventHandler {
             if publish(on: turn, at: moment) { return true }
         }
         return false
+    }
+
+    /// Keeps every connection's pipeline full for the duration of a load, and waits for the last responses. Returns the
+    /// delays of the measured responses, and the number of all responses.
+    func saturate(for load: Load, _ loop: EventLoop) -> (delays: DelayHistogram, responses: Int) {
+        let times = Timetable(load, start: MonotonicClock.nanoseconds())
+        var (delays, responses) = (DelayHistogram(), 0)
+        onAnswer = { [self] connection, sentAt in
+            let now = MonotonicClock.nanoseconds()
+            responses += 1
+            if times.isMeasured(now) { delays.record(now &- sentAt) }
+            if now < times.stop { publish(on: connection, at: now) }
+        }
+        defer { onAnswer = { _, _ in } }
+        for connection in connections.indices {
+            for _ in 0..<pipeline { publish(on: connection, at: MonotonicClock.nanoseconds()) }
+        }
+        while true {
+            flush()
+            let now = MonotonicClock.nanoseconds()
+            let isOver = now >= times.stop && (waiting == 0 || now >= times.stop + Timetable.drainNanoseconds)
+            if isOver || closed == connections.count { return (delays, responses) }
+            loop.turn(waitingAtMost: 10_000)
+        }
     }
 
     /// Writes the buffered requests to the sockets.
@@ -172,12 +196,10 @@ struct EventTemplate: BenchRequest {
             hole(Mark.byteCount), #""}}"#,
         ]
         let body = parts.joined()
-        let token = Surroundings.current.environment["HYPHA_TOKEN"].map { "Authorization: Bearer \($0)\r\n" } ?? ""
-        let head =
-            "POST /api/events HTTP/1.1\r\nHost: \(host)\r\nContent-Type: application/json\r\n\(token)"
-            + "Content-Length: \(body.utf8.count)\r\n\r\n"
-        bytes = Array((head + body).utf8)
-        let offsets = parts.reduce(into: [head.utf8.count]) { $0.append($0[$0.count - 1] + $1.utf8.count) }
+        bytes = FixedRequest("/api/events", body: body, host: host).bytes
+        let offsets = parts.reduce(into: [bytes.count - body.utf8.count]) {
+            $0.append($0[$0.count - 1] + $1.utf8.count)
+        }
         (scopeAt, traceAt, markAt) = (offsets[1], offsets[3], offsets[5])
     }
 

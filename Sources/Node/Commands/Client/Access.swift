@@ -70,3 +70,8 @@ struct ClockOption {
 
 /// A value as one line of JSON.
 package func line(_ value: JSONValue) -> String { String(decoding: value.encoded(), as: UTF8.self) + "\n" }
+
+/// The flag `--node` of commands that use several nodes.
+func nodesFlag<Settings>(_ path: WritableKeyPath<Settings, [NodeURL]>, _ summary: String) -> Flag<Settings> {
+    .list("node", "URL,…", path, summary, default: "\(NodeURL.standard)", NodeURL.read)
+}

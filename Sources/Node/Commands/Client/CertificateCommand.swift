@@ -20,9 +20,9 @@ struct CertificateCommand: Command {
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "For whom it is; agents use their id")] }
     static var flags: [Flag<Self>] {
         [
-            .value("for", "DURATION", \.lifetimeMs, "When it ends", default: "30d", variable: false) {
-                (text) throws(BadValue) in try Read.duration(60_000...365 * 86_400_000)(text)
-            }
+            .value(
+                "for", "DURATION", \.lifetimeMs, "When it ends", default: "30d", variable: false,
+                Read.duration(60_000...365 * 86_400_000))
         ] + KeySource.flags(\.source)
     }
 

@@ -51,12 +51,8 @@ struct KeyRotateCommand: Command {
             ("key rotate --data ~/hypha --evict node-3", "throws node-3 out"),
         ])
     static var flags: [Flag<Self>] {
-        [
-            .value("evict", "NODE", \.evicted, "A member that gets no new key", variable: false) {
-                (text) throws(BadValue) in
-                try Read.text(text)
-            }
-        ] + KeySource.flags(\.source) + Access.flags(\.access)
+        [.value("evict", "NODE", \.evicted, "A member that gets no new key", variable: false, Read.text)]
+            + KeySource.flags(\.source) + Access.flags(\.access)
     }
 
     func run() throws -> Int32 {

@@ -27,9 +27,7 @@ struct MCPCommand: Command {
         ])
     static var flags: [Flag<Self>] {
         [
-            .list(
-                "node", "URL,…", \.nodes, "Nodes to ask, tried in this order", default: "\(NodeURL.standard)",
-                NodeURL.read),
+            nodesFlag(\.nodes, "Nodes to ask, tried in this order"),
             .value("agent", "NAME", \.agent, "Who asks", default: "the program's name", Read.name),
         ]
     }

@@ -64,10 +64,9 @@ struct TokenCreateCommand: Command {
             .list(
                 "role", "ROLE,…", \.roles, "agent, reader, gateway, operator, or your own", variable: false, Read.text),
             .list("can", "GRANT,…", \.grants, "More that it may do: 'write topic jobs.>'", variable: false, Read.text),
-            .value("for", "DURATION", \.lifetimeMs, "When it ends", default: "never", variable: false) {
-                (text) throws(BadValue) in
-                try Read.duration(1_000...10 * 365 * 86_400_000)(text)
-            },
+            .value(
+                "for", "DURATION", \.lifetimeMs, "When it ends", default: "never", variable: false,
+                Read.duration(1_000...10 * 365 * 86_400_000)),
         ] + Administration.flags(\.settings)
     }
 
@@ -138,15 +137,14 @@ struct RoleSetCommand: Command {
     static var flags: [Flag<Self>] {
         [
             .list("can", "GRANT,…", \.grants, "What it may do", variable: false, Read.text),
-            .value("requests", "COUNT", \.requests, "The most requests in a minute, at each node", variable: false) {
-                (text) throws(BadValue) in
-                try Read.integer(1...1_000_000_000)(text)
-            },
+            .value(
+                "requests", "COUNT", \.requests, "The most requests in a minute, at each node", variable: false,
+                Read.integer(1...1_000_000_000)),
         ] + Administration.flags(\.settings)
     }
 
     func run() throws -> Int32 {
-        let limits = requests.map { [(key: "limits", value: JSONValue.object([("requests", .number("\($0)"))]))] } ?? []
+        let limits = requests.map { [(key: "limits", value: JSONValue.members(["requests": .number("\($0)")]))] } ?? []
         let body = JSONValue.object([("grants", .array(grants.map { .string($0) }))] + limits)
         let (role, _) = try settings.client().json("PUT", "/api/access/roles/\(part(name))", body: body.encoded())
         say(settings.access.json ? line(role) : "\(name) may \(grants.joined(separator: ", "))\n")

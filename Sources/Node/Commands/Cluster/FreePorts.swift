@@ -7,18 +7,19 @@ import Transport
 func takenPorts(_ options: ClusterCommand, besides children: [ChildProcess] = []) -> String? {
     var taken: [String] = []
     for index in 0..<options.nodes where children.isEmpty || !children[index].isRunning {
-        let (http, gossip) = (UInt16(options.httpPort + index), UInt16(options.gossipPort + index))
-        let name = options.name(index)
-        if !isFree(http, kind: SOCK_STREAM) { taken.append("port \(http) (clients of \(name)) is in use") }
-        if options.natsPort > 0, !isFree(UInt16(options.natsPort + index), kind: SOCK_STREAM) {
-            taken.append("port \(options.natsPort + index) (clients of NATS of \(name)) is in use")
-        }
-        if !isFree(gossip, kind: SOCK_STREAM) || !isFree(gossip, kind: SOCK_DGRAM) {
-            taken.append("port \(gossip) (peers of \(name)) is in use")
+        taken += takenPorts(ofNode: index, options).map {
+            "port \($0.port) (\($0.users) of \(options.name(index))) is in use"
         }
     }
     guard !taken.isEmpty else { return nil }
     return "\(taken.joined(separator: ", ")); \(freePorts(options))"
+}
+
+private func takenPorts(ofNode index: Int, _ options: ClusterCommand) -> [(port: UInt16, users: String)] {
+    let firsts = [(options.httpPort, "clients"), (options.natsPort, "clients of NATS"), (options.gossipPort, "peers")]
+    return firsts.filter { $0.0 > 0 }.map { (UInt16($0 + index), $1) }.filter { port, users in
+        !isFree(port, kind: SOCK_STREAM) || users == "peers" && !isFree(port, kind: SOCK_DGRAM)
+    }
 }
 
 /// Whether the default NATS ports are free and do not overlap the cluster's other ports.
@@ -36,15 +37,7 @@ private func freePorts(_ options: ClusterCommand) -> String {
         moved.httpPort = (options.httpPort + step * 100 - 1_024) % 60_000 + 1_024
         moved.gossipPort = (options.gossipPort + step * 100 - 1_024) % 60_000 + 1_024
         if moved.natsPort > 0 { moved.natsPort = (options.natsPort + step * 100 - 1_024) % 60_000 + 1_024 }
-        let isFine =
-            (try? moved.check()) != nil
-            && (0..<options.nodes).allSatisfy { index in
-                isFree(UInt16(moved.httpPort + index), kind: SOCK_STREAM)
-                    && isFree(UInt16(moved.gossipPort + index), kind: SOCK_STREAM)
-                    && isFree(UInt16(moved.gossipPort + index), kind: SOCK_DGRAM)
-                    && (moved.natsPort == 0 || isFree(UInt16(moved.natsPort + index), kind: SOCK_STREAM))
-            }
-        if isFine {
+        if (try? moved.check()) != nil, (0..<options.nodes).allSatisfy({ takenPorts(ofNode: $0, moved).isEmpty }) {
             return "choose others, for example --http-port \(moved.httpPort) --gossip-port \(moved.gossipPort)"
                 + (moved.natsPort > 0 ? " --nats-port \(moved.natsPort)" : "")
         }

@@ -35,9 +35,7 @@ struct BridgeCommand: Command {
                 "only", "WAY", \.ways, "send: from here to there; receive: from there to here", default: "both",
                 variable: false, Read.choice(Ways.allCases.map { ($0.rawValue, $0) })),
             .toggle("all", \.isFromStart, "At the first start, share what is kept, too", variable: false),
-            .list(
-                "node", "URL,…", \.nodes, "Nodes of this cluster, tried in this order", default: "\(NodeURL.standard)",
-                NodeURL.read),
+            nodesFlag(\.nodes, "Nodes of this cluster, tried in this order"),
         ]
     }
 

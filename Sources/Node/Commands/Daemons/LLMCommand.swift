@@ -25,9 +25,7 @@ struct LLMCommand: Command {
         [
             .value("config", "FILE", \.file, "Providers and models", default: "llm.json", Read.text),
             .value("http", "HOST:PORT", \.address, "Where clients ask", default: "127.0.0.1:4000", Read.hostPort),
-            .list(
-                "node", "URL,…", \.nodes, "Nodes, tried in this order",
-                default: "\(NodeURL.standard)", NodeURL.read),
+            nodesFlag(\.nodes, "Nodes, tried in this order"),
             .value("name", "NAME", \.name, "Its name as an agent", default: "the token's, or llm@HOST:PORT", Read.name),
         ]
     }

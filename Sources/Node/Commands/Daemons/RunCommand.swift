@@ -22,9 +22,7 @@ struct RunCommand: Command {
     static var operands: [Operand<Self>] { [Operand("DIR", \.folder, "The folder", isOptional: true)] }
     static var flags: [Flag<Self>] {
         [
-            .list(
-                "node", "URL,…", \.nodes, "Nodes to work for, tried in this order",
-                default: "\(NodeURL.standard)", NodeURL.read),
+            nodesFlag(\.nodes, "Nodes to work for, tried in this order"),
             .value(
                 "gateway", "URL", \.gateway, "The gateway to models that agents get; see hypha llm", default: "none",
                 Read.url),

@@ -20,9 +20,7 @@ struct DemoCommand: Command {
 
     static var flags: [Flag<Self>] {
         [
-            .list(
-                "node", "URL,…", \.nodes, "The nodes that the agents connect to", default: "\(NodeURL.standard)",
-                NodeURL.read),
+            nodesFlag(\.nodes, "The nodes that the agents connect to"),
             .value("agents", "COUNT", \.agents, "How many agents", default: "10", Read.integer(1...100)),
         ]
     }

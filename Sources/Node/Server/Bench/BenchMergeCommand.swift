@@ -104,11 +104,10 @@ struct MergeResult {
         let numbers = { (count: Int, times: [UInt64]) in
             JSONValue.array(times.map { .number("\(perSecond(count, $0))") })
         }
-        return .object([
-            ("bench", .string("merge")), ("documents", .number("\(settings.documents)")),
-            ("entries", .number("\(settings.entries)")), ("frames", .number("\(frames)")),
-            ("entries_per_second", numbers(settings.entries, merges)),
-            ("fills_per_second", numbers(settings.documents, fills)), ("missing", .number("\(missing)")),
-        ])
+        return [
+            "bench": "merge", "documents": .number("\(settings.documents)"), "entries": .number("\(settings.entries)"),
+            "frames": .number("\(frames)"), "entries_per_second": numbers(settings.entries, merges),
+            "fills_per_second": numbers(settings.documents, fills), "missing": .number("\(missing)"),
+        ]
     }
 }

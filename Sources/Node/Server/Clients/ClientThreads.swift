@@ -259,11 +259,7 @@ private final class ClientThread: LoopPart {
     }
 
     private func doTasks() {
-        let tasks = exchange.state.withLock { state in
-            let tasks = state.tasks
-            state.tasks = []
-            return tasks
-        }
+        let tasks = exchange.state.withLock { Swift.exchange(&$0.tasks, with: []) }
         var done = 0
         for task in tasks {
             switch task {

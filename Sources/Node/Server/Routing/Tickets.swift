@@ -55,10 +55,8 @@ struct Tickets: Sendable {
         let parts = ticket.split(separator: ".").map { Array($0.utf8) }
         guard parts.count == 2, let text = Self.bytes(parts[0]), let seal = Self.bytes(parts[1]),
             let library = try? OpenSSL.shared.get(),
-            keys.contains(where: { key in
-                let right = library.mac(key, text)
-                return right.count == seal.count && zip(right, seal).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
-            }), let content = try? JSONValue(text), content["path"]?.string == path,
+            keys.contains(where: { library.mac($0, text).equalsInConstantTime(seal) }),
+            let content = try? JSONValue(text), content["path"]?.string == path,
             content["until"]?.double ?? 0 > Double(WallClock.milliseconds())
         else { return nil }
         guard let proof = Self.proof(content) else { return nil }
