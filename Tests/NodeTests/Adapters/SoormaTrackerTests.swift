@@ -74,6 +74,16 @@ struct SoormaTrackerTests {
         #expect(world.soorma(0, .sessionPlans("s")).text == "[]")
     }
 
+    @Test("An unreadable field of a plan is a counted error for the tracker and for the indexes")
+    mutating func unreadablePlan() {
+        plan()
+        world.put("plan/\(Tenancy.defaultTenant)/p", [.set(field: "sessionId", value: Array("7".utf8))], at: 0)
+        #expect(world.soorma(0, .sessionPlans("s")).text == "[]")
+        #expect(world.metric(0, "stored_values_unreadable_total") == 1)
+        #expect(world.soorma(0, .plan("p")).status == 500)
+        #expect(world.metric(0, "stored_values_unreadable_total") == 2)
+    }
+
     @Test(
         "In a planner's plan the goal is no action, each response ends its action, and the context gives the rest"
     )

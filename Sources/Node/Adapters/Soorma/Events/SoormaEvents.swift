@@ -165,7 +165,7 @@ package struct SoormaEvents: Service {
         taskContexts.follow(areGroupsUsed ? change : .everything)
         switch change {
         case .event(let event) where event.isLive:
-            if !streams.isEmpty, !tx.cluster.isCatchingUp { taskContexts.refresh(tx.documents) }
+            if !streams.isEmpty, !tx.cluster.isCatchingUp { taskContexts.refresh(tx) }
             if let publication = publication(event, tx) { published.append(publication) }
         case .document(.agent, let agent) where !streams.isEmpty:
             for session in tx.clients.sessions.ids(of: agent) where tx.clients.sessions[session]?.agent == agent {
@@ -190,7 +190,7 @@ package struct SoormaEvents: Service {
 
     private mutating func advance(_ queues: inout Queues, _ tx: inout Transaction) {
         areGroupsUsed = queues.count > 0
-        if areGroupsUsed, !tx.cluster.isCatchingUp { taskContexts.refresh(tx.documents) }
+        if areGroupsUsed, !tx.cluster.isCatchingUp { taskContexts.refresh(tx) }
         for publication in published { follow(publication, &queues, &tx) }
         published.removeAll(keepingCapacity: true)
         for occurrence in noticed { follow(occurrence, &queues, &tx) }

@@ -24,6 +24,7 @@ package struct MemoryDocument: Sendable {
     package let created: HybridTimestamp
     /// When a field was last written.
     package let updated: HybridTimestamp
+    private let name: String
     private let leads: Leads
 
     /// The wall time of a stamp, in milliseconds since the Unix epoch.
@@ -32,7 +33,7 @@ package struct MemoryDocument: Sendable {
     /// Reads the document of a name; nil if it does not exist.
     package init?(_ name: String, _ documents: borrowing DocumentMap) {
         guard let created = documents.created(name) else { return nil }
-        (self.created, leads) = (created, documents.leads)
+        (self.name, self.created, leads) = (name, created, documents.leads)
         fields = documents.fields(of: name)
         updated = fields.reduce(created) { max($0, $1.stamp) }
     }
@@ -47,9 +48,12 @@ package struct MemoryDocument: Sendable {
     }
 
     /// The value of a field; nil if the document has no such field.
-    package func value(_ name: String) -> JSONValue? { self[name].flatMap { try? JSONValue($0) } }
-    /// The text of a field; nil if the document has no such field, or no text in it.
-    package func text(_ name: String) -> String? { value(name)?.string }
+    ///
+    /// - Throws: `NodeError.unreadable` for a value of another shape.
+    package func value<Value>(_ field: String, _ type: JSONType<Value>) throws(NodeError) -> Value? {
+        guard let bytes = self[field] else { return nil }
+        return try type.read(stored: bytes, at: "\(field) of \(name)")
+    }
 
     /// The fields whose names begin with a prefix, by the rest of their names.
     func entries(_ prefix: StaticString) -> [(key: Name, value: [UInt8])] {

@@ -21,14 +21,12 @@ struct MemoryIndex: Sendable {
         DocumentIndex.taskContexts(),
         DocumentIndex(.planContext) { _, field, value, terms in
             guard field.isEqual(to: "correlationIds") else { return }
-            for id in (try? JSONValue(value))?.elements ?? [] {
-                if let text = id.string, !text.isEmpty { terms.insert(Name(text)) }
-            }
+            terms.formUnion(try JSONType.list(of: .anyName).read(value, of: field).filter { !$0.isEmpty })
         },
         DocumentIndex(.plan) { key, field, value, terms in
             terms.insert(Tenancy.tenantKey(of: key))
-            guard field.isEqual(to: "sessionId"), let session = value.jsonText else { return }
-            terms.insert(Tenancy.key(Name(bytes: session), besides: key))
+            guard field.isEqual(to: "sessionId") else { return }
+            terms.insert(Tenancy.key(try JSONType.anyName.read(value, of: field), besides: key))
         },
         DocumentIndex(.session) { key, _, _, terms in terms.insert(Tenancy.tenantKey(of: key)) },
         DocumentIndex(.working),
@@ -41,7 +39,7 @@ struct MemoryIndex: Sendable {
     /// Reads changed documents in the background, so that the next request need not wait for them.
     mutating func advance(_ tx: borrowing Transaction) {
         for i in indexes.indices where indexes[i].isRefreshDue {
-            indexes[i].refresh(tx.documents, within: tx.meter)
+            indexes[i].refresh(tx, within: tx.meter)
         }
     }
 
@@ -51,9 +49,9 @@ struct MemoryIndex: Sendable {
     }
 
     /// Reads the documents of these kinds that have changed; without a kind those of all.
-    mutating func refresh(_ kinds: DocumentKind..., in documents: borrowing DocumentMap) {
+    mutating func refresh(_ kinds: DocumentKind..., in tx: borrowing Transaction) {
         for i in indexes.indices where kinds.isEmpty || kinds.contains(indexes[i].kind) {
-            indexes[i].refresh(documents)
+            indexes[i].refresh(tx)
         }
     }
 

@@ -177,7 +177,7 @@ extension SoormaMemory {
     private mutating func plan(
         _ key: Name, stamp: HybridTimestamp?, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Plan> {
-        index.refresh(.plan, .planContext, in: tx.documents)
+        index.refresh(.plan, .planContext, in: tx)
         return try .written(Plan(key, index, tx.documents), stamp: stamp)
     }
 
@@ -196,7 +196,7 @@ extension SoormaMemory {
     package mutating func plans(
         ofSession session: Name, _ tenancy: Tenancy, _ tx: borrowing Transaction
     ) -> some Sequence<Name> {
-        index.refresh(.plan, in: tx.documents)
+        index.refresh(.plan, in: tx)
         return index[.plan].keys(Tenancy.key(tenancy.tenant, session))
     }
 
@@ -211,7 +211,7 @@ extension SoormaMemory {
         try changes.set("metadata", to: new.metadata, initially: .object([]))
         try changes.set("userId", to: nil, initially: tenancy.user)
         let stamp = try write(.session, key, changes, &tx)
-        index.refresh(.session, .plan, .planContext, in: tx.documents)
+        index.refresh(.session, .plan, .planContext, in: tx)
         return try .written(MemorySession(key, index, tx.documents), stamp: stamp)
     }
 

@@ -114,7 +114,7 @@ extension SoormaMemory {
         _ new: NewTaskContext, of tenancy: Tenancy, _ tx: inout Transaction
     ) throws(NodeError) -> Response<TaskContextView> {
         let key = Tenancy.key(tenancy.tenant, new.id)
-        let old = TaskContextView(key, tx.documents)
+        let old = try TaskContextView(key, tx.documents)
         var changes = MemoryChanges(old?.document)
         try changes.set("eventType", to: new.eventType)
         try changes.set("planId", to: new.plan)
@@ -169,7 +169,7 @@ extension SoormaMemory {
     private static func taskContext(
         _ task: Name, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) throws(NodeError) -> TaskContextView {
-        if let view = TaskContextView(Tenancy.key(tenancy.tenant, task), tx.documents) { return view }
+        if let view = try TaskContextView(Tenancy.key(tenancy.tenant, task), tx.documents) { return view }
         throw .notFound(
             "no context of task \(task.shown) for this tenant: POST /v1/memory/task-context keeps one; it is gone once "
                 + "the task is complete")

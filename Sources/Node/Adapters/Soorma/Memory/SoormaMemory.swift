@@ -80,7 +80,7 @@ package struct SoormaMemory: Service {
     ) throws(NodeError) -> HybridTimestamp? {
         let list = changes.finished
         guard changes.old == nil else { return list.isEmpty ? nil : try tx.put(kind.name(key), list) }
-        index.refresh(kind, in: tx.documents)
+        index.refresh(kind, in: tx)
         let count = index[kind].count
         guard count < index.maximumDocuments else {
             throw .noRoom(

@@ -37,12 +37,11 @@ package struct TaskContextView: DocumentView {
         }
 
         /// Reads the value of a field `sub/<id>`.
-        fileprivate init(id: Name, _ value: [UInt8]) {
-            self.init(id: id, position: .max)
+        fileprivate init(id: Name, _ value: [UInt8]) throws(NodeError) {
             guard let comma = value.firstIndex(of: UInt8(ascii: ",")), value.first == UInt8(ascii: "["),
                 let position = Int(String(decoding: value[1..<comma], as: UTF8.self))
-            else { return }
-            self.position = position
+            else { throw .unreadable("sub-task \(id)", "expected [position, data]") }
+            self.init(id: id, position: position)
             let info = Array(value[(comma + 1)...].dropLast())
             pending = info.elementsEqual("null".utf8) ? nil : info
         }
@@ -54,12 +53,12 @@ package struct TaskContextView: DocumentView {
     package let subTasks: [SubTask]
 
     /// Reads the context of a key; nil if it does not exist.
-    package init?(_ key: Name, _ documents: borrowing DocumentMap) {
+    package init?(_ key: Name, _ documents: borrowing DocumentMap) throws(NodeError) {
         guard let document = MemoryDocument(DocumentKind.taskContext.name(key), documents) else { return nil }
         (self.key, self.document) = (key, document)
         var found: [Name: SubTask] = [:]
         for (id, value) in document.entries(DocumentIndex.subTaskPrefixes.pending) {
-            found[id] = SubTask(id: id, value)
+            found[id] = try SubTask(id: id, value)
         }
         for (id, value) in document.entries(DocumentIndex.subTaskPrefixes.done) {
             found[id, default: SubTask(id: id, position: .max)].done = value

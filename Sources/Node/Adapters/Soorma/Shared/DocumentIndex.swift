@@ -7,11 +7,12 @@ import Kit
 /// it, in the order of their creation. Made from documents alone, so nodes that have read the same documents find the
 /// same.
 package struct DocumentIndex: Sendable {
-    /// Adds the terms that one field of a document gives. `key` names the document among its kind.
+    /// Adds the terms that one field of a document gives. `key` names the document among its kind. An
+    /// error is logged and counted, and the document is indexed by its other fields.
     package typealias Reader =
         @Sendable (
             _ key: Name, _ field: RawSpan, _ value: RawSpan, _ terms: inout Set<Name>
-        ) -> Void
+        ) throws -> Void
 
     private struct Entry: Sendable {
         let created: HybridTimestamp
@@ -54,15 +55,15 @@ package struct DocumentIndex: Sendable {
     package var isRefreshDue: Bool { !waiting.isEmpty || !stale.isEmpty }
 
     /// Reads changed documents. With a meter, it stops when that is exhausted, and the next call continues.
-    package mutating func refresh(_ documents: borrowing DocumentMap, within meter: Meter? = nil) {
+    package mutating func refresh(_ tx: borrowing Transaction, within meter: Meter? = nil) {
         if !stale.isEmpty {
             let (keys, isEverything) = stale.take()
             if isEverything {
                 (entries, positions) = ([:], [:])
                 // The oldest are read first, so that each position is appended to the lists of its terms.
                 var all: [Position] = []
-                for key in documents.names(prefix: kind.prefix).map({ Name(bytes: $0) }) {
-                    if let created = documents.created(kind.name(key)) {
+                for key in tx.documents.names(prefix: kind.prefix).map({ Name(bytes: $0) }) {
+                    if let created = tx.documents.created(kind.name(key)) {
                         all.append(Position(created: created, key: key))
                     }
                 }
@@ -74,18 +75,19 @@ package struct DocumentIndex: Sendable {
         while meter?.isExhausted != true, let key = waiting.popLast() {
             meter?.charge(steps: read == nil ? 10 : 60)
             guard let read else {
-                replace(key, documents.created(kind.name(key)).map { Entry(created: $0, updated: $0, terms: []) })
+                replace(key, tx.documents.created(kind.name(key)).map { Entry(created: $0, updated: $0, terms: []) })
                 continue
             }
             let name = Array(kind.name(key).utf8)
             var terms: Set<Name> = []
             var latest: HybridTimestamp?
-            var byteCount = 0
-            let created = documents.readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
+            var (byteCount, problem) = (0, nil as (any Error)?)
+            let created = tx.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
                 latest = max(latest ?? stamp, stamp)
-                read(key, field, value, &terms)
+                do { try read(key, field, value, &terms) } catch { problem = error }
                 byteCount += field.byteCount + value.byteCount
             }
+            if let problem { tx.report(NodeError(problem), while: "indexing \(kind.name(key).shown)") }
             // A reader may parse the values.
             meter?.charge(steps: 4 * terms.count, bytes: 8 * byteCount)
             replace(key, created.map { Entry(created: $0, updated: max($0, latest ?? $0), terms: terms) })
@@ -96,7 +98,7 @@ package struct DocumentIndex: Sendable {
     ///
     /// - Throws: 503 if that takes more work than one request may use.
     package mutating func prepare(_ tx: borrowing Transaction) throws(NodeError) {
-        refresh(tx.documents, within: tx.meter)
+        refresh(tx, within: tx.meter)
         guard !waiting.isEmpty else { return }
         throw NodeError(
             status: 503,
@@ -159,4 +161,11 @@ extension StaleDocuments {
 
     /// So many documents have changed that reading them should not wait for the next request.
     package var areMany: Bool { isEverything || keys.count >= 256 }
+}
+
+extension JSONType {
+    /// Reads the value of a field in a `DocumentIndex.Reader`.
+    package func read(_ value: RawSpan, of field: RawSpan) throws(NodeError) -> Value {
+        try read(stored: value.array, at: field.string)
+    }
 }

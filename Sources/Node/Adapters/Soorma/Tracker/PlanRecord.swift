@@ -25,20 +25,24 @@ struct PlanRecord: JSONView {
     let updatedMs: UInt64
 
     /// Nil if neither document exists.
-    init?(_ key: Name, _ documents: borrowing DocumentMap, _ meter: Meter) {
+    init?(_ key: Name, _ documents: borrowing DocumentMap, _ meter: Meter) throws(NodeError) {
         let own = MemoryDocument(DocumentKind.plan.name(key), documents)
         let context = MemoryDocument(DocumentKind.planContext.name(key), documents)
         let both = [own, context].compactMap { $0 }
         guard !both.isEmpty, let plan = Tenancy.parts(key).last else { return nil }
         meter.charge(steps: 100, bytes: 8 * both.reduce(0) { $0 + $1.byteCount })
         planID = plan
-        sessionID = own?.text("sessionId") ?? context?.text("sessionId")
-        parentPlanID = own?.text("parentPlanId")
-        goalEvent = (own?.text("goalEvent") ?? context?.text("goalEvent")).map { Name($0) }
-        status = documents.planStatus(key).flatMap { try? JSONValue($0) }?.string ?? "running"
-        currentState = context?.text("currentState")
-        correlationIDs = context?.value("correlationIds")?.elements?.compactMap(\.asName) ?? []
-        declaredTasks = own?.value("goalData")?["tasks"]?.elements?.count ?? 0
+        func value<Value>(_ field: String, _ type: JSONType<Value>) throws(NodeError) -> Value? {
+            if let value = try own?.value(field, type) { value } else { try context?.value(field, type) }
+        }
+        sessionID = try value("sessionId", .text)
+        parentPlanID = try own?.value("parentPlanId", .text)
+        goalEvent = try value("goalEvent", .anyName)
+        let stored = documents.planStatus(key) ?? Name("running").encoded()
+        status = try JSONType.text.read(stored: stored, at: "the status of plan \(plan)")
+        currentState = try context?.value("currentState", .text)
+        correlationIDs = try context?.value("correlationIds", .list(of: .anyName)) ?? []
+        declaredTasks = try own?.value("goalData", .object)?["tasks"]?.elements?.count ?? 0
         hasContext = context != nil
         createdMs = both.map { $0.wallMs($0.created) }.min() ?? 0
         updatedMs = both.map { $0.wallMs($0.updated) }.max() ?? 0
@@ -68,18 +72,19 @@ struct TaskRecord {
     let subTasks: [(id: Name, group: Name?, isOver: Bool)]
 
     /// Nil if the document does not exist.
-    init?(_ key: Name, _ documents: borrowing DocumentMap, _ meter: Meter) {
-        guard let view = TaskContextView(key, documents), let task = Tenancy.parts(key).last else { return nil }
+    init?(_ key: Name, _ documents: borrowing DocumentMap, _ meter: Meter) throws(NodeError) {
+        guard let view = try TaskContextView(key, documents), let task = Tenancy.parts(key).last else { return nil }
         meter.charge(steps: 10 * view.subTasks.count, bytes: 8 * view.document.byteCount)
         taskID = task
-        planID = view.document.value("planId")?.asName
-        eventType = view.document.value("eventType")?.asName ?? ""
+        planID = try view.document.value("planId", .anyName)
+        eventType = try view.document.value("eventType", .anyName) ?? ""
         createdMs = view.document.wallMs(view.document.created)
-        subTasks = view.subTasks.map { subTask in
-            let groups = [subTask.done, subTask.pending].lazy.compactMap { info in
-                info.flatMap { try? JSONValue($0) }.flatMap { Self.group(of: $0) }
+        subTasks = try view.subTasks.map { (subTask) throws(NodeError) in
+            var group: Name?
+            for case let info? in [subTask.done, subTask.pending] where group == nil {
+                group = Self.group(of: try JSONType.json.read(stored: info, at: "sub-task \(subTask.id)"))
             }
-            return (subTask.id, groups.first, subTask.done != nil)
+            return (subTask.id, group, subTask.done != nil)
         }
     }
 

@@ -27,7 +27,7 @@ struct PlanStory: JSONView {
     /// - Throws: 422 if the plan's own events and tasks take more work than one request may use.
     init?(_ plan: Name, _ tenancy: Tenancy, tasks: [TaskRecord], _ tx: borrowing Transaction) throws(NodeError) {
         let meter = tx.meter
-        let record = PlanRecord(Tenancy.key(tenancy.tenant, plan), tx.documents, meter)
+        let record = try PlanRecord(Tenancy.key(tenancy.tenant, plan), tx.documents, meter)
         var ids = [plan] + (record?.correlationIDs ?? []) + tasks.flatMap { [$0.taskID] + $0.subTasks.map(\.id) }
         var events: [TrackedEvent] = []
         var seen: Set<Int> = []

@@ -19,7 +19,7 @@ extension SoormaTracker {
         route(
             .get, "tracker/plans/{plan_id}/sub-plans", "List the sub-plans of a plan",
             about: "Oldest first. The list is empty for an unknown plan."
-        ) { .ok($0.subPlans(of: $1, $2)) },
+        ) { .ok(try $0.subPlans(of: $1, $2)) },
         route(
             .get, "tracker/sessions/{session_id}/plans", "List the plans of a session",
             about: "Oldest first. The list is empty for an unknown session."

@@ -60,7 +60,7 @@ extension SoormaTracker {
     static func publish(_ report: Progress, _ tx: inout Transaction) throws(NodeError) -> Recorded {
         let (plan, tenancy) = (report.plan, report.tenancy)
         let name = DocumentKind.plan.name(Tenancy.key(tenancy.tenant, plan))
-        let owner = MemoryDocument(name, tx.documents)?.value("goalData")?["agent_id"]?.asName
+        let owner = try MemoryDocument(name, tx.documents)?.value("goalData", .object)?["agent_id"]?.asName
         let event = JSONValue.members([
             "id": .string(tx.newID().text), "topic": .string(SoormaTopic.taskEvents.rawValue), "type": "task.progress",
             "source": .name(report.agent ?? owner ?? "tracker"), "correlation_id": .name(plan), "data": report.json,

@@ -10,19 +10,18 @@ import SoormaMemory
 package struct SoormaTracker: Service {
     /// Finds plans by the plan that they are a part of.
     private var plans = DocumentIndex(.plan) { key, field, value, terms in
-        guard field.isEqual(to: "parentPlanId"), let plan = value.jsonText else { return }
-        terms.insert(Tenancy.key(Name(bytes: plan), besides: key))
+        guard field.isEqual(to: "parentPlanId") else { return }
+        terms.insert(Tenancy.key(try JSONType.anyName.read(value, of: field), besides: key))
     }
     /// Finds the contexts of tasks by plan, and by the groups of their sub-tasks.
     private var tasks = DocumentIndex(.taskContext) { key, field, value, terms in
-        if field.isEqual(to: "planId"), let plan = value.jsonText {
-            terms.insert("plan/\(Tenancy.key(Name(bytes: plan), besides: key))")
+        if field.isEqual(to: "planId") {
+            terms.insert("plan/\(Tenancy.key(try JSONType.anyName.read(value, of: field), besides: key))")
         }
         let prefixes = DocumentIndex.subTaskPrefixes
-        guard field.starts(with: prefixes.pending) || field.starts(with: prefixes.done),
-            let info = try? JSONValue(value),
-            let group = TaskRecord.group(of: info.elements?.last ?? info)
-        else { return }
+        guard field.starts(with: prefixes.pending) || field.starts(with: prefixes.done) else { return }
+        let info = try JSONType.json.read(value, of: field)
+        guard let group = TaskRecord.group(of: info.elements?.last ?? info) else { return }
         terms.insert("group/\(Tenancy.key(group, besides: key))")
     }
 
@@ -37,8 +36,8 @@ package struct SoormaTracker: Service {
 
     package mutating func advance(_ tx: inout Transaction) {
         guard plans.isRefreshDue || tasks.isRefreshDue, !tx.cluster.isCatchingUp else { return }
-        plans.refresh(tx.documents, within: tx.meter)
-        tasks.refresh(tx.documents, within: tx.meter)
+        plans.refresh(tx, within: tx.meter)
+        tasks.refresh(tx, within: tx.meter)
     }
 
     package func measure(into out: inout MetricsWriter) {
@@ -64,7 +63,7 @@ package struct SoormaTracker: Service {
         let keys = tasks.keys("plan/\(Tenancy.key(tenancy.tenant, plan))").prefix(Self.maximumTasks)
         var delegated: [TaskRecord] = []
         for key in keys where !tx.meter.isExhausted {
-            if let task = TaskRecord(key, tx.documents, tx.meter) { delegated.append(task) }
+            if let task = try TaskRecord(key, tx.documents, tx.meter) { delegated.append(task) }
         }
         guard let story = try PlanStory(plan, tenancy, tasks: delegated.reversed(), tx) else {
             throw .notFound(
@@ -74,22 +73,23 @@ package struct SoormaTracker: Service {
         return story
     }
 
-    func subPlans(of path: PlanPath, _ tx: borrowing Transaction) -> [PlanRecord] {
-        Self.list(plans.keys(Tenancy.key(path.tenancy.tenant, path.plan)), tx)
+    func subPlans(of path: PlanPath, _ tx: borrowing Transaction) throws(NodeError) -> [PlanRecord] {
+        try Self.list(plans.keys(Tenancy.key(path.tenancy.tenant, path.plan)), tx)
     }
 
     static func plans(of path: SessionPath, _ tx: inout Transaction) throws(NodeError) -> [PlanRecord] {
-        try tx.with(SoormaMemory.self) { list($0.plans(ofSession: path.session, path.tenancy, $1), $1) }
+        try tx.with(SoormaMemory.self) { try list($0.plans(ofSession: path.session, path.tenancy, $1), $1) }
     }
 
     /// The most plans of one response.
     private static let maximumPlans = 1_000
 
     /// Plans, the oldest first.
-    private static func list(_ keys: some Sequence<Name>, _ tx: borrowing Transaction) -> [PlanRecord] {
+    private static func list(_ keys: some Sequence<Name>, _ tx: borrowing Transaction) throws(NodeError) -> [PlanRecord]
+    {
         var records: [PlanRecord] = []
         for key in keys.prefix(maximumPlans) where !tx.meter.isExhausted {
-            if let record = PlanRecord(key, tx.documents, tx.meter) { records.append(record) }
+            if let record = try PlanRecord(key, tx.documents, tx.meter) { records.append(record) }
         }
         return records.sorted { ($0.createdMs, $0.planID) < ($1.createdMs, $1.planID) }
     }
@@ -97,7 +97,7 @@ package struct SoormaTracker: Service {
     /// A group of sub-tasks is known for as long as its task has a context.
     func delegationGroup(_ path: GroupPath, _ tx: borrowing Transaction) throws(NodeError) -> DelegationGroup {
         guard let key = tasks.newest("group/\(Tenancy.key(path.tenancy.tenant, path.group))"),
-            let task = TaskRecord(key, tx.documents, tx.meter)
+            let task = try TaskRecord(key, tx.documents, tx.meter)
         else {
             throw .notFound("no task of this tenant keeps the delegation group \(path.group.shown); it may have ended")
         }

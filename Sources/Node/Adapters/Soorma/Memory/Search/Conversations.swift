@@ -97,7 +97,7 @@ struct Conversations: Sendable {
     }
 
     /// Counts the conversations again.
-    mutating func refresh(_ documents: borrowing DocumentMap) { known.refresh(documents) }
+    mutating func refresh(_ tx: borrowing Transaction) { known.refresh(tx) }
 
     // MARK: - Writing
 
@@ -149,7 +149,7 @@ struct Conversations: Sendable {
     mutating func index(_ key: Name, _ tx: borrowing Transaction) -> Int {
         refresh(key, tx)
         let (name, documents, meter) = (DocumentKind.episodes.name(key), tx.documents, tx.meter)
-        var remaining = 0
+        var (remaining, unreadable) = (0, [HybridTimestamp]())
         change(key) { conversation in
             for (at, entry) in conversation.entries.enumerated() where !entry.isIndexed {
                 guard !meter.isExhausted else {
@@ -157,11 +157,16 @@ struct Conversations: Sendable {
                     continue
                 }
                 let value = documents.value(of: "\(Self.prefix)\(entry.stamp)", in: name) ?? []
-                let content = meter.parse(value.span.bytes)?["content"]?.string ?? ""
+                let stored = meter.parse(value.span.bytes)?["content"]?.string
+                if stored == nil { unreadable.append(entry.stamp) }
+                let content = stored ?? ""
                 meter.charge(steps: content.utf8.count / TextIndex.bytesPerStep)
                 conversation.index.set(entry.number, [content])
                 conversation.entries[at].isIndexed = true
             }
+        }
+        for stamp in unreadable {
+            tx.report(.unreadable("interaction \(stamp)", "it has no content"), while: "indexing \(name.shown)")
         }
         closeOthers(than: key)
         return remaining

@@ -140,7 +140,8 @@ struct Embeddings: Sendable {
         while found.count < Self.batch, !tx.meter.isExhausted, let key = stale.popFirst() {
             guard let document = MemoryDocument(DocumentKind.knowledge.name(key), tx.documents) else { continue }
             tx.meter.charge(steps: 50, bytes: 4 * document.byteCount)
-            guard let text = document.text("content"), document.embedding(of: text) == nil,
+            // The search index reports unreadable content.
+            guard let text = try? document.value("content", .text), document.embedding(of: text) == nil,
                 let stamp = document.fields.first(where: { $0.name == "content" })?.stamp
             else { continue }
             let writer = tx.cluster.node(of: stamp.replica)
@@ -167,7 +168,7 @@ struct Embeddings: Sendable {
             for ((key, text), vector) in zip(texts, response.vectors) {
                 let name = DocumentKind.knowledge.name(key)
                 // It may have been changed or deleted since.
-                guard MemoryDocument(name, tx.documents)?.text("content") == text else { continue }
+                guard try MemoryDocument(name, tx.documents)?.value("content", .text) == text else { continue }
                 try tx.put(name, [.set(field: Embedding.field, value: Embedding.encoded(vector, of: text))])
             }
         }

@@ -100,7 +100,7 @@ extension SearchableMemory {
         let (key, value) = (tenancy.conversation(with: new.agent), new.message.encoded())
         let name = DocumentKind.episodes.name(key)
         let isNew = !tx.documents.exists(name)
-        conversations.refresh(tx.documents)
+        conversations.refresh(tx)
         guard !isNew || conversations.count < conversations.maximumDocuments else {
             throw .noRoom(
                 &counters.refused,

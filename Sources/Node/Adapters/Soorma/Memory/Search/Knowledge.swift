@@ -34,16 +34,14 @@ struct Knowledge: DocumentView {
         (self.key, self.document, self.score, self.searchedBy) = (key, document, score, searchedBy)
     }
 
-    /// The searched parts of a document; nil if it does not exist. All knowledge of a tenant is searched together.
-    static func entry(_ key: Name, _ documents: borrowing DocumentMap) -> SearchableCollection.Entry? {
-        guard let document = MemoryDocument(DocumentKind.knowledge.name(key), documents),
-            let tenant = Tenancy.parts(key).first, let content = document.text("content")
-        else { return nil }
-        return SearchableCollection.Entry(
-            partition: tenant, user: document.text("userId").map { Name($0) },
-            isPublic: document.value("isPublic") == .bool(true), created: document.created,
-            parts: [content] + (document.value("tags")?.elements?.compactMap(\.string) ?? []),
-            vector: document.embedding(of: content))
+    /// The searched parts of a document. All knowledge of a tenant is searched together.
+    static func entry(_ tenant: Name, _ document: MemoryDocument) throws -> SearchableCollection.Entry? {
+        guard let content = try document.value("content", .text) else { return nil }
+        return try SearchableCollection.Entry(
+            partition: tenant, user: document.value("userId", .anyName),
+            isPublic: document.value("isPublic", .bool) ?? false, created: document.created,
+            parts: [content] + (document.value("tags", .list(of: .text)) ?? []), vector: document.embedding(of: content)
+        )
     }
 }
 
@@ -135,7 +133,7 @@ extension SoormaMemory {
             }
             query = result
         }
-        searchable.knowledge.refresh(tx.documents, bytes: searchable.queryBytes)
+        searchable.knowledge.refresh(tx, bytes: searchable.queryBytes)
         try searchable.checkReady(behind: searchable.knowledge.behind)
         let found = searchable.knowledge.search(
             tenancy.tenant, query, most: request.limit, for: tenancy.user, includePublic: request.includesPublic)

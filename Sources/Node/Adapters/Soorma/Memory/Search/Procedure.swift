@@ -33,16 +33,13 @@ struct Procedure: DocumentView {
         (self.key, self.document, self.caller, self.score) = (key, document, caller, score)
     }
 
-    /// The searched parts of a document; nil if it does not exist. A tenant's procedures for an agent are searched together.
-    static func entry(_ key: Name, _ documents: borrowing DocumentMap) -> SearchableCollection.Entry? {
-        guard let document = MemoryDocument(DocumentKind.procedure.name(key), documents),
-            let tenant = Tenancy.parts(key).first, let agent = document.text("agentId"),
-            let content = document.text("content")
+    /// The searched parts of a document. A tenant's procedures for an agent are searched together.
+    static func entry(_ tenant: Name, _ document: MemoryDocument) throws -> SearchableCollection.Entry? {
+        guard let agent = try document.value("agentId", .anyName), let content = try document.value("content", .text)
         else { return nil }
-        return SearchableCollection.Entry(
-            partition: Tenancy.key(tenant, Name(agent)), user: document.text("userId").map { Name($0) },
-            isPublic: false,
-            created: document.created, parts: [document.text("triggerCondition"), content].compactMap { $0 },
+        return try SearchableCollection.Entry(
+            partition: Tenancy.key(tenant, agent), user: document.value("userId", .anyName), isPublic: false,
+            created: document.created, parts: [document.value("triggerCondition", .text), content].compactMap { $0 },
             vector: document.embedding(of: content))
     }
 }
@@ -110,7 +107,7 @@ extension SearchableMemory {
     fileprivate mutating func find(
         _ query: ProcedureQuery, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Procedure]> {
-        procedures.refresh(tx.documents, bytes: queryBytes)
+        procedures.refresh(tx, bytes: queryBytes)
         try checkReady(behind: procedures.behind)
         let (partition, user) = (Tenancy.key(tenancy.tenant, query.search.agent), tenancy.user)
         var found = procedures.search(

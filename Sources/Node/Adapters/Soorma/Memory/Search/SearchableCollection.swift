@@ -87,8 +87,9 @@ struct SearchableCollection: Sendable {
     }
 
     private let kind: DocumentKind
-    /// Reads what is searched of a document; nil if it does not exist.
-    private let read: @Sendable (_ key: Name, borrowing DocumentMap) -> Entry?
+    /// Reads the searched parts of a document, which belongs to a tenant.
+    typealias Reader = @Sendable (_ tenant: Name, MemoryDocument) throws -> Entry?
+    private let read: Reader
     private var stale = StaleDocuments()
     /// Keys of documents that are still to be read, the next one last.
     private var waiting: [Name] = []
@@ -99,9 +100,7 @@ struct SearchableCollection: Sendable {
     private(set) var indexBytes = 0
     private(set) var vectorBytes = 0
 
-    init(_ kind: DocumentKind, _ read: @escaping @Sendable (_ key: Name, borrowing DocumentMap) -> Entry?) {
-        (self.kind, self.read) = (kind, read)
-    }
+    init(_ kind: DocumentKind, _ read: @escaping Reader) { (self.kind, self.read) = (kind, read) }
 
     /// How many documents there are, indexed or known to be waiting.
     var count: Int { positions.count + waiting.count }
@@ -115,19 +114,24 @@ struct SearchableCollection: Sendable {
     mutating func follow(_ change: Change) { stale.follow(change, of: kind) }
 
     /// Indexes documents that have changed, until about so many bytes of text or numbers of vectors have been read.
-    mutating func refresh(_ documents: borrowing DocumentMap, bytes: Int) {
+    mutating func refresh(_ tx: borrowing Transaction, bytes: Int) {
         if !stale.isEmpty {
             let (keys, isEverything) = stale.take()
             if isEverything {
                 (partitions, positions, indexBytes, vectorBytes) = ([:], [:], 0, 0)
-                waiting = documents.names(prefix: kind.prefix).reversed().map { Name(bytes: $0) }
+                waiting = tx.documents.names(prefix: kind.prefix).reversed().map { Name(bytes: $0) }
             } else {
                 waiting += keys.reversed()
             }
         }
         var left = bytes
         while left > 0, let key = waiting.popLast() {
-            let entry = read(key, documents)
+            var entry: Entry?
+            do {
+                entry = try MemoryDocument(kind.name(key), tx.documents).flatMap { try read(Tenancy.parts(key)[0], $0) }
+            } catch {
+                tx.report(NodeError(error), while: "indexing \(kind.name(key).shown)")
+            }
             left -= Self.documentCost + (entry?.parts.reduce(0) { $0 + $1.utf8.count } ?? 0)
             left -= entry?.vector?.count ?? 0
             replace(key, entry)

@@ -24,8 +24,8 @@ struct SearchableMemory: Sendable {
     /// Text that is indexed before a query is answered, in bytes. If there is more, the query is refused.
     var queryBytes = 2 << 20
 
-    var knowledge = SearchableCollection(.knowledge) { key, documents in Knowledge.entry(key, documents) }
-    var procedures = SearchableCollection(.procedure) { key, documents in Procedure.entry(key, documents) }
+    var knowledge = SearchableCollection(.knowledge, Knowledge.entry)
+    var procedures = SearchableCollection(.procedure, Procedure.entry)
     var conversations = Conversations()
     var counters = Counters()
     /// When the next documents may be indexed.
@@ -54,8 +54,8 @@ struct SearchableMemory: Sendable {
         guard isRefreshDue, nextTurn <= tx.now else { return }
         nextTurn = tx.now.advanced(milliseconds: Self.pauseMs)
         guard !tx.cluster.isCatchingUp else { return }
-        knowledge.refresh(tx.documents, bytes: turnBytes)
-        procedures.refresh(tx.documents, bytes: turnBytes)
+        knowledge.refresh(tx, bytes: turnBytes)
+        procedures.refresh(tx, bytes: turnBytes)
     }
 
     func measure(into out: inout MetricsWriter) {
@@ -109,8 +109,8 @@ struct SearchableMemory: Sendable {
                 * VectorIndex.bytes(draft.vector?.count ?? 0)
                 > maximumVectorBytes
         {
-            knowledge.refresh(tx.documents, bytes: queryBytes)
-            procedures.refresh(tx.documents, bytes: queryBytes)
+            knowledge.refresh(tx, bytes: queryBytes)
+            procedures.refresh(tx, bytes: queryBytes)
         }
         let count = knowledge.count + procedures.count
         guard !isNew || count < maximumDocuments else {
