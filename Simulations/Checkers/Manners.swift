@@ -94,16 +94,20 @@ extension Cluster {
             return nil
         }
         var (granted, kept, poor) = (Int64(0), Int64(0), "")
-        for name in documents.names(prefix: "account/") {
-            let account = "account/" + String(decoding: name, as: UTF8.self)
-            let balance = documents.counter("credits", of: account)?.value ?? 0
-            granted += documents.counter("granted", of: account)?.value ?? 0
-            kept += balance
-            if balance < 0 { poor = "\(account): \(balance)" }
-        }
-        for name in documents.names(prefix: "task/\(Society.paid)") {
-            let task = "task/\(Society.paid)" + String(decoding: name, as: UTF8.self)
-            kept += documents.counter("reward", of: task)?.value ?? 0
+        do {
+            for name in documents.names(prefix: "account/") {
+                let account = "account/" + String(decoding: name, as: UTF8.self)
+                let balance = try documents.counter("credits", of: account)?.value ?? 0
+                granted += try documents.counter("granted", of: account)?.value ?? 0
+                kept += balance
+                if balance < 0 { poor = "\(account): \(balance)" }
+            }
+            for name in documents.names(prefix: "task/\(Society.paid)") {
+                let task = "task/\(Society.paid)" + String(decoding: name, as: UTF8.self)
+                kept += try documents.counter("reward", of: task)?.value ?? 0
+            }
+        } catch {
+            return Violation("credits are neither made nor lost", "\(error.message), at node \(node.index)")
         }
         if granted != kept {
             return Violation(

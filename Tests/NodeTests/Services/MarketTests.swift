@@ -34,6 +34,19 @@ struct MarketTests {
 
     init() { world.introduce("boss", at: 0) }
 
+    @Test("An unreadable slot of an account is a counted error, and its credits cannot be spent")
+    mutating func unreadableSlot() {
+        world.introduce("ada", at: 0)
+        world.grant("boss", 10)
+        let slot = DocumentMap.Change.set(field: "credits/00000000000000ff", value: Array(#"{"spent":"all"}"#.utf8))
+        world.put("account/boss", [slot], at: 0)
+        let before = world.metric(0, "stored_values_unreadable_total") ?? 0
+        #expect(world.ask(0, .get("/api/accounts/boss")).status == 500)
+        #expect(world.ask(0, .post("/api/accounts/boss/transfers"), #"{"to":"ada","amount":1}"#).status == 500)
+        #expect(world.metric(0, "stored_values_unreadable_total") ?? 0 >= before + 2)
+        #expect(world.balance("ada") == 0)
+    }
+
     /// Posts tasks one after the other. Whoever gets one does it; `w0` fails every second time while it is broken. Returns how
     /// many tasks went to `w0` first.
     private mutating func work(_ numbers: Range<Int>, isBroken: Bool) -> Int {

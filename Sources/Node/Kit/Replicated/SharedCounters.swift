@@ -9,33 +9,44 @@ import JSON
 /// what the original has spent. The field `NAME/opening` also has the key `node`.
 extension DocumentMap {
     /// A counter of a document; nil if it has none of this name.
-    package func counter(_ name: String, of document: String) -> BoundedCounter? {
-        counter(name, of: document, without: nil)
-    }
-
-    fileprivate func counter(_ name: String, of document: String, without skipped: String?) -> BoundedCounter? {
+    ///
+    /// - Throws: `NodeError.unreadable` for a malformed slot. Leaving it out could allow its credits to be spent again.
+    package func counter(
+        _ name: String, of document: String, without skipped: String? = nil
+    ) throws(NodeError) -> BoundedCounter? {
         var slots: [ReplicaID: BoundedCounter.Slot] = [:]
         for field in fields(of: document, prefix: name + "/") where field.name != skipped {
+            let stored = try StoredSlot.jsonType.read(stored: field.value, at: "\(field.name) of \(document)")
             let writer = field.name.dropping(bytes: name.utf8.count + 1).prefix(16)
-            guard let value = try? JSONValue(field.value),
-                let node = ReplicaID(text: value["node"]?.string ?? "\(writer)")
-            else { continue }
-            func number(_ value: JSONValue?) -> UInt64 { value?.whole ?? 0 }
-            func numbers(_ value: JSONValue?) -> [ReplicaID: UInt64] {
-                guard case .object(let members)? = value else { return [:] }
-                return members.reduce(into: [:]) { found, member in
-                    if let other = ReplicaID(text: member.key) { found[other] = number(member.value) }
-                }
+            guard let node = stored.node ?? ReplicaID(text: String(writer)) else {
+                throw .unreadable("\(field.name) of \(document)", "it names no node")
             }
             var slot = slots[node] ?? BoundedCounter.Slot()
-            slot.added &+= number(value["added"])
-            slot.spent &+= number(value["spent"])
-            slot.given.merge(numbers(value["given"]), uniquingKeysWith: &+)
-            slot.inherited.merge(numbers(value["inherited"]), uniquingKeysWith: &+)
+            slot.added &+= stored.slot.added
+            slot.spent &+= stored.slot.spent
+            slot.given.merge(stored.slot.given, uniquingKeysWith: &+)
+            slot.inherited.merge(stored.slot.inherited, uniquingKeysWith: &+)
             slots[node] = slot
         }
         return slots.isEmpty ? nil : BoundedCounter(slots)
     }
+}
+
+private struct StoredSlot: JSONRecord {
+    var node: ReplicaID?, slot = BoundedCounter.Slot()
+
+    private static let amount = JSONType<UInt64>.integer(0...1 << 53)
+    private static let byNode = JSONType.map(of: amount).converting { all in
+        Dictionary(try all.map { (try JSONType.replica.read(.name($0)), $1) }) { $1 }
+    } write: { (all: [ReplicaID: UInt64]) in
+        Dictionary(uniqueKeysWithValues: all.map { (Name($0.description), $1) })
+    }
+
+    static let fields: [JSONField<Self>] = [
+        .field("node", \.node, .optional(.replica)).omittingNull, .field("added", \.slot.added, amount),
+        .field("spent", \.slot.spent, amount), .field("given", \.slot.given, byNode),
+        .field("inherited", \.slot.inherited, byNode).omitting(json: "{}"),
+    ]
 }
 
 extension BoundedCounter {
@@ -56,37 +67,32 @@ extension BoundedCounter {
     package static func opening(
         _ name: String, amount: UInt64, by node: ReplicaID, sharedWith others: [ReplicaID]
     ) -> DocumentMap.Change {
-        let given = others.map { ("\($0)", JSONValue.number("\(amount / 2 / UInt64(others.count))")) }
-        let slot = JSONValue.object([
-            ("node", .string("\(node)")), ("added", .number("\(amount)")), ("given", .object(given)),
-        ])
-        return .set(field: "\(name)/opening", value: slot.encoded())
+        var stored = StoredSlot(node: node)
+        stored.slot.added = amount
+        for other in others { stored.slot.given[other] = amount / 2 / UInt64(others.count) }
+        return .set(field: "\(name)/opening", value: stored.encoded())
     }
 
     /// The change that stores this node's slot of a counter in a document.
-    package func change(_ name: String, in document: String, _ tx: borrowing Transaction) -> DocumentMap.Change {
+    package func change(
+        _ name: String, in document: String, _ tx: borrowing Transaction
+    ) throws(NodeError) -> DocumentMap.Change {
         let (node, log) = (tx.cluster.me, tx.cluster.myLog)
         let field = "\(name)/\(node)" + (log == node ? "" : "/\(log)")
-        let (slot, earlier) = (
-            self[node], tx.documents.counter(name, of: document, without: field)?[node] ?? Slot()
-        )
-        func number(_ all: UInt64, _ earlier: UInt64?) -> JSONValue { .number("\(all - min(all, earlier ?? 0))") }
-        func object(_ all: [ReplicaID: UInt64], _ earlier: [ReplicaID: UInt64]) -> JSONValue {
-            .object(all.sorted { $0.key < $1.key }.map { ("\($0.key)", number($0.value, earlier[$0.key])) })
-        }
-        var members: [(key: String, value: JSONValue)] = [
-            ("added", number(slot.added, earlier.added)), ("spent", number(slot.spent, earlier.spent)),
-            ("given", object(slot.given, earlier.given)),
-        ]
-        if !slot.inherited.isEmpty { members.append(("inherited", object(slot.inherited, earlier.inherited))) }
-        return .set(field: field, value: JSONValue.object(members).encoded())
+        let earlier = try tx.documents.counter(name, of: document, without: field)?[node] ?? Slot()
+        var slot = self[node]
+        slot.added -= min(slot.added, earlier.added)
+        slot.spent -= min(slot.spent, earlier.spent)
+        for (other, all) in slot.given { slot.given[other] = all - min(all, earlier.given[other] ?? 0) }
+        for (other, all) in slot.inherited { slot.inherited[other] = all - min(all, earlier.inherited[other] ?? 0) }
+        return .set(field: field, value: StoredSlot(slot: slot).encoded())
     }
 }
 
 extension BoundedCounter {
     /// A counter of a document, with the shares of nodes that have left the roster passed on; nil if there is none.
-    package init?(_ name: String, of document: String, _ tx: borrowing Transaction) {
-        guard var counter = tx.documents.counter(name, of: document) else { return nil }
+    package init?(_ name: String, of document: String, _ tx: borrowing Transaction) throws(NodeError) {
+        guard var counter = try tx.documents.counter(name, of: document) else { return nil }
         let succession = tx.cluster.succession(
             of: counter.holders, in: document,
             needsRemoval: tx.documents.value(of: Self.noTakeOverField, in: document) != nil)
@@ -126,19 +132,19 @@ package struct SharesWanted: Sendable {
         guard tx.cluster.canDecide else { return }
         var changes: [DocumentMap.Change] = []
         for (name, amount) in amounts where amount > 0 {
-            guard var counter = BoundedCounter(name, of: document, tx) else { return }
+            guard var counter = try BoundedCounter(name, of: document, tx) else { return }
             let share = counter.share(of: tx.cluster.me)
             let part = min(share, amount + (share - min(share, amount)) / 2)
             guard part > 0, counter.give(part, from: tx.cluster.me, to: peer) else { continue }
-            changes.append(counter.change(name, in: document, tx))
+            changes.append(try counter.change(name, in: document, tx))
         }
         if !changes.isEmpty { try tx.put(document, changes) }
     }
 
     /// The peer that can give most; nil if there is none left to ask.
-    fileprivate func richest(besides asked: Set<ReplicaID>, _ tx: borrowing Transaction) -> ReplicaID? {
+    fileprivate func richest(besides asked: Set<ReplicaID>, _ tx: borrowing Transaction) throws -> ReplicaID? {
         let others = tx.cluster.presentNodes.filter { $0 != tx.cluster.me && !asked.contains($0) }
-        let counters = amounts.compactMap { BoundedCounter($0.name, of: document, tx) }
+        let counters = try amounts.compactMap { try BoundedCounter($0.name, of: document, tx) }
         guard !counters.isEmpty else { return others.first { $0 == maker.map { tx.cluster.node(of: $0) } } }
         return others.max { a, b in
             (counters.map { $0.share(of: a) }.min() ?? 0, a) < (counters.map { $0.share(of: b) }.min() ?? 0, b)
@@ -179,13 +185,13 @@ private struct ShareSearch: Sendable {
     private(set) var askAgain: Instant?
 
     /// Sends a request to the next peer if the last one granted too little or timed out.
-    mutating func advance(_ wanted: SharesWanted, _ tx: inout Transaction) {
-        let shares = wanted.amounts.map {
-            BoundedCounter($0.name, of: wanted.document, tx)?.share(of: tx.cluster.me) ?? 0
+    mutating func advance(_ wanted: SharesWanted, _ tx: inout Transaction) throws {
+        let shares = try wanted.amounts.map {
+            try BoundedCounter($0.name, of: wanted.document, tx)?.share(of: tx.cluster.me) ?? 0
         }
         guard shares != had || askAgain.map({ $0 <= tx.now }) == true else { return }
         (had, askAgain) = (shares, nil)
-        guard let richest = wanted.richest(besides: asked, tx) else { return }
+        guard let richest = try wanted.richest(besides: asked, tx) else { return }
         asked.insert(richest)
         askAgain = tx.now.advanced(milliseconds: Self.patienceMs)
         let missing = zip(wanted.amounts, shares).map { ($0.name, $0.amount - min($0.amount, $1)) }
@@ -223,7 +229,7 @@ extension Response {
                 throw refusal
             }
             var search = search
-            search.advance(wanted, &tx)
+            try search.advance(wanted, &tx)
             return .wait(
                 for: .document(kind, key), ms: ShareSearch.longestMs, retryAt: search.askAgain,
                 else: try .refused(refusal)

@@ -16,7 +16,7 @@ extension Accounts {
             statuses: [200: "The account.", 404: "Unknown agent."]
         ) { (_, owner: Owner, tx) in
             try tx.agents.check(owner.agent)
-            return .ok(Account(of: owner.agent, tx))
+            return .ok(try Account(of: owner.agent, tx))
         },
         Route(
             .get, "/api/accounts/{agent_id}/statement", "List an agent's earnings and expenses",
@@ -107,10 +107,10 @@ extension Accounts {
         ]
 
         /// Without `showsShare`, the response is the same at all nodes that see the same cluster members.
-        init(of agent: Name, showsShare: Bool = true, _ tx: borrowing Transaction) {
-            let (name, credits) = (DocumentKind.account.name(agent), Accounts.credits(of: agent, tx))
-            (self.agent, balance) = (agent, Accounts.balance(credits, of: name, tx))
-            granted = tx.documents.counter(grantedName, of: name)?.value ?? 0
+        init(of agent: Name, showsShare: Bool = true, _ tx: borrowing Transaction) throws(NodeError) {
+            let (name, credits) = (DocumentKind.account.name(agent), try Accounts.credits(of: agent, tx))
+            (self.agent, balance) = (agent, try Accounts.balance(credits, of: name, tx))
+            granted = try tx.documents.counter(grantedName, of: name)?.value ?? 0
             spendable = showsShare ? Int(clamping: credits.share(of: tx.cluster.me)) : nil
             for node in credits.holders where node != tx.cluster.me && !tx.cluster.isPresent(node) {
                 waiting["\(node)"] = Int(clamping: credits.share(of: node))
@@ -133,7 +133,7 @@ extension Accounts {
         for agent in tx.keys(of: .account) where agents.count < page.limit && page.after < agent {
             if tx.may(.read, .agent, agent) { agents.append(agent) }
         }
-        return try .list(agents, tx.meter) { Account(of: $0, showsShare: false, tx) }
+        return try .list(agents, tx.meter) { try Account(of: $0, showsShare: false, tx) }
     }
 
     private static func statement(

@@ -16,7 +16,7 @@ extension DocumentKind {
 /// create credits.
 package struct Accounts: Service {
     package static let declarations = Declarations(reports: [Report(topic, on: .agent)])
-    package static let reconcilers = [Reconciler<Self>(\.documents) { $0.checkBalance(of: $1, &$3) }]
+    package static let reconcilers = [Reconciler<Self>(\.documents) { try $0.checkBalance(of: $1, &$3) }]
     /// The topic on which nodes publish credits and debits. The correlation id of each event is the agent's name.
     static let topic = "hypha.accounts"
     /// The counter of credits granted by operators. Its total equals all balances plus the rewards reserved for tasks.
@@ -34,26 +34,29 @@ package struct Accounts: Service {
 
     package init() {}
 
-    static func credits(of agent: Name, _ tx: borrowing Transaction) -> BoundedCounter {
-        BoundedCounter("credits", of: DocumentKind.account.name(agent), tx) ?? BoundedCounter()
+    static func credits(of agent: Name, _ tx: borrowing Transaction) throws(NodeError) -> BoundedCounter {
+        try BoundedCounter("credits", of: DocumentKind.account.name(agent), tx) ?? BoundedCounter()
     }
 
     /// The credits of an account, less its rewards that were paid twice.
     ///
     /// A restored disk image or a removed node can release a reward again. The debt stays in the account, which
     /// outlasts the task. Rewards that are still reserved cover it until they are released too.
-    static func balance(_ credits: BoundedCounter, of account: String, _ tx: borrowing Transaction) -> Int64 {
-        func sum(_ name: String) -> Int64 { tx.documents.counter(name, of: account)?.value ?? 0 }
-        return credits.value - max(0, sum(releasedName) - sum(reservedName))
+    static func balance(
+        _ credits: BoundedCounter, of account: String, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Int64 {
+        let released = try tx.documents.counter(releasedName, of: account)?.value ?? 0
+        let reserved = try tx.documents.counter(reservedName, of: account)?.value ?? 0
+        return credits.value - max(0, released - reserved)
     }
 
     /// The change that increments a grow-only counter.
-    private static func count(_ amount: Int, in name: String, of account: String, _ tx: borrowing Transaction)
-        -> DocumentMap.Change
-    {
-        var counter = tx.documents.counter(name, of: account) ?? BoundedCounter()
+    private static func count(
+        _ amount: Int, in name: String, of account: String, _ tx: borrowing Transaction
+    ) throws(NodeError) -> DocumentMap.Change {
+        var counter = try tx.documents.counter(name, of: account) ?? BoundedCounter()
         counter.add(UInt64(amount), by: tx.cluster.me)
-        return counter.change(name, in: account, tx)
+        return try counter.change(name, in: account, tx)
     }
 
     /// Records that an agent's reserved credits were paid out or refunded.
@@ -120,8 +123,10 @@ package struct Accounts: Service {
     }
 
     /// The result of an attempt for which `take` has returned false.
-    package static func lacking<Body>(_ amount: Int, of agent: Name, _ tx: borrowing Transaction) -> Spent<Body> {
-        let counter = credits(of: agent, tx)
+    package static func lacking<Body>(
+        _ amount: Int, of agent: Name, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Spent<Body> {
+        let counter = try credits(of: agent, tx)
         let names = tx.cluster.names(of: counter.holders.filter { $0 != tx.cluster.me })
         let refusal = NodeError.conflict(
             "of the \(counter.value) credits of \(agent.shown), this side of the cluster may spend "
@@ -135,8 +140,8 @@ package struct Accounts: Service {
     package static func take(
         _ amount: Int, from agent: Name, _ reason: Reason, id: UUID? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
-        var counter = credits(of: agent, tx)
-        let balance = balance(counter, of: DocumentKind.account.name(agent), tx)
+        var counter = try credits(of: agent, tx)
+        let balance = try balance(counter, of: DocumentKind.account.name(agent), tx)
         guard balance >= amount else {
             throw .conflict("\(agent.shown) has \(balance) credits, and this takes \(amount)")
         }
@@ -148,7 +153,7 @@ package struct Accounts: Service {
     /// Throws if the amount would take the account's lifetime earnings above `mostEarned`.
     private static func checkMayEarn(_ amount: Int, _ agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
         let earned =
-            tx.documents.counter("credits", of: DocumentKind.account.name(agent))?[tx.cluster.me].added ?? 0
+            try tx.documents.counter("credits", of: DocumentKind.account.name(agent))?[tx.cluster.me].added ?? 0
         guard earned + UInt64(amount) <= mostEarned else {
             throw .conflict("\(agent.shown) has earned \(earned) credits at this node, and \(mostEarned) is the most")
         }
@@ -158,7 +163,7 @@ package struct Accounts: Service {
     package static func add(
         _ amount: Int, to agent: Name, _ reason: Reason, id: UUID? = nil, _ tx: inout Transaction
     ) throws(NodeError) {
-        var counter = credits(of: agent, tx)
+        var counter = try credits(of: agent, tx)
         counter.add(UInt64(amount), by: tx.cluster.me)
         try write(counter, of: agent, amount, reason, id: id, &tx)
     }
@@ -168,11 +173,11 @@ package struct Accounts: Service {
         _ tx: inout Transaction
     ) throws(NodeError) {
         let name = DocumentKind.account.name(agent)
-        var changes = [counter.change("credits", in: name, tx)]
-        if reason.kind == .grant { changes.append(count(amount, in: grantedName, of: name, tx)) }
-        if reason.kind == .reserved { changes.append(count(-amount, in: reservedName, of: name, tx)) }
+        var changes = [try counter.change("credits", in: name, tx)]
+        if reason.kind == .grant { changes.append(try count(amount, in: grantedName, of: name, tx)) }
+        if reason.kind == .reserved { changes.append(try count(-amount, in: reservedName, of: name, tx)) }
         try tx.putOrCreate(name, changes)
-        let entry = Entry(amount: amount, balance: balance(counter, of: name, tx), reason: reason)
+        let entry = Entry(amount: amount, balance: try balance(counter, of: name, tx), reason: reason)
         try tx.publish(
             topic: topic, amount > 0 ? "CreditsEarned" : "CreditsSpent", source: agent, correlation: agent, id: id,
             Movement(agent: agent, entry: entry))
@@ -190,7 +195,7 @@ package struct Accounts: Service {
             try Self.add(grant.amount, to: grant.agent, Reason(.grant, note: grant.note), id: grant.id, &tx)
             moved += 1
         }
-        return .ok(Account(of: grant.agent, tx))
+        return .ok(try Account(of: grant.agent, tx))
     }
 
     mutating func transfer(_ transfer: Transfer, _ tx: inout Transaction) throws -> Response<Account> {
@@ -207,12 +212,12 @@ package struct Accounts: Service {
             if try !Self.isKnown(id, from, -amount, other: to, tx) {
                 try Self.checkMayEarn(amount, to, tx)
                 guard try Self.take(amount, from: from, Reason(.transfer, other: to, note: note), id: id, &tx) else {
-                    return Self.lacking(amount, of: from, tx)
+                    return try Self.lacking(amount, of: from, tx)
                 }
                 try Self.add(amount, to: to, Reason(.transfer, other: from, note: note), &tx)
                 accounts.moved += 1
             }
-            return .done(.ok(Account(of: from, tx)))
+            return .done(.ok(try Account(of: from, tx)))
         }
     }
 
@@ -246,18 +251,22 @@ package struct Accounts: Service {
         guard let peer = tx.cluster.presentNodes.filter({ $0 != tx.cluster.me }).min() else { return }
         for key in tx.keys(of: .account) {
             let document = DocumentKind.account.name(key)
-            guard var counter = BoundedCounter("credits", of: document, tx), counter.share(of: tx.cluster.me) > 0,
-                counter.give(counter.share(of: tx.cluster.me), from: tx.cluster.me, to: peer)
-            else { continue }
-            let change = counter.change("credits", in: document, tx)
-            _ = try? tx.put(document, [change])
+            do throws(NodeError) {
+                guard var counter = try BoundedCounter("credits", of: document, tx) else { continue }
+                let share = counter.share(of: tx.cluster.me)
+                guard share > 0, counter.give(share, from: tx.cluster.me, to: peer) else { continue }
+                let change = try counter.change("credits", in: document, tx)
+                try tx.put(document, [change])
+            } catch {
+                if error.isUnreadableValue { tx.report(error, while: "handing over \(document.shown)") }
+            }
         }
     }
 
     /// Logs an account that has fallen below zero.
-    private mutating func checkBalance(of agent: Name, _ tx: inout Transaction) -> NextCheck {
+    private mutating func checkBalance(of agent: Name, _ tx: inout Transaction) throws -> NextCheck {
         let name = DocumentKind.account.name(agent)
-        let balance = tx.documents.counter("credits", of: name).map { Self.balance($0, of: name, tx) } ?? 0
+        let balance = try tx.documents.counter("credits", of: name).map { try Self.balance($0, of: name, tx) } ?? 0
         if balance >= 0 {
             overdrawn.remove(agent)
         } else if overdrawn.insert(agent).inserted {

@@ -64,7 +64,7 @@ extension Spending {
             guard let budget = Budget(agent, tx.documents) else { return nil }
             var remainder = Remainder(budget: budget)
             for (unit, limit) in budget.limits {
-                let counter = tx.documents.counter(unit.rawValue, of: budget.document(budget.period.name(tx.nowMs)))
+                let counter = try tx.documents.counter(unit.rawValue, of: budget.document(budget.period.name(tx.nowMs)))
                 remainder.left[unit] = counter.map { UInt64(max(0, $0.value)) } ?? limit
             }
             return remainder

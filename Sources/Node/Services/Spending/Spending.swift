@@ -51,7 +51,8 @@ package struct Spending: Service {
                 amounts.map { ($0.key.rawValue, $0.value) }.sorted(by: <), madeBy: budget.owner)
             try spending.open(budget, &tx)
             guard let id = try spending.take(wanted, amounts, &tx) else {
-                return .lacking(wanted, refusal: NodeError(status: 429, message: Self.refusal(of: budget, wanted, tx)))
+                return try .lacking(
+                    wanted, refusal: NodeError(status: 429, message: Self.refusal(of: budget, wanted, tx)))
             }
             return .done(.ok(Reserved(id: id)))
         }
@@ -63,11 +64,12 @@ package struct Spending: Service {
     ) throws(NodeError) -> String? {
         var changes: [DocumentMap.Change] = []
         for (name, amount) in wanted.amounts {
-            guard var counter = BoundedCounter(name, of: wanted.document, tx), counter.spend(amount, by: tx.cluster.me)
+            guard var counter = try BoundedCounter(name, of: wanted.document, tx),
+                counter.spend(amount, by: tx.cluster.me)
             else { return nil }
-            // Refunded reservations stay in this total. From 2⁵³ on it would be read as zero, which renews the budget.
+            // Refunded reservations stay in this total. From 2⁵³ on it could not be read any more.
             guard counter[tx.cluster.me].spent <= UInt64(Usage.maximum) else { return nil }
-            changes.append(counter.change(name, in: wanted.document, tx))
+            changes.append(try counter.change(name, in: wanted.document, tx))
         }
         try tx.put(wanted.document, changes)
         number += 1
@@ -130,7 +132,9 @@ package struct Spending: Service {
         }
     }
 
-    private static func refusal(of budget: Budget, _ wanted: SharesWanted, _ tx: borrowing Transaction) -> String {
+    private static func refusal(
+        of budget: Budget, _ wanted: SharesWanted, _ tx: borrowing Transaction
+    ) throws(NodeError) -> String {
         guard tx.documents.exists(wanted.document) else {
             return
                 "the budget of \(budget.agent.shown) begins at the node where it was set, which is not reachable; set it "
@@ -138,7 +142,7 @@ package struct Spending: Service {
         }
         var absent: Set<ReplicaID> = []
         for (name, amount) in wanted.amounts {
-            guard let counter = BoundedCounter(name, of: wanted.document, tx), counter.value >= amount else {
+            guard let counter = try BoundedCounter(name, of: wanted.document, tx), counter.value >= amount else {
                 absent = []
                 break
             }
@@ -165,7 +169,7 @@ package struct Spending: Service {
         let cost = usage.map { Self.prices(tx).microdollars(for: $0) ?? 0 } ?? 0
         var changes: [DocumentMap.Change] = []
         for (unit, amount) in reservation.amounts.sorted(by: { $0.key.rawValue < $1.key.rawValue }) {
-            guard var counter = BoundedCounter(unit.rawValue, of: reservation.document, tx) else { continue }
+            guard var counter = try BoundedCounter(unit.rawValue, of: reservation.document, tx) else { continue }
             let used = unit == .usd ? cost : UInt64(usage?.tokens ?? 0)
             if used <= amount {
                 counter.add(amount - used, by: tx.cluster.me)
@@ -173,7 +177,7 @@ package struct Spending: Service {
                 // The call used more than was reserved.
                 _ = counter.spend(min(used - amount, counter.share(of: tx.cluster.me)), by: tx.cluster.me)
             }
-            changes.append(counter.change(unit.rawValue, in: reservation.document, tx))
+            changes.append(try counter.change(unit.rawValue, in: reservation.document, tx))
         }
         if !changes.isEmpty { try tx.put(reservation.document, changes) }
     }

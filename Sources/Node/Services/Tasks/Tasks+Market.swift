@@ -14,20 +14,18 @@ extension Tasks {
     private static let othersPayMs: UInt64 = 10_000
 
     /// Whether some node still holds a part of a task's reward.
-    func owes(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
+    func owes(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
         guard state.terms.reward > 0 else { return false }
-        return BoundedCounter(TaskField.reward, of: DocumentKind.task.name(state.terms.id), tx)?.value ?? 0 > 0
+        return try BoundedCounter(TaskField.reward, of: DocumentKind.task.name(state.terms.id), tx)?.value ?? 0 > 0
     }
 
     /// Pays for a task that is over with what this node holds of its reward, or returns that to whoever posted it. Each node
     /// spends only its own part, so nothing is paid twice. Returns when to look again, in milliseconds since the Unix epoch,
     /// if something of the reward is left.
-    func settle(_ state: TaskState, _ tx: inout Transaction) -> UInt64? {
+    func settle(_ state: TaskState, _ tx: inout Transaction) throws(NodeError) -> UInt64? {
         let (name, nowMs) = (DocumentKind.task.name(state.terms.id), tx.nowMs)
-        guard state.terms.reward > 0, var reward = BoundedCounter(TaskField.reward, of: name, tx), reward.value > 0
-        else {
-            return nil
-        }
+        guard state.terms.reward > 0, var reward = try BoundedCounter(TaskField.reward, of: name, tx), reward.value > 0
+        else { return nil }
         let (me, share) = (tx.cluster.me, reward.share(of: tx.cluster.me))
         guard share > 0 else { return nowMs + Self.othersPayMs }
         guard tx.cluster.canDecide else { return nowMs + Self.paysLaterMs }
@@ -39,7 +37,7 @@ extension Tasks {
         guard worker != nil || !tx.cluster.mayBePartitioned else { return nowMs + Self.paysLaterMs }
         let price = worker.map { min(state.price(of: $0), Int(share)) } ?? 0
         _ = reward.spend(share, by: me)
-        var changes = [reward.change(TaskField.reward, in: name, tx)]
+        var changes = [try reward.change(TaskField.reward, in: name, tx)]
         if let worker { changes.append(TaskField.payments["\(me)"].set(TaskPayment(agent: worker, amount: price))) }
         let (task, poster) = (state.terms.id, state.terms.createdBy)
         do {

@@ -78,11 +78,11 @@ package struct Tasks: Service {
         var changes = [.create, TaskField.terms.set(terms)]
         if terms.reward > 0 {
             guard try Accounts.take(terms.reward, from: terms.createdBy, .init(.reserved, task: terms.id), &tx) else {
-                return Accounts.lacking(terms.reward, of: terms.createdBy, tx)
+                return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)
             }
             var reward = BoundedCounter()
             reward.add(UInt64(terms.reward), by: tx.cluster.me)
-            changes.append(reward.change(TaskField.reward, in: name, tx))
+            changes.append(try reward.change(TaskField.reward, in: name, tx))
         }
         let stamp = try tx.put(name, changes)
         try publish("TaskPosted", terms, source: terms.createdBy, Posted(terms: terms), &tx)
@@ -280,7 +280,7 @@ package struct Tasks: Service {
         let name = DocumentKind.task.name(decider.id)
         guard !effects.contains(.forget) else {
             // A node that is away may still have to pay somebody.
-            return owes(decider.state, tx) ? nil : try tx.cluster.forgetFinished(name)
+            return try owes(decider.state, tx) ? nil : tx.cluster.forgetFinished(name)
         }
         var fields = FieldChanges()
         for case .set(let field, let value) in effects { fields.set(field, value) }
@@ -370,7 +370,7 @@ package struct Tasks: Service {
         let status = decider.state.status
         // The timer is set again when the majority is back.
         let due = dueMs != nil && decider.lacksMajority && !status.isFinal ? nil : decider.state.dueMs
-        let owedMs = status.isFinal ? settle(decider.state, &tx) : nil
+        let owedMs = status.isFinal ? try settle(decider.state, &tx) : nil
         index.note(task, TaskIndex.Entry(decider.state))
         if decider.state.needsAttention { tx.wake(Self.attention(task)) }
         // A task that has ended is removed by whichever node is its coordinator by then.
