@@ -1,5 +1,3 @@
-import CRDT
-
 /// Entries that arrived before the entries they depend on. Limited in bytes: entries beyond the limit are dropped and
 /// requested again.
 struct ReorderBuffer: Sendable {

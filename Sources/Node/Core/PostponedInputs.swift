@@ -1,5 +1,3 @@
-import CRDT
-import Engine
 import JSON
 
 /// The inputs of clients that arrive while the engine merges a snapshot, in their order.

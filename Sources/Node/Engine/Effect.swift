@@ -1,5 +1,3 @@
-import CRDT
-import JSON
 import Gossip
 
 /// Identifies an HTTP request that awaits its reply. The server assigns the id and does not reuse it until the reply.

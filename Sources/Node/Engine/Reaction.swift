@@ -1,4 +1,3 @@
-import CRDT
 import Gossip
 import JSON
 

@@ -1,6 +1,5 @@
 import Client
 import Glibc
-import JSON
 import Transport
 
 /// The files of `hypha run`, and what has changed since they were looked at last.

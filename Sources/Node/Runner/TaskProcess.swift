@@ -1,7 +1,6 @@
 import Client
 import Glibc
 import JSON
-import Transport
 
 /// A program that does one task: it gets the task on standard input and gives the result on standard output. What it writes to
 /// standard error are lines of its log.

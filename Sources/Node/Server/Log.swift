@@ -1,5 +1,4 @@
 import Client
-import Commands
 import Engine
 import Glibc
 import Gossip

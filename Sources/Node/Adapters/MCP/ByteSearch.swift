@@ -1,6 +1,3 @@
-import JSON
-import Kit
-
 /// Finds a sequence of bytes in linear time (Knuth, Morris and Pratt, 1977).
 struct ByteSearch {
     private let wanted: [UInt8]

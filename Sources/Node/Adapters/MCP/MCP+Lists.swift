@@ -1,5 +1,4 @@
 import JSON
-import Kit
 
 /// What clients are told that there is. It never depends on the client or on what was called before, so that models' prompts can be
 /// kept.

@@ -1,6 +1,5 @@
 import Client
 import JSON
-import Transport
 
 /// `hypha health`: reports a node's health through the exit code, for containers that have no `curl`.
 struct HealthCommand: Command {

@@ -1,4 +1,3 @@
-import CRDT
 import JSON
 
 /// Topics whose events report on resources of one kind, such as tasks or context namespaces.

@@ -107,9 +107,9 @@ extension Engine {
     }
 
     package mutating func receive(_ result: DiskResult, _ reaction: inout Reaction) {
+        let hadRoom = journal?.hasRoom ?? true
         switch result {
         case .committed(let hasRoom):
-            let hadRoom = journal?.hasRoom ?? true
             journal?.committed(hasRoom: hasRoom, now: reaction.now)
             cluster.syncedDigest = store.launchedDigest
             if let launchedRoster = store.launchedRoster { cluster.syncedRoster = launchedRoster }
@@ -120,7 +120,6 @@ extension Engine {
             }
             logRoom(before: hadRoom, &reaction)
         case .full:
-            let hadRoom = journal?.hasRoom ?? true
             let number = journal?.number
             journal?.foundFull(now: reaction.now)
             // The journal is back in the previous segment, so new records would not come after the snapshot.
@@ -128,7 +127,6 @@ extension Engine {
             if journal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
             logRoom(before: hadRoom, &reaction)
         case .room(let isThere):
-            let hadRoom = journal?.hasRoom ?? true
             journal?.setRoom(isThere, now: reaction.now, into: &reaction.effects)
             logRoom(before: hadRoom, &reaction)
             continueSaving(now: reaction.now)

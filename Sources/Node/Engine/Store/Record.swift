@@ -1,5 +1,4 @@
 import CRDT
-import JSON
 import Gossip
 
 /// The file format of a data directory: a preamble, followed by records.
@@ -112,8 +111,8 @@ package enum Record {
     }
 
     static func headSum(length: UInt32, sum: UInt32, file: UInt64, offset: UInt64) -> UInt32 {
-        var reportCount = (file.littleEndian, offset.littleEndian, (UInt64(sum) << 32 | UInt64(length)).littleEndian)
-        return withUnsafeBytes(of: &reportCount) { CRC32C.sum(RawSpan(_unsafeBytes: $0)) }
+        var head = (file.littleEndian, offset.littleEndian, (UInt64(sum) << 32 | UInt64(length)).littleEndian)
+        return withUnsafeBytes(of: &head) { CRC32C.sum(RawSpan(_unsafeBytes: $0)) }
     }
 
     /// Parses a record's head; nil unless it was written at this offset of this file.

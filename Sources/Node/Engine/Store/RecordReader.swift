@@ -1,5 +1,3 @@
-import CRDT
-
 /// Reads the records of one file through a sliding window, and skips to the next valid record after damage.
 struct RecordReader {
     enum Item {

@@ -1,5 +1,3 @@
-import Gossip
-
 /// A durable node's work in progress on its data directory, apart from the `Journal`.
 struct StoreState: Sendable {
     /// Encrypts confidential records; nil for a cluster without a key.

@@ -1,5 +1,3 @@
-import CRDT
-import JSON
 import Gossip
 
 /// Keeps `Presence` in step with the membership and the peers.

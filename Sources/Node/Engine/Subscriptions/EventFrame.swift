@@ -1,5 +1,4 @@
 import CRDT
-import JSON
 
 /// The framing of an event for a client. On an event stream, a frame is a Server-Sent Event (HTML standard, section
 /// 9.2.6) whose data has no line break.

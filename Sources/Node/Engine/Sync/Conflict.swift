@@ -1,4 +1,3 @@
-import CRDT
 import JSON
 
 /// Incompatible changes that the sides of a partition made independently. A `cluster.healed` event lists them.

@@ -1,5 +1,4 @@
 import CRDT
-import JSON
 import Gossip
 
 /// Compares states. Peers with equal logs must have the same documents and signals. They can differ after a write that

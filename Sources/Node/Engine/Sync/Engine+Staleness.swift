@@ -1,4 +1,3 @@
-import CRDT
 import Gossip
 
 /// Keeps a node that has just started or resumed from acting on its old state.

@@ -1,5 +1,3 @@
-import CRDT
-
 /// Writes one JSON object, field by field.
 package struct JSONObjectWriter {
     private var isEmpty = true

@@ -1,5 +1,3 @@
-import CRDT
-
 /// The position and cause of a JSON syntax error.
 public struct JSONError: Error, Equatable {
     /// Offset of the offending byte in the bytes that were scanned.

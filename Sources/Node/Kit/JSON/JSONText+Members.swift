@@ -1,5 +1,3 @@
-import CRDT
-
 /// Compares the names and validates the values of fields in scanned objects.
 extension JSONText {
     /// The maximum number of unknown fields in an object.

@@ -1,5 +1,3 @@
-import CRDT
-
 /// A JSON text as a tree (RFC 8259), used to display responses and to compare bodies whose bytes differ.
 ///
 /// The node reads events in place and does not build this tree on its hot path. Numbers keep their text and objects

@@ -1,5 +1,3 @@
-import CRDT
-
 /// The fields of an object in a body, in order and without duplicate names.
 package struct Members {
     package typealias Member = (name: String, value: JSONScanner.Value)

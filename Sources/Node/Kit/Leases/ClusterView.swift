@@ -1,6 +1,5 @@
 import CRDT
 import Engine
-import Gossip
 
 /// The cluster state that a document's coordinator needs for a decision.
 package struct ClusterView: Sendable {

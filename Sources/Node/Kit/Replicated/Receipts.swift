@@ -1,7 +1,5 @@
 import CRDT
 import Engine
-import Gossip
-import JSON
 
 /// The receipts in one document: for each log, which of its entries a queue group or a mailbox has settled.
 ///

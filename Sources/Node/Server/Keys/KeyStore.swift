@@ -3,7 +3,6 @@ import Client
 import Commands
 import Glibc
 import Gossip
-import JSON
 import Transport
 
 /// The cluster's keys on this machine: the file `keys` in the data directory, which only its owner may read. Backups

@@ -1,4 +1,3 @@
-import CRDT
 import Client
 import Commands
 import Engine

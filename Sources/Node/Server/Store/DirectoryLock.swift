@@ -1,6 +1,5 @@
 import CEpoll
 import Client
-import Commands
 import Engine
 import Glibc
 import Transport

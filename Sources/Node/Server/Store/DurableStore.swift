@@ -1,5 +1,4 @@
 import CEpoll
-import CRDT
 import Client
 import Engine
 import Glibc

@@ -1,6 +1,5 @@
 import CRDT
 import Engine
-import Gossip
 import JSON
 import Kit
 

@@ -1,6 +1,5 @@
 import CRDT
 import Engine
-import Gossip
 
 /// The messages of one chat as log positions, in stamp order. Used to page through history and to count unread
 /// messages.

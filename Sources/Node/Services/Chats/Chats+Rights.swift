@@ -1,6 +1,5 @@
 import Engine
 import JSON
-import Kit
 
 /// Permission checks. An error message names the members that have the permission.
 extension Chats {

@@ -1,8 +1,6 @@
 import CRDT
 import Engine
 import Gossip
-import JSON
-import Kit
 
 /// How one node sees the cluster.
 struct NodeView: Equatable, Sendable {

@@ -1,7 +1,6 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 
 /// Connects queue groups with clients of another protocol. Such clients get events in frames of that protocol, and the
 /// adapter decides when an event is acknowledged (`Queues.ack`).

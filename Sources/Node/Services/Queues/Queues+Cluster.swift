@@ -1,8 +1,6 @@
 import CRDT
 import Engine
 import Gossip
-import JSON
-import Kit
 
 /// Tracking the cluster's members and their consumers.
 extension Queues {

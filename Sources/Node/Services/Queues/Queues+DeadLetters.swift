@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
 
 /// Dead letters: events that were not acknowledged in any attempt.
 extension Queues {

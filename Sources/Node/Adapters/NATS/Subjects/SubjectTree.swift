@@ -1,5 +1,4 @@
 import CRDT
-import Engine
 import JSON
 
 /// Finds those whose patterns fit a subject, in a time that grows with the segments of the subject and with what is found.

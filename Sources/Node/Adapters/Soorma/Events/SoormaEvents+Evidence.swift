@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
 import Queues
 import Soorma
 

@@ -1,7 +1,6 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 import Soorma
 
 /// Finds the documents of the memory service by more than their names, and keeps to their bounds.

@@ -1,4 +1,3 @@
-import CRDT
 import Engine
 import JSON
 import Kit

@@ -1,7 +1,6 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 
 extension DocumentKind {
     /// An event type, by name, with a definition for each topic.

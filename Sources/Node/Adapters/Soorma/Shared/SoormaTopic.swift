@@ -1,5 +1,4 @@
 import CRDT
-import Engine
 import JSON
 
 /// The topics of Soorma's event service: these and no others. On the bus they are topics like any other.

@@ -1,8 +1,6 @@
 import CRDT
 import Engine
-import Gossip
 import JSON
-import Kit
 import Soorma
 
 /// What is known of a plan: its documents, its delegated tasks, and what has happened in it.

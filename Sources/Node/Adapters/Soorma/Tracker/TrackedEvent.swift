@@ -1,8 +1,6 @@
 import CRDT
 import Engine
-import Gossip
 import JSON
-import Kit
 import Soorma
 
 /// What the tracker reads of a bus event.

@@ -1,4 +1,3 @@
-import CRDT
 import JSON
 
 /// The type of a document: its name up to the first slash. Each service declares its own kinds. The rest of the name is

@@ -1,5 +1,4 @@
 import JSON
-import CRDT
 
 /// The distinct scopes and topics of the held events. Together with `ChainIndex` they form an index by address, so a
 /// client that resumes with a pattern reads only matching events.

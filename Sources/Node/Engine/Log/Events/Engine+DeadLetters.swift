@@ -1,5 +1,4 @@
 import CRDT
-import Gossip
 import JSON
 
 /// The event that a dead letter encloses.

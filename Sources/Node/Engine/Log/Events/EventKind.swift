@@ -1,5 +1,3 @@
-import CRDT
-import JSON
 import Gossip
 
 /// The kind of an event. Lists, streams and filters show events of one kind only.

@@ -1,7 +1,6 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 import Search
 import Soorma
 

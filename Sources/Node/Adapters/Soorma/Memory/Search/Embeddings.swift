@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
 import Search
 
 /// Gets vectors from a model gateway that is connected here (docs/guides/models.md): for knowledge that came without one,
