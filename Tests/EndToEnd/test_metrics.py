@@ -100,7 +100,7 @@ def test_the_page_names_every_family_and_no_other(pair):
     missing, stray = sorted(families.keys() - rows.keys()), sorted(rows.keys() - families.keys())
     assert not missing, f"a node shows {missing}; give each a row in {PAGE} (name, type, labels, meaning, what to watch)"
     assert not stray, f"{PAGE} names {stray}, which no node shows; take the rows out, or write the families where their " \
-        "noun is (Sources/Node/Core/Metrics)"
+        "noun is (the transport's are in Sources/Node/Server/Metrics)"
     for name, family in families.items():
         kind, labels = rows[name]
         assert family.type == kind, f"{name} is a {family.type}; correct its row in {PAGE}"
