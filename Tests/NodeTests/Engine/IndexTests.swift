@@ -179,7 +179,7 @@ struct EventIndexTests {
     private static func event(_ id: UUID, scope: String, trace: String) -> (EventView, [UInt8]) {
         let json = Array((scope + trace).utf8)
         let view = EventView(
-            id: id, kind: .semp, type: .test, typeText: 0..<0, address: 0..<scope.utf8.count,
+            id: id, kind: .semp, typeText: 0..<0, address: 0..<scope.utf8.count,
             trace: scope.utf8.count..<json.count, agent: 0..<0, content: 0..<0)
         return (view, json)
     }
