@@ -20,6 +20,8 @@ import requests
 
 ROOT = Path(__file__).resolve().parents[2]
 LOOPBACK = "127.0.0.1"
+# .ci/soak sets this variable. It selects the tests that are marked `soak`, and the full size of some others.
+SOAK = os.environ.get("HYPHA_SOAK") == "1"
 
 
 @functools.cache

@@ -5,7 +5,7 @@ import gc
 import pytest
 
 import netns
-from cluster import Cluster
+from cluster import SOAK, Cluster
 
 # Tests hold many thousands of parsed events, and the garbage collector would go through them again and again.
 gc.set_threshold(100_000)
@@ -21,8 +21,11 @@ SHARED = [
 ]
 
 
-def pytest_collection_modifyitems(items):
-    """For `--dist loadgroup`: the tests of a file stay together where they share a cluster."""
+def pytest_collection_modifyitems(config, items):
+    """Deselects the `soak` tests unless HYPHA_SOAK=1. For `--dist loadgroup`, groups the tests that share a cluster."""
+    if not SOAK:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
+        items[:] = [item for item in items if not item.get_closest_marker("soak")]
     order = {name: place for place, name in enumerate(LONG + SHARED)}
     items.sort(key=lambda item: order.get(item.path.name, len(order)))
     for item in items:

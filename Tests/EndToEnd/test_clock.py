@@ -50,6 +50,7 @@ def metrics(node) -> dict[str, int]:
     return {name: int(value) for name, value in rows}
 
 
+@pytest.mark.soak
 def test_a_write_is_read_at_any_peer_that_is_shown_its_clock_while_load_runs(make_cluster):
     three = make_cluster(3, extra=("--clock-wait", "30s")).start()
     dice = random.Random(17)

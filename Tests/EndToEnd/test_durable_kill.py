@@ -33,7 +33,8 @@ def kill_at_once(nodes):
 
 
 @pytest.mark.parametrize("rounds, options, padding, pause_s", [
-    (ROUNDS, (), 0, 0.01), (max(1, ROUNDS // 3), ("--log-bytes", "16MiB"), 4_000, 0.02),
+    pytest.param(ROUNDS, (), 0, 0.01, marks=pytest.mark.soak),
+    (max(1, ROUNDS // 3), ("--log-bytes", "16MiB"), 4_000, 0.02),
 ], ids=["small events", "large ones, with snapshots"])
 def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, padding, pause_s):
     """Three durable peers under load are killed one at a time, sometimes all at once, at random moments, and started

@@ -121,6 +121,7 @@ def test_an_old_image_of_a_disk_takes_nothing_back(trio):
     check_all(cluster, kept | writers.acknowledged)
 
 
+@pytest.mark.soak
 def test_old_images_again_and_again(trio):
     """Under load, one peer after the other is killed and started on an old image of its own disk, or with its end cut
     off. Whatever was acknowledged is at all peers in the end: two of three had it whenever one forgot."""

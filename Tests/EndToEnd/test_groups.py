@@ -14,6 +14,8 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from cluster import poll
 from consumers import Delivery, Shift
 from consumers import __file__ as program
@@ -343,6 +345,7 @@ class Posters:
         raise AssertionError(f"nobody took {event}")
 
 
+@pytest.mark.soak
 def test_with_kills_and_partitions_every_event_is_handled_and_a_second_time_for_a_reason(hosts, make_cluster):
     seed = seed_of("HYPHA_GROUP_SEED")
     cluster = make_cluster(3, durable=True, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses,

@@ -3,8 +3,6 @@
 The probes are in probes/. The slow ones run only with HYPHA_SOAK=1.
 """
 
-import os
-
 import pytest
 
 pytest.register_assert_rewrite("probes")
@@ -19,10 +17,10 @@ def test_every_row_has_a_probe_or_a_reason_why_no_client_can_reach_it():
     assert sorted(probed & UNREACHABLE.keys()) == [], "these rows have a probe, so they are reachable"
 
 
-@pytest.mark.parametrize("probe", PROBES, ids=lambda probe: probe.name)
+@pytest.mark.parametrize("probe", [
+    pytest.param(probe, id=probe.name, marks=[pytest.mark.soak] if probe.slow else []) for probe in PROBES
+])
 def test_limit(probe, tmp_path):
-    if probe.slow and os.environ.get("HYPHA_SOAK") != "1":
-        pytest.skip("slow; set HYPHA_SOAK=1")
     with running(probe, tmp_path) as target:
         probe.run(target)
         target.finish()

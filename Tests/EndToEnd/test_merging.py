@@ -157,6 +157,7 @@ def switched_off(node):
     node.start()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("absence", ["stall", "restart"])
 def test_a_coordinator_that_was_briefly_away_repeats_no_finished_work(world, absence):
     a, b, c = nodes = world.launch("a b c")
@@ -269,6 +270,7 @@ def test_a_deletion_overrules_an_earlier_write_of_a_node_that_was_long_away(worl
              f"{node.name} has only the new key")
 
 
+@pytest.mark.soak
 def test_tombstones_for_an_absent_node_stay_within_their_memory_limit(world):
     a, laptop = nodes = world.launch("a laptop", "--documents-bytes", "4194304")
     world.cut([a], [laptop])
@@ -352,6 +354,7 @@ def test_the_heal_report_names_the_conflicts(world, options):
     assert all(("merging state" in node.said()) == bool(options) for node in nodes)
 
 
+@pytest.mark.soak
 def test_acknowledged_writes_survive_power_cuts_also_while_a_node_catches_up(world):
     nodes = world.launch("a b c")
     propose(nodes[0])
@@ -409,6 +412,7 @@ def four_hosts(tmp_path):
             cluster.stop()
 
 
+@pytest.mark.soak
 def test_two_halves_of_a_real_network_merge_after_ten_days(four_hosts):
     hosts, world = four_hosts
     nodes = world.launch("a b c d", "--log-age", "24h")

@@ -79,6 +79,7 @@ def test_a_node_that_has_never_joined_is_no_majority_after_a_restart(world):
     assert new.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 503
 
 
+@pytest.mark.soak
 def test_new_nodes_beside_a_cut_off_node_are_no_majority(world):
     # New nodes join through the first one.
     laptop, a, b = nodes = world.launch("laptop a b")

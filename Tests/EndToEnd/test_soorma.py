@@ -10,11 +10,11 @@ import time
 
 import pytest
 
-from cluster import poll
+from cluster import SOAK, poll
 from sdk import NODE_NAMES, NODES, Program, Stage, names_of, settled, wait_all, work
 from soorma_agents import GOAL_DONE, TASK_DONE, TENANT, USER
 
-TASKS = int(os.environ.get("HYPHA_SOORMA_TASKS", "200"))
+TASKS = int(os.environ.get("HYPHA_SOORMA_TASKS", 200 if SOAK else 60))
 GOALS = max(2, TASKS // 20)
 IN_FLIGHT = int(os.environ.get("HYPHA_SOORMA_IN_FLIGHT", "8"))
 SECONDS = 60 + TASKS / 4

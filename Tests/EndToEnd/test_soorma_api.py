@@ -299,6 +299,7 @@ def test_names_with_any_characters(three):
         assert got["id"] == event["id"]
 
 
+@pytest.mark.soak
 def test_a_heartbeat_comes_every_15_seconds(three):
     with opened(three[0], "system-events", name()) as stream:
         beat = stream.next("heartbeat")

@@ -81,7 +81,9 @@ def lost_by(program, parts: dict[str, str]) -> set[str]:
     return lost
 
 
-@pytest.mark.parametrize("version, way", list(zip(VERSIONS, ["same address", "moved"])))
+@pytest.mark.parametrize("version, way", [
+    pytest.param(VERSIONS[0], "same address", marks=pytest.mark.soak), (VERSIONS[1], "moved"),
+])
 def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
     cluster = make_cluster(3, durable=way == "same address").start()
     items = work(TASKS)

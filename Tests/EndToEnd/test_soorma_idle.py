@@ -26,6 +26,7 @@ def requests_counted(node, route: str) -> dict[str, float]:
     return {code: float(value) for code, value in pattern.findall(node.get("/metrics").text) if float(value)}
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("version", VERSIONS)
 def test_fifty_agents_idle(make_cluster, tmp_path, version):
     cluster = make_cluster(3).start()

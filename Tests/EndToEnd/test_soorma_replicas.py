@@ -13,7 +13,7 @@ from test_soorma import IN_FLIGHT, SECONDS, TASKS, check_invocations
 def test_two_replicas_share_the_tasks(make_cluster, tmp_path, version):
     """As the SDK's documentation has it: who is given the last result sees the others, whoever else is at work."""
     cluster = make_cluster(3).start()
-    items = work(TASKS // 4)
+    items = work(max(50, TASKS // 4))
     with Stage(version, tmp_path) as stage:
         tool = stage.add("tool", cluster.url(2))
         workers = [stage.add("worker", cluster.url(n)) for n in range(2)]
@@ -30,6 +30,7 @@ def test_two_replicas_share_the_tasks(make_cluster, tmp_path, version):
         check_invocations(listener, tool, workers)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("version, durable", NODES, ids=NODE_NAMES)
 def test_a_replica_of_the_worker_is_killed(make_cluster, tmp_path, version, durable):
     cluster = make_cluster(3, durable=durable).start()

@@ -322,6 +322,7 @@ def test_storm(scenario):
     scenario.result()
 
 
+@pytest.mark.soak
 def test_one_way_cut(scenario):
     """What A sends to B vanishes for 15 seconds; what B sends to A arrives.
 
@@ -332,6 +333,7 @@ def test_one_way_cut(scenario):
     scenario.result()
 
 
+@pytest.mark.soak
 def test_bridge(scenario):
     """A and C are cut off from each other, both see B, for three times the longest suspicion, with loss and jitter.
 

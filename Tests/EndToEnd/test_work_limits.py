@@ -127,6 +127,7 @@ def test_a_large_event_reaches_many_queue_groups(node, clients):
         assert (message["data"]["id"], message["attempt"]) == (sent["id"], 1)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("path, key, body", [
     ("/api/workflows", "name", {"steps": [{"id": "a", "agent_id": "x", "input": ZEROS}]}),
     ("/api/schedules", "name", {"workflow": "w", "every_ms": 86_400_000, "input": ZEROS}),

@@ -46,7 +46,7 @@ def agent_changes(t):
     t.boundary(4_000, build, 413)
 
 
-@probe("an agent as a whole; its attention queue with all states")
+@probe("an agent as a whole; its attention queue with all states", slow=True)
 def agent_size(t):
     t.send(introduce("a"))
     t.fill(4, lambda number: PATCH("/api/agents/a", {"public_profile": {name(number): numbers(1_000_000)}}), 413)
@@ -182,7 +182,7 @@ def turn_length(t):
 PROCESSOR = "messages that a [processor](../guides/chats.md#let-somebody-look-at-messages-first) looks at"
 
 
-@probe(PROCESSOR)
+@probe(PROCESSOR, slow=True)
 def chat_processor(t):
     introduce_all(t, 0)
     t.boundary(60_000, lambda ms: chat(processor={"topic": "probe", "timeout_ms": ms}), 400)

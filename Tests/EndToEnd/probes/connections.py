@@ -232,7 +232,7 @@ def unread_responses(t):
     assert [wire.answer().status for _ in range(65)] == [200] * 64 + [201]
 
 
-@probe("one list")
+@probe("one list", slow=True)
 def long_lists(t):
     t.fill(17, lambda _: publish(bus("x" * 1_000_000)))
     t.fill(150, lambda _: POST("/api/tasks", {"description": "x" * 64 * KIB}, by="ada"))

@@ -269,7 +269,7 @@ def graph_edges(t):
     t.send(DELETE(f"{edges}/{uid(1)}"))
 
 
-@probe("a node with its data and edges")
+@probe("a node with its data and edges", slow=True)
 def graph_node_size(t):
     t.send(POST("/api/graph/nodes", {"id": uid(0), "type": "t"}))
     t.fill(8, lambda number: PATCH(f"/api/graph/nodes/{uid(0)}", {"data": {name(number): numbers(MIB - KIB)}}), 413)
@@ -353,7 +353,7 @@ def unacknowledged_events(t):
     assert t.metric("group_recent_acks") <= 2 * (2_304 + 4_096)
 
 
-@probe("log entries searched at a time")
+@probe("log entries searched at a time", slow=True)
 def group_search(t):
     """The only matching event comes after a backlog that the consumer has to work through first."""
     socket = t.socket().subscribe(**consume("g", max_in_flight=1, filter={"topic": "probe", "payload": {"wanted": True}}))
@@ -454,7 +454,7 @@ def broadcasts(t):
     t.read("/api/bus/stats")
 
 
-@probe("messages in the history")
+@probe("messages in the history", slow=True)
 def message_history(t):
     t.fill(10_001, lambda number: mail(name(number % 20), number, correlation_id="c", run_id="r"))
     assert {message["content"] for message in t.get(f"/api/bus/history?{ALL}")} == set(range(1, 10_001))
@@ -489,7 +489,7 @@ probe.unreachable("A reservation expires only if the peer that requested it fail
                   "reservations for a client of another node")
 
 
-@probe("requests that wait for a reply")
+@probe("requests that wait for a reply", slow=True)
 def waiting_requests(t):
     def request(_=0, timeout_ms=600_000):
         return POST(f"/api/request?timeout_ms={timeout_ms}", bus(correlation_id="c", response_topic="replies"))
@@ -504,13 +504,13 @@ def waiting_requests(t):
 probe = Section("Shared context")
 
 
-@probe("namespaces")
+@probe("namespaces", slow=True)
 def namespaces(t):
     t.fill(10_000, lambda number: PUT(f"/api/context/{name(number, 200)}/k", {"value": 0}), 507)
     t.read(f"/api/context?{ALL}")
 
 
-@probe("keys of a namespace")
+@probe("keys of a namespace", slow=True)
 def context_keys(t):
     t.fill(10, lambda number: context_batch(1_000, words(500, number * 100), number * 1_000))
     t.send(PUT("/api/context/n/more", {"value": 0}), 507)
@@ -518,7 +518,7 @@ def context_keys(t):
     assert t.search(GET(f"/api/context/n?q=0001+0002&{ALL}"))
 
 
-@probe("a value with its writer")
+@probe("a value with its writer", slow=True)
 def context_value(t):
     t.boundary(100, lambda levels: PUT("/api/context/n/k", {"value": nested(levels)}), 400)
     for shape in (*SHAPES, words):
@@ -530,7 +530,7 @@ def context_value(t):
     t.read("/api/context/n/history")
 
 
-@probe("values that one search with `q` adds to the index")
+@probe("values that one search with `q` adds to the index", slow=True)
 def context_index(t):
     t.fill(16, lambda number: PUT(f"/api/context/n/{number}", {"value": words(500_000, number * 100_000)}))
     t.send(GET("/api/context/n?q=0001"), 503)

@@ -94,7 +94,7 @@ def correlation_ids(t):
     t.read(f"/v1/memory/plan-context/by-correlation/{name(999, 500)}", "/v1/tracker/plans/p")
 
 
-@probe("keys of a plan's working memory")
+@probe("keys of a plan's working memory", slow=True)
 def working_memory(t):
     t.fill(10_000, lambda number: PUT(f"/v1/memory/working/p/{name(number, 200)}", {"value": 0}), 507)
     assert t.send(DELETE("/v1/memory/working/p"))["countDeleted"] == 10_000
@@ -171,7 +171,7 @@ def conversations(t):
     assert len(t.search(recall(name(0)))) == 1
 
 
-@probe("interactions of one conversation")
+@probe("interactions of one conversation", slow=True)
 def interactions(t):
     t.fill(10_000, lambda number: interaction(words(100, number)))
     assert t.metric("recall_interactions_dropped_total") == 0
@@ -190,7 +190,7 @@ def conversation_bytes(t):
     t.search(recall())
 
 
-@probe("text that one search indexes, here and in [shared context](#shared-context)")
+@probe("text that one search indexes, here and in [shared context](#shared-context)", slow=True)
 def conversation_index_steps(t):
     t.fill(128, lambda number: interaction(words(64 * KIB, number * 14_000)))
     t.send(recall(), 503)
@@ -252,7 +252,7 @@ def schema(schema_name: str = "s", version: str = "1.0.0") -> bytes:
     return POST("/v1/schemas", {"schemaName": schema_name, "version": version, "jsonSchema": {}, "ownerAgentId": "a"})
 
 
-@probe("agents in one answer")
+@probe("agents in one answer", slow=True)
 def registry_list(t):
     t.fill(10_001, lambda number: register(name(number), consumedEvents=["e"]))
     assert t.get("/v1/agents")["count"] == t.get("/v1/agents/discover?consumed_event=e")["count"] == 10_000
@@ -266,13 +266,13 @@ def registration_size(t):
     t.read("/v1/agents", "/api/agents")
 
 
-@probe("event types")
+@probe("event types", slow=True)
 def event_types(t):
     t.fill(10_000, lambda number: POST("/v1/events", {"eventName": name(number, 200), "topic": "action-requests"}), 507)
     assert t.get("/v1/events")["count"] == 10_000
 
 
-@probe("schemas; versions of one", "the name of a version")
+@probe("schemas; versions of one", "the name of a version", slow=True)
 def schemas(t):
     t.boundary(128, lambda size: schema(version="v" * size), 422)
     t.fill(99, lambda number: schema(version=f"1.0.0-{'a.' * 55}{number}"), 507)
@@ -315,7 +315,7 @@ def plan_correlations(t):
     t.read(*PLAN_VIEWS)
 
 
-@probe("events found by their `plan_id` alone", "events that measure an agent")
+@probe("events found by their `plan_id` alone", "events that measure an agent", slow=True)
 def tracker_windows(t):
     def completed():
         return t.get("/v1/tracker/metrics?agent_id=bob&period=1h")["completed_tasks"]

@@ -55,7 +55,7 @@ def executions(t):
     assert t.send(POST("/api/tasks/claim", {"max": 1_000, "wait_ms": 60_000}, by="bob"))
 
 
-@probe("executions that are over", shifted_clock=True)
+@probe("executions that are over", shifted_clock=True, slow=True)
 def execution_retention(t):
     t.fill(1_000, lambda number: execute(name(number), [SKIPPED]))
     assert outcome(t, name(999)) == "completed"
@@ -274,7 +274,7 @@ def retry_pause(t):
         poll(lambda: t.get("/api/tasks/t")["status"] == "open", PATIENCE_S, "the task is open after an hour")
 
 
-@probe("agents that bid for a task")
+@probe("agents that bid for a task", slow=True)
 def bids(t):
     t.send(introduce("ada"))
     t.fill(1_001, lambda number: introduce(name(number)))
