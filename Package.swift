@@ -8,6 +8,10 @@ let strict: [SwiftSetting] = [
     .unsafeFlags(["-enforce-exclusivity=unchecked"], .when(configuration: .release)),
 ]
 
+/// Optimises a module in debug builds too, and keeps its assertions. The tests spend most of their time in the three
+/// lowest modules, and run twice as fast with this. Remove it from a module to step through that in a debugger.
+let optimised = SwiftSetting.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))
+
 /// The release build of a program runs on machines without Swift.
 let standalone: [LinkerSetting] = [.unsafeFlags(["-static-stdlib"], .when(configuration: .release))]
 
@@ -85,12 +89,12 @@ let package = Package(
         .executable(name: "simulate", targets: ["Simulate"]),
     ],
     targets: features + [
-        .target(name: "CRDT", swiftSettings: strict),
-        .target(name: "Gossip", dependencies: ["CRDT"], swiftSettings: strict),
+        .target(name: "CRDT", swiftSettings: strict + [optimised]),
+        .target(name: "Gossip", dependencies: ["CRDT"], swiftSettings: strict + [optimised]),
         // Headers of glibc that Swift's Glibc module leaves out (epoll, signalfd); no C is compiled.
         .systemLibrary(name: "CEpoll", path: "Sources/Transport/CEpoll"),
         .target(name: "Transport", dependencies: ["CEpoll"], exclude: ["CEpoll"], swiftSettings: strict),
-        module("JSON", "Kit/JSON", uses: ["CRDT"]),
+        module("JSON", "Kit/JSON", uses: ["CRDT"], settings: [optimised]),
         module("Search", "Kit/Search", uses: ["CRDT", "Gossip", "JSON"]),
         module("Engine", uses: ["CRDT", "Gossip", "JSON"]),
         module("Kit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["JSON", "Search"]),
@@ -107,16 +111,18 @@ let package = Package(
         .executableTarget(
             name: "Simulate", dependencies: node, path: "Simulations", exclude: ["Seeds.txt", "Mutants/Edits"],
             swiftSettings: strict),
+        // Chooses between the fast run of the unit tests and the full one.
+        .target(name: "Soak", path: "Tests/Soak", swiftSettings: strict),
         .testTarget(name: "CRDTTests", dependencies: ["CRDT"], swiftSettings: strict),
         .testTarget(name: "GossipTests", dependencies: ["CRDT", "Gossip"], swiftSettings: strict),
         .testTarget(name: "TransportTests", dependencies: ["Transport"], swiftSettings: strict),
         .testTarget(
             name: "NodeTests",
-            dependencies: node + programs + ["Server", "Commands", "Transport", "Fuzz", "PollsExample"],
+            dependencies: node + programs + ["Server", "Commands", "Transport", "Fuzz", "PollsExample", "Soak"],
             swiftSettings: strict),
         // The targets that .ci/soak links with libFuzzer.
         .target(name: "Fuzz", dependencies: node + ["Transport"], path: "Tests/Fuzz", swiftSettings: strict),
-        .testTarget(name: "SimulationTests", dependencies: node + ["Simulate"], swiftSettings: strict),
+        .testTarget(name: "SimulationTests", dependencies: node + ["Simulate", "Soak"], swiftSettings: strict),
         .testTarget(name: "TidyTests", swiftSettings: strict),
         // The service of docs/internals/services.md.
         .target(name: "PollsExample", dependencies: kit, path: "Tests/Examples/Polls", swiftSettings: strict),

@@ -24,7 +24,7 @@ struct Mutant: Sendable {
     let breaks: String
     /// The file that it edits, from the root of the repository.
     let file: String
-    private let find: [Character]
+    private let find: [UInt8]
     private let replacement: String
 
     /// Reads a mutant's text.
@@ -41,20 +41,20 @@ struct Mutant: Sendable {
         self.name = name
         breaks = String(lines[0].dropFirst(8))
         file = String(lines[1].dropFirst(6))
-        self.find = Array(lines[(find + 1)..<replace].joined(separator: "\n"))
+        self.find = Array(lines[(find + 1)..<replace].joined(separator: "\n").utf8)
         replacement = lines[(replace + 1)...].joined(separator: "\n")
-        if Array(replacement) == self.find { throw refuse("it changes nothing") }
+        if Array(replacement.utf8) == self.find { throw refuse("it changes nothing") }
     }
 
     /// The source with the fault in it; broken unless what it replaces stands there exactly once.
     func applied(to source: String) throws(Problem) -> String {
-        let text = Array(source)
-        let places = text.indices.filter { text[$0...].starts(with: find) }
+        let text = Array(source.utf8)
+        let places = text.indices.filter { text[$0] == find.first && text[$0...].starts(with: find) }
         guard places.count == 1, let place = places.first else {
             throw Problem(
                 text: "\(Mutant.directory)/\(name).txt: what it replaces stands \(places.count) times in \(file); "
                     + "bring the mutant in line with the source")
         }
-        return String(text[..<place]) + replacement + String(text[(place + find.count)...])
+        return String(decoding: text[..<place] + replacement.utf8 + text[(place + find.count)...], as: UTF8.self)
     }
 }

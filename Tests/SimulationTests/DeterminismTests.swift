@@ -1,4 +1,5 @@
 import Foundation
+import Soak
 import Testing
 
 @testable import Simulate
@@ -31,20 +32,18 @@ struct DeterminismTests {
     @Test("The same seed in two processes gives the same trace hash, and another seed another")
     func processes() throws {
         let binary = try #require(simulate, "`simulate` is built beside the tests: swift build --product simulate")
-        let hashes = try ["18", "18", "19"].map {
-            try output(of: binary, ["hash", "same-id-at-two-peers", "--seed", $0])
-        }
+        let scenario: any Scenario.Type = Soak.share(TwoPeers.self, of: SameIDAtTwoPeers.self)
+        let hashes = try ["18", "19"].map { try output(of: binary, ["hash", scenario.name, "--seed", $0]) }
         #expect(hashes.allSatisfy { $0.status == 0 && $0.text.utf8.count > 8 }, "\(hashes)")
-        #expect(hashes[0].text == hashes[1].text)
-        #expect(hashes[0].text != hashes[2].text)
-        #expect(hashes[0].text == String(Outcome.of(SameIDAtTwoPeers.self, seed: 18).hash, radix: 16) + "\n")
+        #expect(hashes[0].text != hashes[1].text)
+        #expect(hashes[0].text == String(Outcome.of(scenario, seed: 18).hash, radix: 16) + "\n")
     }
 
     @Test("Recording the trace does not change it")
     func observing() {
         let quiet = Outcome.of(TwoPeers.self, seed: 5)
         let written = Outcome.of(TwoPeers.self, seed: 5, detail: .lastLines)
-        #expect(quiet.hash == written.hash)
+        #expect(quiet.violation == nil && quiet.hash == written.hash)
         #expect(quiet.lines.isEmpty && !written.lines.isEmpty)
     }
 
@@ -76,9 +75,9 @@ struct DeterminismTests {
         }
     }
 
-    /// `simulate sweep` plays all stories, much faster than a build without optimisation.
+    /// `simulate sweep` runs all scenarios in a release build. These few also run with the assertions of a debug build.
     @Test(
-        "Some short scenarios keep their invariants",
+        "Some short scenarios keep their invariants", .enabled(if: Soak.isOn),
         arguments: [
             "two-peers", "partition-and-heal", "crash-restart", "graceful-leave", "same-id-at-two-peers", "thrown-out",
             "revoked-on-one-side",

@@ -1,4 +1,5 @@
 import Gossip
+import Soak
 import Testing
 
 @testable import Engine
@@ -108,7 +109,7 @@ struct DiskTests {
             desk.begin(.commit(bytes(3, 40)), .commit(bytes(4, 40)))
             desk.disk.kill()
             desk.disk.mount()
-            let found = desk.read(.segment(1)) ?? []
+            let found = desk.read(.segment(1), count: 1_000) ?? []
             #expect(!found.contains(4))
             let there = found.count { $0 == 3 }
             #expect(Array(found[100..<100 + there]) == bytes(3, there))
@@ -120,7 +121,7 @@ struct DiskTests {
     @Test("A killed process's writes are only in the cache, so a power loss before the next start loses them")
     func cache() {
         var survived = 0
-        for seed in 1...100 as ClosedRange<UInt64> {
+        for seed in 1...Soak.share(15, of: 100) as ClosedRange<UInt64> {
             let desk = Desk(seed: seed)
             desk.carryOut(.segment(1, bytes(1, 512)))
             desk.begin(.commit(bytes(3, 4_096)))
@@ -133,7 +134,7 @@ struct DiskTests {
             desk.disk.losePower()
             if desk.read(.segment(1))?.count(where: { $0 == 3 }) == written.count(where: { $0 == 3 }) { survived += 1 }
         }
-        #expect(0 < survived && survived < 100)
+        #expect(0 < survived && survived < Soak.share(15, of: 100))
     }
 
     @Test("An unsynced segment may or may not survive, and a snapshot survives entirely or not at all")
@@ -250,7 +251,7 @@ struct DiskTests {
     @Test("The requested number of bits flip at any position; a lost file is gone, and a wiped disk is empty")
     func harm() throws {
         var places: Set<Int> = []
-        for seed in 1...200 as ClosedRange<UInt64> {
+        for seed in 1...Soak.share(10, of: 200) as ClosedRange<UInt64> {
             let desk = Desk(seed: seed)
             desk.carryOut(.segment(1, bytes(0, 300)), .snapshot(1, bytes(0, 300)), .finishSnapshot(1))
             let before = try desk.size(of: .segment(1))
@@ -266,7 +267,7 @@ struct DiskTests {
             #expect(try desk.files().isEmpty)
             #expect(!desk.flipBits(1) && desk.loseFile() == nil)
         }
-        #expect(places.count > 100)
+        #expect(places.count > Soak.share(5, of: 100))
     }
 
     @Test("A copy holds the state after a power loss at that moment, and is independent of the original")

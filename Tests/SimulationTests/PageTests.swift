@@ -1,11 +1,12 @@
 import Foundation
+import Soak
 import Testing
 
 @testable import Simulate
 
 @Suite("The HTML page of a run")
 struct PageTests {
-    @Test("Recording a run does not change it", arguments: ["two-peers", "graceful-leave"])
+    @Test("Recording a run does not change it", .enabled(if: Soak.isOn), arguments: ["two-peers", "graceful-leave"])
     func observing(name: String) throws {
         let story = try #require(Scenarios.named(name))
         let recorder = Recorder()

@@ -1,4 +1,5 @@
 import Gossip
+import Soak
 import Testing
 
 @testable import Simulate
@@ -65,7 +66,9 @@ struct ShrinkerTests {
         #expect(shrunk(stormy, budget: 60, breaks).plan == shrunk(stormy, budget: 60, breaks).plan)
     }
 
-    @Test("A violation on the virtual network shrinks to one fault and at most two peers, and its text reproduces it")
+    @Test(
+        "A violation on the virtual network shrinks to one fault and at most two peers, and its text reproduces it",
+        .enabled(if: Soak.isOn))
     func played() throws {
         let plan = try Plan(
             text: "peers=4,profile=fast,agents=4,loss=0.01,ms=6000/pause@100:1:300/oneway@400:0:1/crash@900:3:400/"
@@ -101,7 +104,7 @@ struct ShrinkerTests {
         }
     }
 
-    @Test("A failure that does not recur is reported unchanged, and scenarios are not shrunk")
+    @Test("A failure that does not recur is reported unchanged, and scenarios are not shrunk", .enabled(if: Soak.isOn))
     func explanation() {
         var story = Outcome.of(TwoPeers.self, seed: 5)
         story.violation = Violation("p")

@@ -14,17 +14,15 @@ struct Offence: Equatable, CustomStringConvertible {
 struct Page {
     let path: String
     let lines: [String]
+    /// Lines with their numbers, without comments and without what stands in string literals: what the compiler acts
+    /// on. Interpolations go with their strings; a rule that matters would be broken elsewhere too.
+    let code: [(number: Int, text: String)]
 
     init(path: String, text: String) {
         self.path = path
-        lines = text.split(separator: "\n", omittingEmptySubsequences: false).map(String.init)
-    }
-
-    /// Lines with their numbers, without comments and without what stands in string literals: what the compiler acts
-    /// on. Interpolations go with their strings; a rule that matters would be broken elsewhere too.
-    var code: [(number: Int, text: String)] {
+        lines = text.utf8.split(separator: 10, omittingEmptySubsequences: false).map { String(Substring($0)) }
         var inText = false
-        return lines.enumerated().map { index, line in
+        code = lines.enumerated().map { index, line in
             // A multi-line literal begins and ends with three quotes, each time on a line of its own or the last word.
             let fences = line.components(of: "\"\"\"")
             defer { if fences.isMultiple(of: 2) == false { inText.toggle() } }
@@ -34,6 +32,7 @@ struct Page {
 }
 
 private func withoutStringsAndComment(_ line: String) -> String {
+    guard strpbrk(line, "\"/") != nil else { return line }
     var kept = ""
     var inString = false
     var escaped = false
@@ -56,6 +55,7 @@ private func withoutStringsAndComment(_ line: String) -> String {
 extension String {
     /// How often `part` stands in this text.
     fileprivate func components(of part: String) -> Int {
+        guard strstr(self, part) != nil else { return 0 }
         var count = 0
         var rest = self[...]
         while let range = rest.firstRange(of: part) {
@@ -67,6 +67,8 @@ extension String {
 
     /// Whether `word` stands here with no letter, digit or underscore at either side.
     fileprivate func hasWord(_ word: String) -> Bool {
+        // Bytes are compared first, because comparing characters is slow.
+        guard strstr(self, word) != nil else { return false }
         var rest = self[...]
         while let range = rest.firstRange(of: word) {
             let before = range.lowerBound == startIndex ? " " : self[index(before: range.lowerBound)]
@@ -108,7 +110,7 @@ enum Rules {
     }()
 
     private static let parts = kit.union(["Search"]).union(features.map(\.name))
-    private static let test: Set = ["Testing", "Foundation"]
+    private static let test: Set = ["Testing", "Foundation", "Soak"]
 
     /// The modules that the files of a directory may import besides the standard library. The longest prefix that fits
     /// counts. `Package.swift` says the same to the compiler, which does not always notice.
@@ -148,6 +150,7 @@ enum Rules {
         ("Tests/SimulationTests/", test.union(parts).union(["NodeCore", "Simulate"])),
         ("Tests/Fuzz/", parts.union(["NodeCore", "Transport", "Glibc"])),
         ("Tests/Examples/", kit),
+        ("Tests/Soak/", ["Glibc"]),
         ("Tests/TidyTests/", test),
     ]
 
@@ -175,6 +178,7 @@ enum Rules {
 
     /// The module that a line imports: `public import struct A.B` imports A.
     static func importedModule(_ line: String) -> String? {
+        guard line.hasWord("import") else { return nil }
         let words = line.split(whereSeparator: \.isWhitespace)
         guard let place = words.firstIndex(of: "import"), place + 1 < words.count,
             words[..<place].allSatisfy({ $0.hasPrefix("@") || accessLevels.contains(String($0)) })
@@ -216,14 +220,13 @@ enum Rules {
         guard pure.contains(where: page.path.hasPrefix), page.path.hasSuffix(".swift") else { return [] }
         let mayPrint = page.path.hasPrefix("Simulations/")
         return page.code.flatMap { line in
-            // Bytes are compared first, because comparing characters is slow.
             var found = outside.filter { entry in
                 guard strstr(line.text, entry.word) != nil else { return false }
                 if entry.word == "print", mayPrint { return false }
                 if entry.word == "Task", line.text.hasWord("Task.sleep") { return false }
                 return entry.word.first == "." ? line.text.contains(entry.word) : line.text.hasWord(entry.word)
             }
-            if line.text.contains(".random(in:"), !line.text.contains("using:") {
+            if strstr(line.text, ".random(in:") != nil, !line.text.contains("using:") {
                 found.append((".random(in:) without using:", chance))
             }
             return found.map { Offence(file: page.path, line: line.number, found: $0.word, instead: $0.instead) }
@@ -247,10 +250,10 @@ enum Rules {
                 refuse(line.number, "extends Engine", "add a member to a view of `Transaction`")
             }
             guard isIn("Services", "Adapters"), importedModule(line.text) == nil else { continue }
-            for type in ["Engine", "Reaction"] where strstr(line.text, type) != nil && line.text.hasWord(type) {
+            for type in ["Engine", "Reaction"] where line.text.hasWord(type) {
                 refuse(line.number, "names \(type)", "use the `Transaction` that the core passes in")
             }
-            if strstr(line.text, "Schema") != nil, line.text.hasWord("Schema") {
+            if line.text.hasWord("Schema") {
                 refuse(line.number, "writes a schema", "declare a `JSONRecord`, from which the schema follows")
             }
         }

@@ -1,4 +1,5 @@
 import Foundation
+import Soak
 import Testing
 
 import Kit
@@ -158,16 +159,17 @@ struct SubjectTests {
         #expect(world.told(0, at: 0).count == 1 && world.told(1, at: 1).count == 1, "the second is answered with 503")
     }
 
-    @Test("reach thousands of subscriptions, also at a node that links later")
+    @Test("reach many subscriptions, also at a node that links later")
     mutating func many() {
+        let count = Soak.share(500, of: 2_500)
         world.connect(0, at: 0)
-        for number in 0..<2_500 { world.subscribe(0, "s.\(number)", as: UInt32(number), at: 0) }
+        for number in 0..<count { world.subscribe(0, "s.\(number)", as: UInt32(number), at: 0) }
         world.deliver()
         world.unlink(0, 1)
         world.link(0, 1)
-        #expect(world.metric(1, "nats_peer_interests") == 2_500)
+        #expect(world.metric(1, "nats_peer_interests") == count)
         world.connect(1, at: 1)
-        for number in [0, 1_000, 2_499] { world.publish(1, "s.\(number)", "", at: 1) }
+        for number in [0, count * 2 / 5, count - 1] { world.publish(1, "s.\(number)", "", at: 1) }
         #expect(world.told(0, at: 0).count == 3)
     }
 

@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 @testable import Graph
 @testable import Events
@@ -117,7 +118,7 @@ struct AckWaitTests {
         #expect(world.write(0, as: 10, "majority", after: far)?.status == 409)
     }
 
-    @Test("are refused beyond the limit, before they are written")
+    @Test("are refused beyond the limit, before they are written", .enabled(if: Soak.isOn))
     func bound() throws {
         var world = NodeWorld.linked(2)
         world.silent = [1]

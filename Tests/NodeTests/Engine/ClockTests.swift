@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 @testable import Graph
 @testable import Events
@@ -244,7 +245,7 @@ struct ClockTests {
         #expect(world.answers(0, to: 9).map(\.status) == [503])
     }
 
-    @Test("has limits on the number and the bytes of waiting requests")
+    @Test("has limits on the number and the bytes of waiting requests", .enabled(if: Soak.isOn))
     func bound() throws {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)

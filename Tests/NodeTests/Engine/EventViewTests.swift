@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import Soak
 import Testing
 @testable import Graph
 @testable import Events
@@ -59,7 +60,9 @@ struct EventViewTests {
         return "{" + members.shuffled(using: &dice).joined(separator: ",\n") + "}"
     }
 
-    @Test("is the same when the event is written and when it is read back", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test(
+        "is the same when the event is written and when it is read back",
+        arguments: 1...Soak.share(1, of: 4) as ClosedRange<UInt64>)
     func rendered(seed: UInt64) throws {
         var dice = Dice(seed: seed)
         for _ in 0..<1_000 {
@@ -218,7 +221,9 @@ struct PeerEntryTests {
         #expect(world.strengths(0) == ["s/p": 0.3])
     }
 
-    @Test("cannot crash the node, however their bytes are changed", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test(
+        "cannot crash the node, however their bytes are changed",
+        arguments: 1...Soak.share(1, of: 4) as ClosedRange<UInt64>)
     func mutations(seed: UInt64) {
         var dice = Dice(seed: seed)
         let samples: [(EntryKind, [UInt8])] = [

@@ -1,6 +1,7 @@
 import JSON
 import CRDT
 import Gossip
+import Soak
 import Testing
 
 @testable import Kit
@@ -48,7 +49,8 @@ struct FilterIndexTests {
     }
 
     @Test(
-        "matches a linear search, once each and in order, through additions and removals", arguments: 1...6)
+        "matches a linear search, once each and in order, through additions and removals",
+        arguments: 1...Soak.share(1, of: 6))
     func model(seed: UInt64) throws {
         var dice = Dice(seed: seed)
         var index = FilterIndex<Int>()

@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 
 @testable import Gossip
@@ -103,7 +104,8 @@ struct EventIndexTests {
 
     @Test(
         "matches a plain list through copies, growth and dropping",
-        arguments: [(1, 1 << 30), (2, 1 << 30), (3, 3 << 20), (4, 3 << 20)] as [(UInt64, Int)])
+        arguments: Soak.share([(3, 3 << 20)], of: [(1, 1 << 30), (2, 1 << 30), (3, 3 << 20), (4, 3 << 20)])
+            as [(UInt64, Int)])
     func againstList(seed: UInt64, logBytes: Int) {
         var dice = Dice(seed: seed)
         var log = ReplicatedLog(me: ReplicaID(1), retention: .init(bytes: logBytes))

@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 @testable import Events
 @testable import Graph
@@ -139,13 +140,16 @@ struct SnapshotStateTests {
         }
         #expect(world.ask(0, .get("/api/events/\(id(0))")).status == 404, "what it said is gone")
         #expect(world.strengths(0) == strengths, "and it acts once")
+        guard Soak.isOn else { return }
         // After ten minutes the id is free again.
         world.run(milliseconds: 700_000)
         world.work(300..<380, at: [0, 1])
         #expect(world.post(0, id: id(0), "reward", #"{"pattern":"p0","value":0.2}"#).status == 201)
     }
 
-    @Test("that is interrupted leaves no partial state, and another peer's completes", arguments: [20, 60, 150])
+    @Test(
+        "that is interrupted leaves no partial state, and another peer's completes",
+        arguments: Soak.share([60], of: [20, 60, 150]))
     func brokenOff(afterMs: UInt64) {
         var world = Self.old(bytesPerMs: 64)
         world.add(replication: .short(), profile: .fast)

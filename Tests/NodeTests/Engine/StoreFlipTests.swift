@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import Soak
 import Testing
 @testable import Graph
 
@@ -58,7 +59,7 @@ import Testing
         var outcomes: [String: Int] = [:]
         for var world in try Self.worlds() {
             let before = world.everything()
-            for _ in 0..<150 {
+            for _ in 0..<Soak.share(15, of: 150) {
                 var broken = world
                 let files = broken.directory.contents.keys.sorted()
                 let file = files[Int(dice.below(UInt64(files.count)))]
@@ -74,6 +75,6 @@ import Testing
                 if outcome == .refused { try broken.restart { $0.acceptsLoss = true } }
             }
         }
-        #expect((outcomes["said"] ?? 0) > 50)
+        #expect((outcomes["said"] ?? 0) > Soak.share(0, of: 50))
     }
 }

@@ -1,6 +1,7 @@
 import CRDT
 import Foundation
 import Gossip
+import Soak
 import Testing
 
 @testable import Kit
@@ -141,7 +142,7 @@ struct JSONScannerTests {
         #expect(try scan(Self.sample).get().range == 0..<Self.sample.count)
     }
 
-    @Test("agrees with Foundation on mutated texts", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test("agrees with Foundation on mutated texts", arguments: 1...Soak.share(1, of: 4) as ClosedRange<UInt64>)
     func mutations(seed: UInt64) {
         var dice = Dice(seed: seed)
         let bytes: [UInt8] = Array("{}[]\",:\\u/0123456789eE+-.tfnabdr \n".utf8) + [0x80, 0xc3, 0xa9, 0xed, 0xf0, 0x1f]

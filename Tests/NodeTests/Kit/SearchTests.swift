@@ -1,4 +1,5 @@
 import Foundation
+import Soak
 import Testing
 
 @testable import Gossip
@@ -73,7 +74,8 @@ struct SearchTests {
     }
 
     @Test(
-        "After many changes an index equals a rebuilt one, and its scores follow the formula", arguments: 1...20)
+        "After many changes an index equals a rebuilt one, and its scores follow the formula",
+        arguments: 1...Soak.share(3, of: 20))
     func likeNaive(seed: Int) {
         var dice = Dice(seed: UInt64(seed))
         let vocabulary = (0..<40).map { "w\($0)" } + ["É", "東京", "Ünï-cödé"]

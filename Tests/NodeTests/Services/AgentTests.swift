@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import Soak
 import Testing
 
 @testable import Kit
@@ -308,8 +309,8 @@ struct AgentTests {
             #expect(world.found(0, limit: 1_000) == model.keys.sorted())
             #expect(world.metric(0, "agents") == model.count)
         }
-        for round in 0..<1_500 {
-            let agent = "agent-\(dice.next() % 700)"
+        for round in 0..<Soak.share(300, of: 1_500) {
+            let agent = "agent-\(dice.next() % Soak.share(140, of: 700))"
             world.pass(milliseconds: 1)
             if dice.next() % 4 == 0, model[agent] != nil {
                 #expect(world.ask(0, .delete("/api/agents/\(agent)")).status == 204)

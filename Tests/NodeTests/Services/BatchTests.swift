@@ -1,6 +1,7 @@
 import CRDT
 import Foundation
 import Gossip
+import Soak
 import Testing
 
 @testable import Batch
@@ -252,7 +253,9 @@ struct BatchTests {
 
     // MARK: - All or nothing
 
-    @Test("is atomic at every peer after every frame, for any arrival order", arguments: 1...12 as ClosedRange<UInt64>)
+    @Test(
+        "is atomic at every peer after every frame, for any arrival order",
+        arguments: 1...Soak.share(1, of: 12) as ClosedRange<UInt64>)
     func everyOrder(seed: UInt64) {
         var dice = Dice(seed: seed)
         var world = NodeWorld(clocksAheadMs: [0, 0, 0])

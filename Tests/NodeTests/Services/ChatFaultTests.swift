@@ -1,5 +1,6 @@
 import CRDT
 import Foundation
+import Soak
 import Testing
 
 @testable import Gossip
@@ -159,7 +160,7 @@ struct ChatFaultTests {
         world.run(milliseconds: 2_000)
         Self.inChat(&world)
         for n in 0..<1_000 {
-            let padding = String(repeating: "x", count: 8_000)
+            let padding = String(repeating: "x", count: Soak.share(10, of: 8_000))
             world.speak(n % 2, n % 2 == 0 ? "a" : "b", n, #","pad":"\#(padding)""#)
             if n % 50 == 0 { world.run(milliseconds: 50) }
         }

@@ -1,5 +1,6 @@
 import CRDT
 import Foundation
+import Soak
 import Testing
 
 @testable import Gossip
@@ -116,8 +117,9 @@ struct ChatMessageTests {
         var world = Self.world(2)
         world.unlink(0, 1)
         var expected: [(time: Int, id: String, from: String, to: String?)] = []
+        let count = Soak.share(600, of: 3_000)
         var dice = Dice(seed: 5)
-        for n in 0..<3_000 {
+        for n in 0..<count {
             world.now = world.now.advanced(milliseconds: 1)
             let from = ["a", "b", "c"][Int(dice.next() % 3)]
             let isPrivate = dice.next() % 5 == 0
@@ -133,13 +135,13 @@ struct ChatMessageTests {
                 let visible = expected.filter { $0.to == nil || $0.from == agent || $0.to == agent }
                 #expect(world.said(i, as: agent, limit: 10_000) == visible.map(\.id))
                 #expect(
-                    world.said(i, as: agent, before: id(1_500), limit: 50)
-                        == visible.filter { $0.time < 1_500 }.suffix(50).map(\.id))
+                    world.said(i, as: agent, before: id(count / 2), limit: 50)
+                        == visible.filter { $0.time < count / 2 }.suffix(50).map(\.id))
                 #expect(
-                    world.said(i, as: agent, after: id(1_500), limit: 50)
-                        == visible.filter { $0.time > 1_500 }.prefix(50).map(\.id))
+                    world.said(i, as: agent, after: id(count / 2), limit: 50)
+                        == visible.filter { $0.time > count / 2 }.prefix(50).map(\.id))
                 #expect(world.unread(i, agent) == visible.count { $0.from != agent })
-                for mark in [700, 2_048, 2_999] {
+                for mark in Soak.share([140, 256, count - 1], of: [700, 2_048, count - 1]) {
                     guard let last = visible.last(where: { $0.time <= mark }) else { continue }
                     #expect(world.chats(i, .post("/api/chats/c/messages/\(last.id)/read"), by: agent).status == 200)
                     #expect(world.unread(i, agent) == visible.count { $0.from != agent && $0.time > last.time })

@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import Soak
 import Testing
 
 @testable import Kit
@@ -36,7 +37,9 @@ struct GroupTests {
 
     @Test("removes the receipts for an ended log after retention has dropped it, and keeps those for an unknown log")
     func expiredReceipts() throws {
-        var it = GroupWorld(nodes: 2, replication: .init(retention: .init(entries: 40)))
+        var replication = Replication.Settings(retention: .init(entries: 40))
+        replication.retention.memoryMs = Soak.share(25_000, of: replication.retention.memoryMs)
+        var it = GroupWorld(nodes: 2, replication: replication)
         let (ended, unknown) = (it.world.nodes[1].engine.replica, ReplicaID(0xff))
         func hasReceipts(_ log: ReplicaID, at node: Int) -> Bool {
             !it.world.nodes[node].engine.documents.fields(of: "group/g", prefix: "p/\(log)/").isEmpty
@@ -56,8 +59,8 @@ struct GroupTests {
             it.post(number, at: 0)
             it.run(20)
         }
-        // The ids of dropped events are remembered for ten minutes.
-        it.world.run(milliseconds: 700_000)
+        // The ids of dropped events are remembered for a while.
+        it.world.run(milliseconds: replication.retention.memoryMs * 7 / 6)
         it.post(101, at: 0)
         it.run(1_000)
         for node in 0..<2 {
@@ -388,7 +391,7 @@ struct GroupTests {
 struct GroupWeatherTests {
     @Test(
         "deliver every event until it is acknowledged, and twice only if a fault explains it",
-        arguments: 1...12 as ClosedRange<UInt64>)
+        arguments: 1...Soak.share(1, of: 12) as ClosedRange<UInt64>)
     func weather(seed: UInt64) {
         var dice = Dice(seed: seed)
         func draw(_ below: Int) -> Int { Int(dice.next() % UInt64(below)) }

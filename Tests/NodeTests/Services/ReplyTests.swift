@@ -1,5 +1,6 @@
 import CRDT
 import Foundation
+import Soak
 import Testing
 @testable import Events
 
@@ -119,7 +120,7 @@ struct ReplyTests {
         #expect(last.contains(#""id":"\#(id(2))""#))
     }
 
-    @Test("A limited number of requests wait, and they end in the order of their deadlines")
+    @Test("A limited number of requests wait, and they end in the order of their deadlines", .enabled(if: Soak.isOn))
     func bounds() {
         var world = NodeWorld()
         let maximum = ParkedRequests.maximumPerLabel

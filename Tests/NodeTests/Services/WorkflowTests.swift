@@ -2,6 +2,7 @@ import Access
 import CRDT
 import Gossip
 import Kit
+import Soak
 import Testing
 
 @testable import Batch
@@ -61,7 +62,7 @@ struct ExecutionTests {
 
     @Test(
         "Random workflows with random order, lost agents, failures and two coordinators match the interpreter",
-        arguments: 0..<200)
+        arguments: 0..<Soak.share(30, of: 200))
     func random(seed: UInt64) throws {
         var dice = Dice(seed: seed)
         let count = Int(dice.below(8)) + 1
@@ -244,8 +245,9 @@ struct KeptExecutionTests {
     @Test("When executions take too much memory, finished ones are removed, oldest first")
     func memory() {
         var world = NodeWorld(clocksAheadMs: [])
-        world.add(documentsBytes: 8 << 20)
-        let text = String(repeating: "x", count: 600_000)
+        let unit = Soak.share(1 << 17, of: 1 << 20)
+        world.add(documentsBytes: 8 * unit)
+        let text = String(repeating: "x", count: (600_000 * unit) >> 20)
         func run(_ id: String, _ step: String) -> Answer {
             world.ask(
                 0, .post("/api/executions?wait_ms=0"),
@@ -256,7 +258,7 @@ struct KeptExecutionTests {
             #expect(run("x\(number)", #""wait":{"for_ms":1}"#).status == 202)
             world.run(milliseconds: 20)
         }
-        #expect(world.metric(0, "executions_bytes")! <= 2 << 20 && world.metric(0, "executions_dropped_total")! > 10)
+        #expect(world.metric(0, "executions_bytes")! <= 2 * unit && world.metric(0, "executions_dropped_total")! > 10)
         let list = world.ask(0, .get("/api/executions?limit=1000"))
         #expect(list.text.contains(#""stays""#) && list.text.contains(#""x19""#) && !list.text.contains(#""x3""#))
         // Those that are under way stay, and others have to wait.

@@ -1,5 +1,6 @@
 import CRDT
 import Foundation
+import Soak
 import Testing
 @testable import Events
 
@@ -75,7 +76,11 @@ final class RunningNode {
     /// Long work goes on in the next turns.
     private func finishWork() {
         var effects = Effects()
-        for _ in 0..<100 { core.handle(.tick, RawSpan(), now: now, into: &effects) }
+        for _ in 0..<100 {
+            core.handle(.tick, RawSpan(), now: now, into: &effects)
+            let isDue = core.services.wake.map { $0 <= now } ?? false
+            guard isDue || core.engine.transfers.merge != nil || Soak.isOn else { return }
+        }
     }
 
     private static func text(_ answer: (status: UInt16, body: [UInt8])) -> String {

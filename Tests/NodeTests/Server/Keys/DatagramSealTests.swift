@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 import Transport
 
@@ -213,10 +214,11 @@ struct DatagramSealTests {
         var last: [Salt: UInt64] = [:]
         var (bytes, repeated) = ([UInt8](), 0)
         let (text, address) = ([1] as [UInt8], Ends.address(2))
+        let count = Soak.share(10_000, of: 500_000)
         for _ in 0..<2 {
             var seal = ends.seal()
-            for number in 0..<500_000 {
-                if number == 250_000 { seal.renew() }
+            for number in 0..<count {
+                if number == count / 2 { seal.renew() }
                 bytes.removeAll(keepingCapacity: true)
                 seal.seal(text.span.bytes, to: address, isAway: false, now: ends.now, into: &bytes)
                 let (salt, counter) = bytes.withUnsafeBytes {

@@ -142,10 +142,11 @@ struct ReferenceTests {
     func whole() throws {
         let document = try JSONValue(Document.openAPI.body)
         let page = String(decoding: Document.reference.body, as: UTF8.self)
+        let articles = page.components(separatedBy: "<article id=\"").dropFirst()
         for operation in operations {
             let shown = document["paths"]?[operation.template]?[operation.method.rawValue.lowercased()]
             #expect(shown?["summary"]?.string == operation.summary, "\(operation.title)")
-            #expect(page.contains("<article id=\"\(operation.operationID)\">"), "\(operation.title)")
+            #expect(articles.contains { $0.hasPrefix("\(operation.operationID)\">") }, "\(operation.title)")
         }
     }
 

@@ -1,6 +1,7 @@
 @testable import Engine
 import Glibc
 import Gossip
+import Soak
 import Testing
 import Transport
 
@@ -230,7 +231,7 @@ struct DiskWriterTests {
     @Test("After a sync that failed for lack of space, the repeated commit survives a power failure")
     func fullAtSync() {
         for call in 0..<Self.callsOfADay() {
-            for seed in 0..<20 as Range<UInt64> {
+            for seed in 0..<Soak.share(4, of: 20) as Range<UInt64> {
                 var bench = Bench(seed: seed)
                 bench.disk.faults[call] = .fails(ENOSPC)
                 var isDone = true
@@ -286,7 +287,7 @@ struct DiskWriterTests {
     )
     func powerLoss() {
         for call in 0..<Self.callsOfADay() {
-            for seed in 0..<20 as Range<UInt64> {
+            for seed in 0..<Soak.share(4, of: 20) as Range<UInt64> {
                 var bench = Bench(seed: seed)
                 bench.disk.faults[call] = .losesPower
                 Self.day(&bench) { isCommitted($1) }
@@ -364,7 +365,7 @@ struct DiskWriterTests {
         let before = trial.disk.calls
         _ = Self.save(&trial)
         for call in before...trial.disk.calls {
-            for seed in 0..<100 as Range<UInt64> {
+            for seed in 0..<Soak.share(10, of: 100) as Range<UInt64> {
                 var bench = Bench(seed: seed)
                 _ = bench.segment()
                 bench.disk.faults[call] = .losesPower

@@ -1,5 +1,6 @@
 import Glibc
 import Gossip
+import Soak
 import Testing
 
 @testable import Server
@@ -49,7 +50,8 @@ struct DurableLifeTests {
     @Test("Whenever the node dies, it has every acknowledged event once, unchanged and in order, and no other events")
     func deaths() throws {
         var (acknowledged, written, starts, lossesOfPower, full) = (0, 0, 0, 0, 0)
-        for seed in 0..<50 as Range<UInt64> {
+        let seeds = Soak.share(10, of: 50)
+        for seed in 0..<UInt64(seeds) {
             let life = try Self.live(seed: seed, steps: 120, deaths: 8, longest: 9_000)
             acknowledged += life.acknowledged.count
             written += life.count
@@ -57,18 +59,21 @@ struct DurableLifeTests {
             lossesOfPower += life.lossesOfPower
             full += life.timesFull
         }
-        #expect(acknowledged > 500 && acknowledged < written, "both fates are met: \(acknowledged) of \(written)")
-        #expect(starts > 300 && lossesOfPower > 50 && full > 5, "\(starts), \(lossesOfPower), \(full)")
+        #expect(
+            acknowledged > 10 * seeds && acknowledged < written, "both fates are met: \(acknowledged) of \(written)")
+        #expect(
+            starts > 6 * seeds && lossesOfPower > seeds && full > seeds / 10, "\(starts), \(lossesOfPower), \(full)")
     }
 
     @Test("The same holds over many segments and snapshots")
     func longLives() throws {
         var (snapshots, lossesOfPower) = (0, 0)
-        for seed in 0..<6 as Range<UInt64> {
+        let seeds: UInt64 = Soak.share(1, of: 6)
+        for seed in 0..<seeds as Range<UInt64> {
             let life = try Self.live(seed: seed, steps: 1_200, deaths: 5, longest: 60_000)
             snapshots += life.snapshots
             lossesOfPower += life.lossesOfPower
         }
-        #expect(snapshots > 6 && lossesOfPower > 2, "\(snapshots), \(lossesOfPower)")
+        #expect(snapshots > seeds && lossesOfPower > seeds / 3, "\(snapshots), \(lossesOfPower)")
     }
 }
