@@ -222,7 +222,7 @@ extension Cluster {
             client.advice = nodes.indices.filter { addresses.contains("http://10.0.0.\($0 + 1):5000") }
         case .overrun(let cursor): if let cursor { keep(cursor, client) }
         case .error(let text):
-            guard text.contains("this node is reading what its peers have") else {
+            guard text.contains(#""code":"catching_up""#) else {
                 return fail("a well-behaved client gets no error", text)
             }
             drop(client)

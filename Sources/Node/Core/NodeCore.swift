@@ -324,7 +324,7 @@ package struct NodeCore: ~Copyable, Sendable {
         for (id, body) in items {
             guard !engine.meter.isOver(slice) else {
                 let message = "the posts before this one took a whole turn of the node; send it again"
-                engine.refuse(id, NodeError(status: 503, message: message, retrySeconds: 1), &reaction)
+                engine.refuse(id, NodeError(.unavailable, message, retrySeconds: 1), &reaction)
                 continue
             }
             answer(id, request, traits, claim, .local, unmet, .new, bytes.extracting(body), &reaction)
@@ -418,7 +418,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 let decision = try Decision(handler(&self, request, body, &reaction))
                 reaction.reply(call.request ?? RequestID(.max), decision.head) { $0 += decision.body }
             case .exchange, .server:
-                throw NodeError(status: 501, message: "\(request.description.shown) is served over HTTP alone")
+                throw NodeError(.notImplemented, "\(request.description.shown) is served over HTTP alone")
             }
         }
     }
@@ -447,10 +447,7 @@ package struct NodeCore: ~Copyable, Sendable {
             }
         } catch {
             engine.counters.refused += 1
-            engine.send("error", to: session, ref: ref, &reaction) { out in
-                out.append(constant: ",\"message\":")
-                out.append(json: error.message)
-            }
+            engine.send("error", to: session, ref: ref, &reaction) { error.appendFields(to: &$0) }
         }
     }
 

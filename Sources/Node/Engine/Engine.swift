@@ -473,8 +473,9 @@ package struct Engine: ~Copyable, Sendable {
         counters.refused += 1
         let start = reaction.bytes.count
         reaction.bytes.append(constant: "retry: 1000\nevent: unavailable\ndata: ")
-        reaction.bytes += JSONValue.object([("type", .string("unavailable")), ("message", .string(error.message))])
-            .encoded()
+        reaction.bytes.append(constant: "{\"type\":\"unavailable\"")
+        error.appendFields(to: &reaction.bytes)
+        reaction.bytes.append(UInt8(ascii: "}"))
         EventFrame.escapeSeparators(from: start, into: &reaction.bytes)
         reaction.bytes.append(constant: "\n\n")
         let session = SessionID(id.rawValue)
@@ -492,9 +493,9 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Throws if the node is leaving, removed, locked out or merging a snapshot, or if its disk cannot take writes.
     package func checkWritable() throws(NodeError) {
-        guard !isLeaving else { throw NodeError(status: 503, message: HealthProblem.leaving.reason) }
-        guard !isRemoved else { throw NodeError(status: 503, message: HealthProblem.removed.reason) }
-        guard !cluster.isLockedOut else { throw NodeError(status: 503, message: HealthProblem.lockedOut.reason) }
+        guard !isLeaving else { throw NodeError(.unavailable, HealthProblem.leaving.reason) }
+        guard !isRemoved else { throw NodeError(.unavailable, HealthProblem.removed.reason) }
+        guard !cluster.isLockedOut else { throw NodeError(.unavailable, HealthProblem.lockedOut.reason) }
         guard transfers.merge == nil, recovering == nil else { throw .catchingUp }
         try checkDisk()
     }

@@ -26,10 +26,10 @@ package struct GatewayConfiguration: JSONRecord {
 
         mutating func validate() throws(NodeError) {
             guard let url = url ?? (kind == .anthropic ? "https://api.anthropic.com/v1" : nil) else {
-                throw .invalid("url: required, for example http://127.0.0.1:11434/v1")
+                throw .invalid(field: "url", "required, for example http://127.0.0.1:11434/v1")
             }
             guard let parts = NodeURL.split(url), url.hasPrefix("http") else {
-                throw .invalid("url: \(url): expected http:// or https:// and a host")
+                throw .invalid(field: "url", "\(url): expected http:// or https:// and a host")
             }
             (node, path) = parts
             if path.hasSuffix("/") { path.removeLast() }
@@ -96,7 +96,7 @@ package struct GatewayConfiguration: JSONRecord {
 
     package mutating func validate() throws(NodeError) {
         guard let first = declaredProviders.first else {
-            throw .invalid("providers: required, for example \(Self.example)")
+            throw .invalid(field: "providers", "required, for example \(Self.example)")
         }
         guard let declaredModels else { return models["*"] = [Route(provider: first.key.text, model: "*")] }
         for (name, choices) in declaredModels {
@@ -108,7 +108,8 @@ package struct GatewayConfiguration: JSONRecord {
             models[name.text] = try texts.map { (text) throws(NodeError) in
                 let parts = text.split(separator: "/", maxSplits: 1).map { String($0) }
                 guard parts.count == 2, declaredProviders.contains(where: { $0.key == Name(parts[0]) }) else {
-                    throw .invalid("models.\(name): \(text): expected PROVIDER/MODEL with one of the providers above")
+                    throw .invalid(
+                        field: "models.\(name)", "\(text): expected PROVIDER/MODEL with one of the providers above")
                 }
                 return Route(provider: parts[0], model: parts[1])
             }

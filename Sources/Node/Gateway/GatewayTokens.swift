@@ -27,7 +27,7 @@ final class GatewayTokens: Sendable {
         // SDKs insist on some key, so on this machine a key that is no token counts as none.
         let isToken = !isLocal || proof.hasPrefix("hyt_") || proof.hasPrefix("eyJ")
         guard isLocal || !proof.isEmpty else {
-            throw NodeError(status: 401, message: "a token of the cluster is needed: Authorization: Bearer hyt_…")
+            throw NodeError(.unauthenticated, "a token of the cluster is needed: Authorization: Bearer hyt_…")
         }
         let isSecret = !secret.isEmpty && secret.equalsInConstantTime(proof.utf8)
         let agent = isLocal && isSecret ? claimed : try verify(isToken ? proof : "", as: claimed)
@@ -42,13 +42,14 @@ final class GatewayTokens: Sendable {
             me = try AnyNode(nodes: nodes, patienceMs: 3_000, token: token).ask("GET", "/api/access/me", as: claimed)
         } catch {
             guard case .refused(let status, let message) = error, status < 500 else {
-                throw NodeError(status: 503, message: "no node can verify the API key: \(error)")
+                throw NodeError(.unavailable, "no node can verify the API key: \(error)")
             }
-            throw NodeError(status: status == 403 ? 403 : 401, message: "the cluster refuses the API key: \(message)")
+            throw NodeError(
+                status == 403 ? .forbidden : .unauthenticated, "the cluster refuses the API key: \(message)")
         }
         let isOperator = me["grants"] == .texts(["everything"])
         guard let agent = me["agent_id"]?.string ?? (isOperator ? me["subject"]?.string ?? "" : nil) else {
-            throw NodeError(status: 403, message: "the API key stands for no agent; use an agent's token or hypha:NAME")
+            throw NodeError(.forbidden, "the API key stands for no agent; use an agent's token or hypha:NAME")
         }
         known.withLock { known in
             if known.count > 10_000 { known = [:] }

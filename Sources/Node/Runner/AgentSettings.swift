@@ -60,7 +60,8 @@ struct SettingsComment: JSONRecord {
         // Outside a comment, a line without any setting is code, such as `hypha: Hypha`.
         let isComment = line[..<mark.lowerBound].contains { commentMarks.contains($0) }
         if let strayWord, isComment || !found.isEmpty {
-            throw .invalid("\(strayWord): expected KEY=VALUE; the keys are \(fieldNames.joined(separator: ", "))")
+            throw .invalid(
+                field: "\(strayWord)", "expected KEY=VALUE; the keys are \(fieldNames.joined(separator: ", "))")
         }
         return found
     }
@@ -95,7 +96,9 @@ struct MCPServerFile: JSONRecord {
     ]
 
     func validate() throws(NodeError) {
-        if command.isEmpty { throw .invalid("command: required, the program that speaks MCP on its standard input") }
+        if command.isEmpty {
+            throw .invalid(field: "command", "required, the program that speaks MCP on its standard input")
+        }
     }
 }
 
@@ -145,6 +148,8 @@ struct AgentCardFile: JSONRecord {
 
     mutating func validate() throws(NodeError) {
         url = interfaces.first?.url ?? url
-        if url.isEmpty { throw .invalid("url: required, where the agent answers, as in the card that it publishes") }
+        if url.isEmpty {
+            throw .invalid(field: "url", "required, where the agent answers, as in the card that it publishes")
+        }
     }
 }

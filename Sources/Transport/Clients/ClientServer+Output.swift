@@ -61,22 +61,25 @@ extension ClientServer {
         connection.requestedAt = loop.now
         connection.isHead = false
         connection.closesAfterAnswer = true
-        let text = "{\"message\":\"\(refusal.message)\"}"
-        var text8 = text
-        text8.withUTF8 { answer(connection.id, status: refusal.status, body: UnsafeRawBufferPointer($0).bytes) }
+        refuse(connection, refusal.status, refusal.message)
     }
 
-    /// Refuses an upgrade or a stream, and keeps the connection.
-    private func refuse(
+    /// Responds with an error in the form of the node's own: a code and a message.
+    @discardableResult private func refuse(
         _ connection: ClientConnection, _ status: UInt16, _ message: StaticString, _ headers: StaticString = ""
     ) -> Bool {
-        var text = "{\"message\":\"\(message)\"}"
+        var text = "{\"code\":\"\(Self.errorCodes[status] ?? "invalid_request")\",\"message\":\"\(message)\"}"
         let lines = UnsafeRawBufferPointer(start: headers.utf8Start, count: headers.utf8CodeUnitCount)
         text.withUTF8 {
             answer(connection.id, status: status, headers: lines.bytes, body: UnsafeRawBufferPointer($0).bytes)
         }
         return false
     }
+
+    private static let errorCodes: [UInt16: String] = [
+        408: "request_timeout", 413: "too_large", 417: "expectation_failed", 426: "upgrade_required",
+        431: "headers_too_large", 501: "not_implemented", 503: "unavailable", 505: "unsupported_version",
+    ]
 
     private static let shuttingDown: StaticString = "this node is shutting down; connect to another one"
 

@@ -62,7 +62,7 @@ struct RecordTests {
     func stored() throws {
         #expect(try order(#"{"id":"a","later":1,"least":11}"#, .stored).limits.least == 11)
         let error = #expect(throws: NodeError.self) { try Order.jsonType.read(stored: Array("[]".utf8), at: "terms") }
-        #expect(error?.isUnreadableValue == true)
+        #expect(error?.code == .unreadableValue)
     }
 
     @Test("Parameters are read from their text, and the body cannot override them")

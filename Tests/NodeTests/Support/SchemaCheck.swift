@@ -10,7 +10,7 @@ extension Request {
         let declared = operation.allStatuses.filter { $0.code == status }
         guard !declared.isEmpty || status >= 400 else { return "the status \(status) is not declared" }
         guard declared.allSatisfy({ $0.mediaType == "application/json" }) else { return nil }
-        guard let schema = declared.isEmpty ? ErrorBody.jsonType.schema(.response) : declared[0].schema else {
+        guard let schema = declared.isEmpty ? NodeError.jsonType.schema(.response) : declared[0].schema else {
             return body.isEmpty ? nil : "the status \(status) has a body"
         }
         guard let json = try? JSONValue(body) else { return "the body is not JSON" }

@@ -55,8 +55,8 @@ extension Aethermind {
         let isNew = !tx.documents.exists(document)
         guard !isNew || tx.keys(of: .prompt).count < maximumPrompts else {
             throw NodeError(
-                status: 507,
-                message: "there are \(maximumPrompts) agents made of prompts, which is the most; delete some")
+                .limitReached,
+                "there are \(maximumPrompts) agents made of prompts, which is the most; delete some")
         }
         let stamp = try tx.putOrCreate(document, [Prompt.stored.set(agent.settings)])
         return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), RunnableAgent(agent.name, workflows, tx))

@@ -75,7 +75,7 @@ package struct Aethermind: Service {
             rawBody: JSONValue.self
         ) { (_, _: NoInput, _, tx) -> Response<Redirect> in
             guard let url = try tx.with(Workflows.self, { $0.gatewayURL($1) }) else {
-                throw NodeError(status: 503, message: "no gateway to models is connected; start one with hypha llm")
+                throw NodeError(.unavailable, "no gateway to models is connected; start one with hypha llm")
             }
             return .with(Reply(status: 307), Redirect(location: "\(url)/v1/\(name)"))
         }.with {

@@ -18,7 +18,7 @@ extension Dispatcher {
         let attachment = coordinator.attachment?.encoded() ?? []
         guard attachment.count <= ForwardFrame.maximumBodyBytes else {
             throw NodeError(
-                status: 413, message: "the data for \(coordinator.subject) is too large to pass to its coordinator")
+                .tooLarge, "the data for \(coordinator.subject) is too large to pass to its coordinator")
         }
         let inputBytes = 12 * Meter.steps(toParse: body)
         guard forwarded.hasRoom(for: body.byteCount + inputBytes + attachment.count, label: job.label) else {

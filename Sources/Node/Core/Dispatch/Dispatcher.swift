@@ -111,7 +111,7 @@ struct Dispatcher: Sendable {
         switch outcome {
         case .reply(let head, let body): return Decision(head, body: body)
         case .sent: return nil
-        case .proposed: throw NodeError(status: 500, message: "a route without a coordinator has made a proposal")
+        case .proposed: throw NodeError(.internalError, "a route without a coordinator has made a proposal")
         case .restart:
             // The pause keeps two nodes that disagree from exchanging frames at full speed.
             let due = reaction.now.advanced(milliseconds: 20)
@@ -301,7 +301,7 @@ extension Decision {
         case .proposed(let proposal, let stamp):
             self.init(Reply(status: 202, stamp: stamp), body: proposal.encoded(), isProposal: true)
         case .wait, .sent, .restart:
-            throw NodeError(status: 500, message: "a handler at a coordinator must respond or make a proposal")
+            throw NodeError(.internalError, "a handler at a coordinator must respond or make a proposal")
         }
     }
 }

@@ -89,14 +89,14 @@ package final class Router: Sendable {
         }
         var path: Substring { ("/" + segments.joined(separator: "/")).prefix(128) }
         guard let (candidates, values) = tree.find(segments) else {
-            throw Request.Unroutable(error: .notFound("no route \(path); see /docs for the API"))
+            throw Request.Unroutable(error: NodeError(.unknownRoute, "no route \(path); see /docs for the API"))
         }
         let wanted = method == "HEAD" ? Method.get : Method(rawValue: method)
         guard let endpoint = candidates.first(where: { $0.operation.method == wanted }) else {
             let methods = Method.allCases.filter { method in candidates.contains { $0.operation.method == method } }
             let allow = (methods.map { $0 == .get ? "GET, HEAD" : $0.rawValue } + ["OPTIONS"]).joined(separator: ", ")
             throw Request.Unroutable(
-                error: NodeError(status: 405, message: "\(method.prefix(32)) is not served at \(path); use \(allow)"),
+                error: NodeError(.methodNotAllowed, "\(method.prefix(32)) is not served at \(path); use \(allow)"),
                 dialect: candidates[0].operation.tag.dialect, allow: allow)
         }
         let operation = endpoint.operation
@@ -110,8 +110,9 @@ package final class Router: Sendable {
             if !operation.takesConditions, let name = ["If-Match", "If-None-Match"].first(where: { header($0) != nil })
             {
                 throw NodeError(
-                    status: 501,
-                    message: "\(name.lowercased()): conditions work on the keys of shared context alone; leave it out")
+                    .notImplemented,
+                    "\(name.lowercased()): conditions work on the keys of shared context alone; leave it out",
+                    field: name)
             }
         } catch {
             throw Request.Unroutable(error: error, dialect: operation.tag.dialect)
@@ -125,7 +126,7 @@ package final class Router: Sendable {
         }
         let part = isInQuery ? "query" : "path"
         let message = "the \(part) is not valid percent-encoded UTF-8, or has too many combining marks"
-        throw Request.Unroutable(error: NodeError(status: 400, message: message))
+        throw Request.Unroutable(error: NodeError(.invalidRequest, message))
     }
 
     /// Refuses query parameters that the route does not know, so that a misspelt one is not ignored.
@@ -138,7 +139,8 @@ package final class Router: Sendable {
             let list = known.map(\.name).joined(separator: ", ")
             throw .badQuery(
                 unknown.shown,
-                "unknown parameter; \(known.isEmpty ? "this route takes none" : "the known ones are \(list)")")
+                "unknown parameter; \(known.isEmpty ? "this route takes none" : "the known ones are \(list)")",
+                code: .unknownField)
         }
         if let twice = repeated.first(where: { name in !known.contains { $0.name == name && $0.isList } }) {
             throw .badQuery(twice, "appears twice; send one value")

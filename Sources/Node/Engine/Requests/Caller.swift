@@ -115,16 +115,16 @@ extension Caller {
         guard let agent else {
             guard may(.act, .agent, said) else {
                 throw NodeError(
-                    status: isProven ? 403 : 401,
-                    message: "\(field) is \(said.shown), and \(rights.subject.prefix(64)) lacks the grant "
+                    isProven ? .forbidden : .unauthenticated,
+                    "\(field) is \(said.shown), and \(rights.subject.prefix(64)) lacks the grant "
                         + "`act agent \(said.shown)`; an operator can give it")
             }
             return said
         }
         guard said == agent else {
             throw NodeError(
-                status: 403,
-                message: isOperator
+                .forbidden,
+                isOperator
                     ? "\(field) is \(said.shown), but the request comes from \(agent.shown) (Hypha-Agent); leave one of "
                         + "them out"
                     : "\(field) is \(said.shown), but the request comes from \(agent.shown); name the other one in "

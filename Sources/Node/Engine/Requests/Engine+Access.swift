@@ -31,8 +31,8 @@ extension Engine {
         where grant.isDenial && grant.verb == verb && grant.kind == kind {
             if let name, !grant.pattern.matches(JSONText.canonical(name).span.bytes) { continue }
             throw NodeError(
-                status: 403,
-                message: "\(currentRequest.caller.rights.subject.shown) has the grant `\(grant)`, which forbids this")
+                .forbidden,
+                "\(currentRequest.caller.rights.subject.shown) has the grant `\(grant)`, which forbids this")
         }
     }
 
@@ -40,8 +40,8 @@ extension Engine {
     package func checkIsKnown() throws(NodeError) {
         guard currentRequest.caller.grants?.all.isEmpty ?? false else { return }
         throw NodeError(
-            status: currentRequest.caller.isProven ? 403 : 401,
-            message: !currentRequest.caller.isProven
+            currentRequest.caller.isProven ? .forbidden : .unauthenticated,
+            !currentRequest.caller.isProven
                 ? "this node answers nobody who does not prove who it is; send a token as Authorization: Bearer "
                     + "(`hypha token create` makes one)"
                 : "\(currentRequest.caller.rights.subject.shown) has no grants; an operator can give it some: hypha role set"
@@ -69,14 +69,13 @@ extension Engine {
         let name = currentRequest.caller.rights.subject
         guard currentRequest.caller.isProven else {
             return NodeError(
-                status: 401,
-                message:
-                    "this needs the grant `\(grant)`, and the request proves nothing about who sends it; send a token as "
+                .unauthenticated,
+                "this needs the grant `\(grant)`, and the request proves nothing about who sends it; send a token as "
                     + "Authorization: Bearer (`hypha token create` makes one)")
         }
         return NodeError(
-            status: 403,
-            message: "\(name.shown) lacks the grant `\(grant)`; an operator can give it: hypha token create --can")
+            .forbidden,
+            "\(name.shown) lacks the grant `\(grant)`; an operator can give it: hypha token create --can")
     }
 
     /// Changes the rights of a session. Returns false if the session has to end instead: a queue group selects the
@@ -190,9 +189,8 @@ extension Engine {
 extension NodeError {
     fileprivate static var needsKey: NodeError {
         NodeError(
-            status: 401,
-            message:
-                "only the operator may do this, and the request has no token: use `hypha` with --data DIR beside a node, or "
+            .unauthenticated,
+            "only the operator may do this, and the request has no token: use `hypha` with --data DIR beside a node, or "
                 + "send what `hypha key show --token` prints as Authorization: Bearer")
     }
 }

@@ -44,9 +44,8 @@ extension Engine {
         guard acks.hasRoom else {
             counters.ackRefused += 1
             throw NodeError(
-                status: 503,
-                message:
-                    "\(acks.count) writes wait for other nodes here already, and nothing was written; retry later, "
+                .unavailable,
+                "\(acks.count) writes wait for other nodes here already, and nothing was written; retry later, "
                     + "at another node, or without an ack level")
         }
         return goal
@@ -230,6 +229,7 @@ extension Engine {
             reply.ack = goal.reached(have.count)
             Self.give(id, reply, tokens: waiter.tokens, &reaction) { bytes in
                 var out = JSONObjectWriter(&bytes)
+                out.add("code", ErrorCode.ackTimeout.rawValue, into: &bytes)
                 out.add("message", message, into: &bytes)
                 out.add("reached", have.count, into: &bytes)
                 out.add("needed", goal.needed, into: &bytes)
@@ -253,8 +253,8 @@ extension Engine {
             send("error", to: session, ref: ref, &reaction) { out in
                 out.append(constant: ",\"id\":\"")
                 event.write(into: &out)
-                out.append(constant: "\",\"message\":")
-                out.append(json: message)
+                out.append(UInt8(ascii: "\""))
+                NodeError(.ackTimeout, message).appendFields(to: &out)
             }
         }
     }

@@ -101,8 +101,8 @@ extension Engine {
         }
         counters.clockRefused += 1
         let error = NodeError(
-            status: 503,
-            message: "\(waits.count) requests wait for their Hypha-Clock here already; retry later or at another node")
+            .unavailable,
+            "\(waits.count) requests wait for their Hypha-Clock here already; retry later or at another node")
         refuse(id, error, &reaction)
         return .refused
     }
@@ -165,9 +165,8 @@ extension Engine {
         let shown = behind.entries.prefix(3).map(\.description).joined(separator: ", ")
         let more = behind.entries.count > 3 ? " and \(behind.entries.count - 3) more" : ""
         return NodeError(
-            status: 503,
-            message:
-                "this node has not read what Hypha-Clock names within \(settings.clockWaitMs) ms (log \(shown)\(more)); "
+            .clockNotReached,
+            "this node has not read what Hypha-Clock names within \(settings.clockWaitMs) ms (log \(shown)\(more)); "
                 + "retry, ask the node that took the write, or send the request without the header to read what is here"
         )
     }

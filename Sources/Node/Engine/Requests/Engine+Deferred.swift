@@ -59,7 +59,7 @@ extension Engine {
 
     /// Counts an error that a client receives if it is about an unreadable stored value.
     package mutating func noteIfUnreadable(_ error: NodeError) {
-        if error.isUnreadableValue { counters.unreadableValues += 1 }
+        if error.code == .unreadableValue { counters.unreadableValues += 1 }
     }
 
     /// Sends the body of an error response to a client on `/ws`, as a message of the type `error`.

@@ -136,9 +136,8 @@ extension Engine {
         guard !isCatchingUp else { throw .catchingUp }
         guard journal?.hasRoom == false, cluster.replication.isBehindPeer else { return }
         throw NodeError(
-            status: 503,
-            message:
-                "the disk of this node is full, so it cannot apply the writes of its peers; free some space there, or "
+            .unavailable,
+            "the disk of this node is full, so it cannot apply the writes of its peers; free some space there, or "
                 + "ask another node")
     }
 

@@ -158,14 +158,13 @@ extension Engine {
         guard settings.isDurable, journal?.takesMore == false, let journal else { return }
         if !journal.hasRoom {
             throw NodeError(
-                status: 507,
-                message:
-                    "the disk of this node is full, so it is read-only; free some space there, or send the request "
+                .diskFull,
+                "the disk of this node is full, so it is read-only; free some space there, or send the request "
                     + "to another node")
         }
         throw NodeError(
-            status: 503,
-            message: "\(journal.unsyncedBytes) bytes wait for the disk of this node, which does not keep up; send the "
+            .unavailable,
+            "\(journal.unsyncedBytes) bytes wait for the disk of this node, which does not keep up; send the "
                 + "request to another node, or here again in a moment")
     }
 

@@ -60,8 +60,8 @@ extension Engine {
         if case .seen(let seen) = cursor {
             guard sessions[session]?.filters?.isEmpty ?? true else {
                 throw NodeError(
-                    status: 409,
-                    message: "a cursor says how far the whole connection has read, and this one has subscriptions "
+                    .conflict,
+                    "a cursor says how far the whole connection has read, and this one has subscriptions "
                         + "already; give all filters at once as \"filters\", unsubscribe first, or use another connection"
                 )
             }
@@ -89,8 +89,8 @@ extension Engine {
     func checkMayListen(_ filters: [Filter], _ agent: Name?) throws(NodeError) {
         guard agent == nil, filters.contains(where: { $0.kind == .chat }) else { return }
         throw NodeError(
-            status: 403,
-            message: "messages in chats are shown to their members: say who you are first, with ?agent=NAME or "
+            .forbidden,
+            "messages in chats are shown to their members: say who you are first, with ?agent=NAME or "
                 + "{\"type\":\"identify\",\"agent_id\":\"NAME\"}")
     }
 

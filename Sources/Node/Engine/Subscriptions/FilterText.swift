@@ -49,8 +49,8 @@ extension Filter {
             throw .invalid(error, in: bytes)
         }
         if let unknown {
-            throw .invalid(
-                "filter.\(unknown.prefix(64)): unknown; a filter has scope or topic, types, agents and payload")
+            throw NodeError.unknown(field: unknown, known: ["scope", "topic", "types", "agents", "payload"]).located(
+                at: "filter")
         }
         func text(_ value: JSONScanner.Value?, _ field: StaticString) throws(NodeError) -> [UInt8]? {
             guard let value else { return nil }

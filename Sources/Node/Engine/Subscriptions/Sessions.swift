@@ -181,8 +181,8 @@ package struct Sessions: Sendable {
         let filters = (sessions[id]?.filters ?? []).union(wanted)
         guard filters.count <= Self.maximumFilters else {
             throw NodeError(
-                status: 400,
-                message: "more than \(Self.maximumFilters) subscriptions on one connection; use wider patterns")
+                .invalidRequest,
+                "more than \(Self.maximumFilters) subscriptions on one connection; use wider patterns")
         }
         guard filters.reduce(0, { $0 + ($1.address?.segments.count ?? 0) }) <= Self.maximumSegments else {
             throw .invalid(

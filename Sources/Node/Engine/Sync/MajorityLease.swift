@@ -15,9 +15,8 @@ package struct Majority: Equatable, Sendable {
     package func check(_ what: String) throws(NodeError) {
         guard reachable >= needed else {
             throw NodeError(
-                status: 503,
-                message:
-                    "\(what) is strict: this side reaches \(reachable) \(reachable == 1 ? "node" : "nodes") and needs "
+                .noMajority,
+                "\(what) is strict: this side reaches \(reachable) \(reachable == 1 ? "node" : "nodes") and needs "
                     + "\(needed); ask a node of the larger side, or wait until the cluster has healed")
         }
     }

@@ -61,8 +61,7 @@ package struct AgentDirectory: ~Copyable, EngineView {
             try engine.check(.write, .cluster, "gateway")
         } catch {
             throw NodeError(
-                status: error.status,
-                message: "an agent with the capability \(Self.gatewaySkill) is a model gateway: \(error.message)")
+                error.code, "an agent with the capability \(Self.gatewaySkill) is a model gateway: \(error.message)")
         }
     }
 

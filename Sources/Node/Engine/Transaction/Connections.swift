@@ -49,7 +49,7 @@ package struct Connections: ~Copyable, EngineView {
     /// Refuses new streams while the node leaves. `openStream` does so too; this is for a handler that writes first.
     package func checkOpen() throws(NodeError) {
         guard case .staying = engine.departure else {
-            throw NodeError(status: 503, message: "this node is leaving the cluster; connect to another node")
+            throw NodeError(.unavailable, "this node is leaving the cluster; connect to another node")
         }
     }
 

@@ -41,7 +41,7 @@ package struct Transaction: ~Copyable {
 
     /// Logs an error that no client receives, and counts it if it is about an unreadable stored value.
     package func report(_ error: NodeError, while activity: @autoclosure () -> String) {
-        if error.isUnreadableValue { engine.counters.unreadableValues += 1 }
+        if error.code == .unreadableValue { engine.counters.unreadableValues += 1 }
         reaction.log(.warning, "\(activity()): \(error.message)")
     }
 
@@ -148,7 +148,7 @@ package struct Transaction: ~Copyable {
         id: UUID? = nil, subject: Name? = nil, _ data: some JSONRepresentable
     ) throws(NodeError) {
         guard case .object(let fields) = data as? JSONValue ?? data.json else {
-            throw NodeError(status: 500, message: "the data of the event \(type) is not an object")
+            throw NodeError(.internalError, "the data of the event \(type) is not an object")
         }
         try engine.publish(
             topic: topic, type, source: source.text, correlation: correlation?.text, replies: replies, id: id,

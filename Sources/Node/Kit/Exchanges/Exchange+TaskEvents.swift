@@ -25,7 +25,7 @@ extension ExchangeStep {
             guard steps <= maximumCollected else {
                 let message =
                     "the output of task \(id) is too long for one message; read GET /api/tasks/ID/events page by page"
-                return then(APIResponse(status: 413, body: ["message": .string(message)], atMs: answer.atMs))
+                return then(APIResponse(status: 413, body: NodeError(.tooLarge, message).json, atMs: answer.atMs))
             }
             return .events(ofTask: id, after: cursor.string, where: isWanted, collected: (events, steps), then: then)
         }

@@ -137,7 +137,7 @@ extension JSONRecord {
             try fields[rest.field].parts[rest.part].read?(.object(others), strictness, &self)
         } else if strictness == .strict, let unknown = others.first {
             if Self.computedFields.contains(unknown.key) {
-                throw .invalid("\(unknown.key): is set by the node; leave it out")
+                throw .invalid(field: "\(unknown.key)", "is set by the node; leave it out")
             }
             throw .unknown(field: unknown.key, known: fields.flatMap(\.parts).filter(\.isRead).map(\.name) + ignored)
         }
@@ -145,7 +145,7 @@ extension JSONRecord {
             fields[$0].parts[$1].isRequired && fields[$0].parts[$1].isRead && !set.contains(PartIndex($0, $1))
         }
         if let part = missing.map({ fields[$0.field].parts[$0.part] }) {
-            throw .invalid("\(part.name): required, \(part.expected)")
+            throw .invalid(field: part.name, "required, \(part.expected)")
         }
     }
 

@@ -65,7 +65,7 @@ package final class Meter: @unchecked Sendable {
         let left = Self.stepsPerUnit - (total - unitStart)
         guard steps <= left, bytes / Self.bytesPerStep <= left - steps else {
             throw NodeError(
-                status: 422, message: "\(work()) takes more work than one request may use; send or request less data")
+                .tooMuchWork, "\(work()) takes more work than one request may use; send or request less data")
         }
         charge(steps: steps, bytes: bytes)
     }

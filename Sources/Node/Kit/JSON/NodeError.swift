@@ -1,39 +1,64 @@
-/// The error for a refused request: an HTTP status and an actionable message.
+/// The error for a refused request: a stable code, a message that says what to do next, and the field at fault.
 public struct NodeError: Error, Equatable, Sendable {
-    package let status: UInt16
+    package let code: ErrorCode
     package let message: String
-
+    /// The name of a parameter or header, or the path of a field in the body, such as `steps[2].id`.
+    package let field: String?
     /// The seconds to wait before a retry, for the header `Retry-After`.
     package let retrySeconds: Int?
 
-    package init(status: UInt16, message: String, retrySeconds: Int? = nil) {
-        (self.status, self.message, self.retrySeconds) = (status, message, retrySeconds)
+    package init(_ code: ErrorCode, _ message: String, field: String? = nil, retrySeconds: Int? = nil) {
+        (self.code, self.message, self.field, self.retrySeconds) = (code, message, field, retrySeconds)
     }
 
-    /// The body or one of its fields is invalid.
+    /// The error that a closure has thrown. Swift does not infer the error type of a closure.
+    package init(_ error: any Error) { self = error as? NodeError ?? NodeError(.internalError, "\(error)") }
+
+    package var status: UInt16 { code.status }
+
+    /// Appends the JSON fields to an unfinished object that has a field already.
+    package func appendFields(to out: inout [UInt8]) { out += [UInt8(ascii: ",")] + encoded().dropFirst().dropLast() }
+
+    /// The message without the prefix of validation errors.
+    package var problem: String { message.dropping(prefix: Self.validationPrefix) ?? message }
+
+    /// The same error, with the path of the field or element that contains the value at fault.
+    package func located(at location: String) -> NodeError {
+        let separator = field == nil ? ": " : problem.hasPrefix("[") ? "" : "."
+        let prefix = message.hasPrefix(Self.validationPrefix) ? Self.validationPrefix : ""
+        return NodeError(
+            code, prefix + location + separator + problem, field: location + (field.map { separator + $0 } ?? ""))
+    }
+}
+
+extension NodeError: JSONView {
+    package static let schemaName: String? = "Error"
+    package static let fields: [JSONField<Self>] = [
+        .computed("code", \.code, .choice, "The kind of error. It is stable, so programs can rely on it."),
+        .computed("message", \.message, .text, "The problem, and what to do about it. The wording may change."),
+        .computed("field", \.field, .optional(.text), "The field, parameter or header at fault.").omittingNull,
+    ]
+}
+
+// MARK: - Invalid input
+
+extension NodeError {
+    private static let validationPrefix = "Validation error: "
+
+    /// The request is invalid as a whole, or a value whose reader does not know its field.
     @usableFromInline package static func invalid(_ message: String) -> NodeError {
-        NodeError(status: 400, message: "Validation error: \(message)")
+        NodeError(.invalidRequest, validationPrefix + message)
     }
-    /// A field of a JSON body is invalid.
-    package static func invalid(field: StaticString, _ message: String) -> NodeError {
-        .invalid("\(field): \(message)")
-    }
-    /// A query parameter is invalid.
-    package static func badQuery(_ name: String, _ message: String) -> NodeError {
-        NodeError(status: 400, message: "Validation error: query parameter \(name): \(message)")
-    }
-    /// The resource does not exist on this node.
-    package static func notFound(_ message: String) -> NodeError { NodeError(status: 404, message: message) }
-    /// The request conflicts with the current state.
-    package static func conflict(_ message: String) -> NodeError { NodeError(status: 409, message: message) }
 
-    /// This node has not caught up with its peers.
-    package static var catchingUp: NodeError {
-        NodeError(
-            status: 503, message: "this node is reading what its peers have; ask another node, or again in a moment")
+    /// A field of the body or a header is invalid.
+    package static func invalid(field: some CustomStringConvertible, _ message: String) -> NodeError {
+        invalid(message).located(at: field.description)
     }
-    /// The requested position is older than the retained history.
-    package static func gone(_ message: String) -> NodeError { NodeError(status: 410, message: message) }
+
+    /// A query parameter is invalid.
+    package static func badQuery(_ name: String, _ message: String, code: ErrorCode = .invalidRequest) -> NodeError {
+        NodeError(code, "\(validationPrefix)query parameter \(name): \(message)", field: name)
+    }
 
     /// Malformed JSON, with the position of the error.
     @usableFromInline package static func invalid(_ error: JSONError, in bytes: RawSpan) -> NodeError {
@@ -45,21 +70,9 @@ public struct NodeError: Error, Equatable, Sendable {
                 column += 1
             }
         }
-        return .invalid("invalid JSON at byte \(error.offset) (line \(line), column \(column)): \(error.reason)")
+        let place = "byte \(error.offset) (line \(line), column \(column))"
+        return NodeError(.invalidJSON, "\(validationPrefix)invalid JSON at \(place): \(error.reason)")
     }
-}
-
-extension NodeError {
-    private static let validationPrefix = NodeError.invalid("").message
-
-    /// The error that a closure has thrown. Swift does not infer the error type of a closure.
-    package init(_ error: any Error) { self = error as? NodeError ?? NodeError(status: 500, message: "\(error)") }
-
-    /// The caller may not do this.
-    package static func forbidden(_ message: String) -> NodeError { NodeError(status: 403, message: message) }
-
-    /// This node cannot handle the request now; another one may.
-    package static func unavailable(_ message: String) -> NodeError { NodeError(status: 503, message: message) }
 
     package static func expected(_ expected: String, found: JSONValue) -> NodeError {
         .invalid("expected \(expected), found \(found.phrase)")
@@ -67,32 +80,36 @@ extension NodeError {
 
     package static func unknown(field: String, known: [String]) -> NodeError {
         let hint = known.isEmpty ? "no fields are expected" : "the known ones are \(known.joined(separator: ", "))"
-        return .invalid("\(field.shown): unknown field; \(hint)")
+        return NodeError(.unknownField, "\(validationPrefix)unknown field; \(hint)").located(at: field.shown)
     }
 
-    static func duplicate(field: String) -> NodeError { .invalid("\(field.shown): appears twice; send it once") }
+    static func duplicate(field: String) -> NodeError { .invalid(field: field.shown, "appears twice; send it once") }
+}
+
+// MARK: - Other common errors
+
+extension NodeError {
+    /// The caller may not do this.
+    package static func forbidden(_ message: String) -> NodeError { NodeError(.forbidden, message) }
+
+    /// The resource does not exist on this node.
+    package static func notFound(_ message: String) -> NodeError { NodeError(.notFound, message) }
+
+    /// The request conflicts with the current state.
+    package static func conflict(_ message: String) -> NodeError { NodeError(.conflict, message) }
+
+    /// The requested position is older than the retained history.
+    package static func gone(_ message: String) -> NodeError { NodeError(.gone, message) }
+
+    /// This node cannot handle the request now; another one may.
+    package static func unavailable(_ message: String) -> NodeError { NodeError(.unavailable, message) }
+
+    package static var catchingUp: NodeError {
+        NodeError(.catchingUp, "this node is catching up with its peers; retry in a moment, or at another node")
+    }
 
     /// A stored value does not have its declared shape, which means a bug or an incompatible version.
     package static func unreadable(_ location: String, _ problem: String) -> NodeError {
-        NodeError(status: 500, message: "\(unreadablePrefix)\(location.shown): \(problem); please report this")
-    }
-
-    private static let unreadablePrefix = "cannot read the stored value "
-
-    package var isUnreadableValue: Bool { status == 500 && message.hasPrefix(Self.unreadablePrefix) }
-
-    /// The body of the response.
-    package var json: JSONValue { ["message": .string(message)] }
-
-    /// The message without the prefix of validation errors.
-    package var problem: String { message.dropping(prefix: Self.validationPrefix) ?? message }
-
-    /// The same error, with the path of the field or element that contains the value at fault.
-    package func located(at location: String) -> NodeError {
-        guard let rest = message.dropping(prefix: Self.validationPrefix) else {
-            return NodeError(status: status, message: "\(location): \(message)")
-        }
-        let startsWithPath = rest.utf8.prefix { $0 != UInt8(ascii: " ") }.last == UInt8(ascii: ":")
-        return .invalid(location + (startsWithPath ? rest.hasPrefix("[") ? "" : "." : ": ") + rest)
+        NodeError(.unreadableValue, "cannot read the stored value \(location.shown): \(problem); please report this")
     }
 }

@@ -38,33 +38,34 @@ package struct PayloadSchema: Sendable {
     private mutating func check(_ schema: JSONValue, at place: String, depth: Int) throws(NodeError) {
         if case .bool = schema { return }
         guard case .object(let members) = schema, depth < Self.maximumDepth else {
-            throw .invalid("\(place): expected an object, true or false, \(Self.maximumDepth) levels deep at the most")
+            throw .invalid(
+                field: place, "expected an object, true or false, \(Self.maximumDepth) levels deep at the most")
         }
         for (key, value) in members {
             let place = "\(place).\(key.shown)"
             guard Self.checked.contains(key) || Self.described.contains(key) else {
-                throw .invalid("\(place): nodes do not check this; leave it out, or do not enforce the schema")
+                throw .invalid(field: place, "nodes do not check this; leave it out, or do not enforce the schema")
             }
             switch key {
             case "properties", "$defs", "definitions":
-                guard case .object(let parts) = value else { throw .invalid("\(place): expected an object") }
+                guard case .object(let parts) = value else { throw .invalid(field: place, "expected an object") }
                 for (name, part) in parts { try check(part, at: "\(place).\(name.shown)", depth: depth + 1) }
             case "anyOf", "allOf", "oneOf", "prefixItems":
-                guard let parts = value.elements else { throw .invalid("\(place): expected an array") }
+                guard let parts = value.elements else { throw .invalid(field: place, "expected an array") }
                 for part in parts { try check(part, at: place, depth: depth + 1) }
             case "items", "additionalProperties", "not": try check(value, at: place, depth: depth + 1)
             case "$ref":
                 guard let name = value.string, let part = targets[name] ?? target(of: name) else {
-                    throw .invalid("\(place): expected a part of the schema itself, as #/$defs/User")
+                    throw .invalid(field: place, "expected a part of the schema itself, as #/$defs/User")
                 }
                 targets[name] = part
                 guard targets.count <= Self.maximumTargets else {
-                    throw .invalid("\(place): a schema may refer to at most \(Self.maximumTargets) of its parts")
+                    throw .invalid(field: place, "a schema may refer to at most \(Self.maximumTargets) of its parts")
                 }
             case "type":
                 let names = value.elements?.map(\.string) ?? [value.string]
                 guard names.allSatisfy({ $0.map(Self.types.contains) ?? false }) else {
-                    throw .invalid("\(place): expected \(Self.types.joined(separator: ", "))")
+                    throw .invalid(field: place, "expected \(Self.types.joined(separator: ", "))")
                 }
             default: break
             }
@@ -86,7 +87,7 @@ package struct PayloadSchema: Sendable {
         let found = problem(value, root, "", 0, steps)
         meter.charge(steps: Self.maximumSteps - max(0, steps.left))
         guard steps.left > 0 else {
-            throw NodeError(status: 422, message: "\(work) takes too long; send less data, or simplify the schema")
+            throw NodeError(.tooMuchWork, "\(work) takes too long; send less data, or simplify the schema")
         }
         return found
     }

@@ -73,7 +73,7 @@ package struct Operation: Sendable {
         package var mediaType = "application/json"
 
         static func error(_ code: Int, _ about: String) -> Status {
-            Status(code: code, about: about, schema: ErrorBody.jsonType.schema(.response))
+            Status(code: code, about: about, schema: NodeError.jsonType.schema(.response))
         }
     }
 
@@ -105,7 +105,7 @@ package struct Operation: Sendable {
     /// - Parameters:
     ///   - needs: The grants that the caller needs. A name like `"{id}"` refers to a path or query parameter.
     ///   - traits: By default a `GET` is a read, a list or a stream, depending on `Output`, and other methods write.
-    ///   - statuses: Descriptions by status. Successes have `Output` as their body, and errors `ErrorBody`. Without a
+    ///   - statuses: Descriptions by status. Successes have `Output` as their body, and errors `NodeError`. Without a
     ///     success, the route has 200, or 204 if `Output` is `NoContent`.
     package init<Input, Output: JSONRepresentable>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need],
@@ -164,16 +164,4 @@ extension RequestLayout {
     package init(_ method: Method, _ path: String) {
         self.init(pathNames: Operation.names(in: path), hasBody: method != .get && method != .delete)
     }
-}
-
-/// The body of an error response.
-package struct ErrorBody: JSONRecord {
-    package var message = ""
-
-    package static let schemaName: String? = "Error"
-    package static let fields: [JSONField<Self>] = [
-        .required("message", \.message, .text, "The problem, and what to do about it.")
-    ]
-
-    package init() {}
 }

@@ -43,7 +43,7 @@ private struct Respelled: Invocation {
             meter.charge(steps: Meter.steps(toParse: body.span.bytes))
             guard let json = try? JSONValue(body) else {
                 throw NodeError(
-                    status: 422, message: "the response is nested too deeply to convert; read it under /api")
+                    .tooMuchWork, "the response is nested too deeply to convert; read it under /api")
             }
             return .reply(head, body: spelling.convert(json, along: schema).encoded())
         case .wait(var wait):

@@ -88,7 +88,7 @@ extension Operation {
 /// One command of a service on `/ws`: a JSON object with `type`, an optional `ref`, and the fields of `Input`.
 ///
 /// It can wait and be forwarded like a route, and often shares its handler with one. An error is sent as
-/// `{"type":"error","ref":…,"message":…}`.
+/// `{"type":"error","ref":…,"code":…,"message":…}`.
 package struct Command<Owner: Service>: Sendable {
     package let signature: CommandSignature
     package let handler: Handler
@@ -235,7 +235,7 @@ private struct BoundHandler<Owner: Service, Input: JSONRecord, Output: JSONRepre
 
     func confirm(_ proposal: JSONValue, _ tx: inout Transaction) throws(NodeError) -> Outcome? {
         guard let confirm = coordination?.confirm else {
-            throw NodeError(status: 500, message: "the route has made a proposal, and has no way to confirm it")
+            throw NodeError(.internalError, "the route has made a proposal, and has no way to confirm it")
         }
         return try tx.with(Owner.self) { try confirm(&$0, input, proposal, &$1)?.outcome }
     }

@@ -110,7 +110,7 @@ final class AdapterExchanges: LoopPart {
         guard asking.exchanges - asking.line.count < Self.mostExchanges || exchange.isInOrder else {
             let text = "\(asking.exchanges) questions of this client are open; ask again when one is answered"
             let refusal: JSONValue = [
-                "status": .number(503), "body": ["message": .string(text)],
+                "status": .number(503), "body": NodeError.unavailable(text).json,
                 "error": ["code": .number(503), "description": .string(text)],
             ]
             return side.nats.respond(
@@ -188,7 +188,7 @@ final class AdapterExchanges: LoopPart {
         for (index, id) in ids.enumerated() { asked[id] = (exchange, index) }
         for (request, id) in zip(requests, ids) {
             do throws(Refusal) { try ask(request, id, exchange) } catch {
-                answered(id, status: error.status, ["message": .string(error.message)])
+                answered(id, status: error.status, error.error.json)
             }
         }
     }
@@ -198,19 +198,19 @@ final class AdapterExchanges: LoopPart {
         let headers = Dictionary(request.headers.map { ($0.name, $0.value) }) { $1 }
         let routed = router.request(request.method, request.url, headers: headers)
         guard routed.traits.kind != .stream else {
-            throw Refusal(status: 501, message: "\(request.url.text.prefix(64)) is served over HTTP alone")
+            throw Refusal(.notImplemented, "\(request.url.text.prefix(64)) is served over HTTP alone")
         }
         // The server's parser applies these limits to the requests of clients.
         guard request.url.text.utf8.count <= 16 << 10 else {
-            throw Refusal(status: 431, message: "the URL is too long")
+            throw Refusal(.headersTooLarge, "the URL is too long")
         }
-        guard body.count <= 1 << 20 else { throw Refusal(status: 413, message: "the body is larger than 1 MiB") }
+        guard body.count <= 1 << 20 else { throw Refusal(.tooLarge, "the body is larger than 1 MiB") }
         var claim = exchange.claim
         if routed.endpoint?.operation.tag.readsAgent != true {
             claim.agent = nil
         } else if let agent = claim.agent {
             guard (1...Name.maximumBytes).contains(agent.text.utf8.count), CombiningMarks.areFew(in: agent.text) else {
-                throw Refusal(message: "Hypha-Agent: expected an agent's id, 1 to 1024 bytes")
+                throw Refusal(.invalidRequest, "Hypha-Agent: expected an agent's id, 1 to 1024 bytes")
             }
             claim.agent = agent
         }
@@ -231,7 +231,7 @@ final class AdapterExchanges: LoopPart {
             Self.hasTooManyValues(bytes.extracting(body))
         {
             let text = "the response has more than \(Self.mostValues) values; request fewer with limit=, or use HTTP"
-            answered(request, status: 413, ["message": .string(text)])
+            answered(request, status: 413, NodeError(.tooLarge, text).json)
             return true
         }
         answered(

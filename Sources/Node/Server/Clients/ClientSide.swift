@@ -211,9 +211,8 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
                         ? .network : try proof(connection, head, bytes, isStream: isStream))
                 if isStream, cause == .unnamed {
                     throw Refusal(
-                        status: 403,
-                        message:
-                            "a browser may open a stream only for a page of this node; use another client, or a page")
+                        .forbidden,
+                        "a browser may open a stream only for a page of this node; use another client, or a page")
                 }
                 let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
                 if head.serial != 0, request === Request.postEvent, cause == .own, ack == .local, token == nil,
@@ -272,13 +271,13 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
             failures.abandoned(connection)
             guard !credential.isAnonymous else {
                 throw Refusal(
-                    status: 401, message: "a ticket proves what a token proves; send one as Authorization: Bearer")
+                    .unauthenticated, "a ticket proves what a token proves; send one as Authorization: Bearer")
             }
             let ticket = ServerRoute.Ticket(try credentials.tickets.make(credential, for: query.path))
             return answer(connection, 201, "application/json", HTTPHeaderLines(), ticket.encoded())
         case .authority:
             guard !authorities.isEmpty else {
-                throw Refusal(status: 404, message: "this cluster has no key, and so nobody who signs for it")
+                throw Refusal(.notFound, "this cluster has no key, and so nobody who signs for it")
             }
             return answer(connection, 200, "application/x-pem-file", HTTPHeaderLines(), authorities)
         case .console: document = .console
@@ -299,7 +298,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
 
     /// With all other connections taken, a client can only request the state of the node.
     private static let crowded = Refusal(
-        status: 503, message: "this node has as many connections as it may; close some, or connect to another node")
+        .unavailable, "this node has as many connections as it may; close some, or connect to another node")
 
     func crowded() {
         complain(
@@ -357,14 +356,17 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         }
         let ref = message["ref"]
         do throws(Refusal) {
-            guard let token = message["token"]?.string else { throw Refusal(message: "token: required, a string") }
+            guard let token = message["token"]?.string else {
+                throw Refusal(.invalidRequest, "token: required, a string", field: "token")
+            }
             let credential = try proof(connection, token: token)
             failures.abandoned(connection)
             feed(.sessionAuthenticated(SessionID(connection.rawValue), credential, ref: ref?.encoded()), RawSpan())
         } catch {
-            let ref = ref.map { [(key: "ref", value: $0)] } ?? []
-            let text = JSONValue.object([("type", .string("error"))] + ref + [("message", .string(error.message))])
-            server.send(connection, .text, text.encoded().span.bytes)
+            var text = Array(#"{"type":"error""#.utf8) + (ref.map { Array(#","ref":"#.utf8) + $0.encoded() } ?? [])
+            error.error.appendFields(to: &text)
+            text.append(UInt8(ascii: "}"))
+            server.send(connection, .text, text.span.bytes)
         }
         return true
     }

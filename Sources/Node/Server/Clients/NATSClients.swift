@@ -317,7 +317,7 @@ final class NATSClients {
         if message.payload.count > Self.maximumAnswer {
             let text =
                 "the answer has \(message.payload.count) bytes, which no message holds; ask for fewer with limit="
-            message.payload = JSONValue.members(["status": .number(413), "body": ["message": .string(text)]])
+            message.payload = JSONValue.members(["status": .number(413), "body": NodeError(.tooLarge, text).json])
                 .encoded()
         }
         var (bytes, ranges) = ([UInt8](), [Range<Int>]())

@@ -1,4 +1,5 @@
 import CRDT
+import JSON
 import Transport
 
 /// Decides whether a browser may send a request, before any route is looked up: for every method, and for upgrades.
@@ -44,9 +45,8 @@ struct BrowserGate {
                 accepted = bytes.withUnsafeBytes { Array($0[host]) }
             } else if isOverLoopback() || !Self.isLocal(name(in: text)) {
                 throw Refusal(
-                    status: 421,
-                    message:
-                        "Host: \(text.prefix(128)) is no name of this node; use its address, or start it with --host "
+                    .misdirected,
+                    "Host: \(text.prefix(128)) is no name of this node; use its address, or start it with --host "
                         + "\(name(in: text).prefix(128))")
             }
         }
@@ -57,8 +57,8 @@ struct BrowserGate {
         if Self.isOwn(text, bytes.text(host)) { return .own }
         guard origins.contains(text) || members.contains(where: { Self.site(of: $0) == text }) else {
             throw Refusal(
-                status: 403,
-                message: "pages of \(text.prefix(128)) may not use this node; start it with --origin to allow a site")
+                .forbidden,
+                "pages of \(text.prefix(128)) may not use this node; start it with --origin to allow a site")
         }
         return .page(origin)
     }
@@ -89,8 +89,8 @@ struct BrowserGate {
             return .own
         }
         throw Refusal(
-            status: 403,
-            message: "a page of another site may not load this; start the node with --origin to allow a site")
+            .forbidden,
+            "a page of another site may not load this; start the node with --origin to allow a site")
     }
 
     /// Whether an address, or the site of one, is under this host.

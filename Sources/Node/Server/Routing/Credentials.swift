@@ -39,9 +39,8 @@ struct Credentials {
         case .tenant(tenant, _, _): return found
         default:
             throw Refusal(
-                status: found == nil ? 401 : 403,
-                message:
-                    "Hypha-Tenant: only the operator of the cluster may name any tenant, with `hypha key show --token`; the "
+                found == nil ? .unauthenticated : .forbidden,
+                "Hypha-Tenant: only the operator of the cluster may name any tenant, with `hypha key show --token`; the "
                     + "tokens of a tenant's own callers say which one it is")
         }
     }
@@ -131,11 +130,11 @@ struct Credentials {
         do throws(OpenSSL.Missing) {
             return try OpenSSL.shared.get().mac(Array("hypha token 1".utf8), Array(secret.utf8))
         } catch {
-            throw Refusal(status: 503, message: error.description)
+            throw Refusal(.unavailable, error.description)
         }
     }
 
-    private static func refusal(_ message: String) -> Refusal { Refusal(status: 401, message: message) }
+    private static func refusal(_ message: String) -> Refusal { Refusal(.unauthenticated, message) }
 
     /// A new token, with the fingerprint of the cluster's authority if there is one.
     static func draw(_ fingerprint: String?, tenant: String) throws(Refusal) -> NewToken {

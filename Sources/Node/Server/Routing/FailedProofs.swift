@@ -1,5 +1,6 @@
 import Client
 import Engine
+import JSON
 import Transport
 
 /// Counts invalid credentials by source host. A host with too many failures is refused without a check. Credentials
@@ -23,11 +24,8 @@ struct FailedProofs {
         guard !accepted.contains(credential) else { return }
         if let host, let known = counts[host], now < known.since + Self.minute, known.count >= Self.mostInAMinute {
             let seconds = (known.since + Self.minute - now) / 1_000_000 + 1
-            throw Refusal(
-                status: 429,
-                message:
-                    "too many false tokens came from \(HostPort("\(host)")?.host ?? "there"); retry in \(seconds) s",
-                header: ("Retry-After", "\(seconds)"))
+            let message = "too many false tokens came from \(HostPort("\(host)")?.host ?? "there"); retry in \(seconds) s"
+ throw Refusal(error: NodeError(.rateLimited, message),                header: ("Retry-After", "\(seconds)"))
         }
         asked[connection] = credential
     }

@@ -12,7 +12,8 @@ extension HTTPHead {
         func level(_ range: Range<Int>, _ name: String) throws(Refusal) -> AckLevel {
             let text = PercentEncoding.decode(bytes, range, plusIsSpace: true) ?? ""
             if let level = AckLevel(text) { return level }
-            throw Refusal(message: "\(name): expected \(AckLevel.expected), found \"\(text.prefix(64))\"")
+            throw Refusal(
+                .invalidRequest, "\(name): expected \(AckLevel.expected), found \"\(text.prefix(64))\"", field: name)
         }
         switch method {
         case .post, .put, .patch, .delete: break
@@ -52,7 +53,8 @@ extension HTTPHead {
         }
         guard let problem else { return token }
         throw Refusal(
-            message: "Hypha-Clock is no clock of an answer (\(problem)); send it back unchanged, several with commas "
+            .invalidRequest,
+            "Hypha-Clock is no clock of an answer (\(problem)); send it back unchanged, several with commas "
                 + "between them, or leave the header out")
     }
 }
@@ -64,13 +66,17 @@ extension HTTPHead {
         let lengths = 1...Name.maximumBytes
         let queried = parameters.query["agent"]
         if let queried, !lengths.contains(queried.utf8.count) {
-            throw Refusal(message: NodeError.badQuery("agent", "expected 1 to 1024 bytes").message)
+            throw Refusal(error: .badQuery("agent", "expected 1 to 1024 bytes"))
         }
         guard let header = header("hypha-agent", in: bytes) else { return queried.map { Name($0) } }
         let isPlain = header.allSatisfy { bytes.unsafeLoad(fromByteOffset: $0, as: UInt8.self) >= 0x20 }
         guard isPlain, let agent = PercentEncoding.decode(bytes, header), lengths.contains(agent.utf8.count),
             CombiningMarks.areFew(in: agent)
-        else { throw Refusal(message: "Hypha-Agent: expected an agent's id, 1 to 1024 bytes, percent-encoded") }
+        else {
+            throw Refusal(
+                .invalidRequest, "Hypha-Agent: expected an agent's id, 1 to 1024 bytes, percent-encoded",
+                field: "Hypha-Agent")
+        }
         return Name(agent)
     }
 }

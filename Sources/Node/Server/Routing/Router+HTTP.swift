@@ -6,16 +6,24 @@ import Transport
 
 /// The reason why the server refuses a request before the core sees it.
 struct Refusal: Error {
-    var status: UInt16 = 400
-    let message: String
+    let error: NodeError
     /// A header that lists the accepted values, such as `Allow`.
     var header: (name: StaticString, value: String)?
     var dialect = Dialect.standard
 
+    var status: UInt16 { error.status }
+    var message: String { error.message }
+
     /// The status and the body of the response.
     var response: (status: UInt16, body: [UInt8]) {
-        let (head, body) = dialect.response(to: NodeError(status: status, message: message))
+        let (head, body) = dialect.response(to: error)
         return (head.status, body)
+    }
+}
+
+extension Refusal {
+    init(_ code: ErrorCode, _ message: String, field: String? = nil) {
+        self.init(error: NodeError(code, message, field: field))
     }
 }
 
@@ -30,8 +38,9 @@ extension Router {
             isCoded = isCoded || bytes.text($0).lowercased() != "identity"
         }
         if isCoded {
+            let message = "Content-Encoding: bodies are read as they are; send this one without a coding"
             throw Refusal(
-                status: 415, message: "Content-Encoding: bodies are read as they are; send this one without a coding",
+                error: NodeError(.unsupportedMediaType, message, field: "Content-Encoding"),
                 header: ("Accept-Encoding", "identity"))
         }
         let type = bytes.extracting(head.contentType.range)
@@ -46,7 +55,7 @@ extension Router {
         let endpoint: Endpoint
         do throws(Request.Unroutable) { endpoint = try request.route.get() } catch {
             throw Refusal(
-                status: error.error.status, message: error.error.message, header: error.allow.map { ("Allow", $0) },
+                error: error.error, header: error.allow.map { ("Allow", $0) },
                 dialect: error.dialect)
         }
         let operation = endpoint.operation
@@ -55,8 +64,9 @@ extension Router {
             !operation.otherTypes.contains(where: { Self.isType(type, Array($0.utf8)) })
         {
             let found = head.contentType.isEmpty ? "none" : "\"\(bytes.text(head.contentType.range).prefix(64))\""
+            let message = "the body must be JSON: send Content-Type: application/json (found \(found))"
             throw Refusal(
-                status: 415, message: "the body must be JSON: send Content-Type: application/json (found \(found))",
+                error: NodeError(.unsupportedMediaType, message, field: "Content-Type"),
                 dialect: operation.tag.dialect)
         }
         return (request, endpoint, operation.tag.readsAgent ? try head.agent(bytes, request.parameters) : nil)
@@ -80,7 +90,7 @@ extension Request {
         do throws(NodeError) {
             return try RequestLayout(pathNames: [], hasBody: false).read(parameters, body: RawSpan(), .strict)
         } catch {
-            throw Refusal(message: error.message)
+            throw Refusal(error: error)
         }
     }
 }

@@ -24,7 +24,7 @@ struct Tickets: Sendable {
     func make(_ credential: Credential, for path: String) throws(Refusal) -> String {
         guard let key = keys.first, let library = try? OpenSSL.shared.get() else {
             throw Refusal(
-                status: 409, message: "this cluster has no key to seal a ticket with; hypha key new makes one")
+                .conflict, "this cluster has no key to seal a ticket with; hypha key new makes one")
         }
         var members: [(key: String, value: JSONValue)] = [
             ("until", .number("\(WallClock.milliseconds() + Self.lifetimeMs)")), ("path", .string(path)),
@@ -36,7 +36,7 @@ struct Tickets: Sendable {
             proof = inner
         }
         switch proof {
-        case .loopback, .network, .tenant: throw Refusal(status: 401, message: "a ticket needs a token")
+        case .loopback, .network, .tenant: throw Refusal(.unauthenticated, "a ticket needs a token")
         case .key(let id): members.append(("key", .string("\(id)")))
         case .token(let id, let digest):
             members += [("token", .string(id)), ("digest", .string(Base64URL.encode(digest)))]

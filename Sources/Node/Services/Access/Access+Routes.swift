@@ -213,7 +213,7 @@ extension Access {
         for grant in body.grants { _ = try Grant(grant, me: "somebody") }
         let isNew = !tx.documents.exists(Role.document(name))
         guard !isNew || Self.names(Role.prefix, tx.documents).count < Self.maximumRoles else {
-            throw NodeError(status: 507, message: "there are \(Self.maximumRoles) roles, which is the most; remove one")
+            throw NodeError(.limitReached, "there are \(Self.maximumRoles) roles, which is the most; remove one")
         }
         let stamp = try tx.putOrCreate(
             Role.document(name),

@@ -60,7 +60,7 @@ extension Access {
 
         func validate() throws(NodeError) {
             guard isTenantName(name.text) else {
-                throw .invalid("name: a tenant's name has 1 to 32 lower-case letters, digits and hyphens")
+                throw .invalid(field: "name", "a tenant's name has 1 to 32 lower-case letters, digits and hyphens")
             }
         }
 
@@ -77,7 +77,7 @@ extension Access {
         let known = Tenant.all(tx.documents).map(\.name)
         guard !known.contains(tenant.name) else { return .ok(tenant) }
         guard known.count < Self.maximumTenants else {
-            throw NodeError(status: 507, message: "there are \(known.count) tenants, which is the most; remove one")
+            throw NodeError(.limitReached, "there are \(known.count) tenants, which is the most; remove one")
         }
         let field = "created.\(Self.generation(tenant.name, tx.documents)).\(tx.cluster.myLog)"
         let stamp = try tx.putOrCreate(Self.tenantDocument(tenant.name), [.set(field: field, value: [])])

@@ -35,7 +35,7 @@ extension Access {
         }
         guard count < Self.maximumTokens else {
             throw NodeError(
-                status: 507, message: "there are \(count) tokens, which is the most; revoke some that nobody needs")
+                .limitReached, "there are \(count) tokens, which is the most; revoke some that nobody needs")
         }
         typealias Field = Token.Field
         var changes: [DocumentMap.Change] = [

@@ -73,9 +73,8 @@ package struct Access: Service {
         }
         guard caller.may(.act, .agent, agent) else {
             throw NodeError(
-                status: caller.isProven ? 403 : 401,
-                message:
-                    "\(rights.subject.shown) lacks the grant `act agent \(agent.shown)`; leave the name out to act as "
+                caller.isProven ? .forbidden : .unauthenticated,
+                "\(rights.subject.shown) lacks the grant `act agent \(agent.shown)`; leave the name out to act as "
                     + "\(rights.subject.shown), or ask an operator for it")
         }
         return caller
@@ -95,8 +94,8 @@ package struct Access: Service {
             let exists = Self.identities(tx.documents).contains { $0.name == name && issuedMs >= $0.notBeforeMs }
             if exists || tx.cluster.isCatchingUp {
                 throw NodeError(
-                    status: 503,
-                    message: "this node has not started the tenant \(name.shown); retry, or ask another node")
+                    .unavailable,
+                    "this node has not started the tenant \(name.shown); retry, or ask another node")
             }
             throw refusal(
                 "is for the tenant \(name.shown), which is unknown here or was created again after the token's `iat`; if "
@@ -140,7 +139,7 @@ package struct Access: Service {
         if role == .agent, let agent {
             if tokenHolders == nil { tokenHolders = Set(try Token.all(documents).map(\.subject)) }
             guard tokenHolders?.contains(agent) == false else {
-                throw NodeError(status: 401, message: "\(agent.shown) has a token; send it as Authorization: Bearer")
+                throw NodeError(.unauthenticated, "\(agent.shown) has a token; send it as Authorization: Bearer")
             }
         }
         if anonymous[role]?.count ?? 0 >= Self.maximumKnown { anonymous[role] = nil }
@@ -151,7 +150,7 @@ package struct Access: Service {
 
     private mutating func refusal(_ problem: String) -> NodeError {
         counters.unknown += 1
-        return NodeError(status: 401, message: "the token that the request brings \(problem)")
+        return NodeError(.unauthenticated, "the token that the request brings \(problem)")
     }
 
     /// The current rights of a subject with these roles and additional grants.
@@ -229,10 +228,7 @@ package struct Access: Service {
                 tx.clients.change(session, to: now)
             } catch {
                 counters.ended += 1
-                tx.clients.send("revoked", to: session) { out in
-                    out.append(constant: ",\"message\":")
-                    out.append(json: error.message)
-                }
+                tx.clients.send("revoked", to: session) { error.appendFields(to: &$0) }
                 tx.clients.end(session, code: 1_008, "the token is not accepted any more")
             }
         }
@@ -240,9 +236,8 @@ package struct Access: Service {
             do throws(NodeError) {
                 guard try identifyAgain(caller, tx).grants != caller.grants else { continue }
                 throw NodeError(
-                    status: 403,
-                    message:
-                        "the grants of \(caller.rights.subject.shown) changed while the request waited; send it again")
+                    .forbidden,
+                    "the grants of \(caller.rights.subject.shown) changed while the request waited; send it again")
             } catch {
                 counters.ended += 1
                 tx.clients.dismiss(id, error)
@@ -258,7 +253,7 @@ package struct Access: Service {
         guard let credential = caller.credential else { throw refusal("is missing") }
         let now = try identify(Claim(caller.agent, credential), tx)
         guard !(now.grants?.all.isEmpty ?? false) else {
-            throw NodeError(status: 403, message: "\(now.rights.subject.shown) has no grants any more")
+            throw NodeError(.forbidden, "\(now.rights.subject.shown) has no grants any more")
         }
         watchExpiry(of: now, tx)
         return now

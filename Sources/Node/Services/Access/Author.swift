@@ -88,7 +88,7 @@ package struct Authors: Sendable {
         if let found = known[author] { return try found.get() }
         let found = Result { () throws(NodeError) in
             guard try !Self.isRevoked(author, tx, nowMs: nowMs) else {
-                throw NodeError(status: 403, message: "the access of its author \(author.name.shown) was revoked")
+                throw NodeError(.forbidden, "the access of its author \(author.name.shown) was revoked")
             }
             let rights = try Access.rights(
                 author.subject, isProven: author.isProven, roles: author.roles, more: author.grants, tx.documents)

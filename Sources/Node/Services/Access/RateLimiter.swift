@@ -83,8 +83,8 @@ package struct RateLimiter: Sendable {
         refused += 1
         let seconds = Int(waitMs / 1_000) + 1
         return NodeError(
-            status: 429,
-            message: "\(rights.subject.shown) has reached its limit of \(limit) at this node; retry in \(seconds) s",
+            .rateLimited,
+            "\(rights.subject.shown) has reached its limit of \(limit) at this node; retry in \(seconds) s",
             retrySeconds: seconds)
     }
 }

@@ -258,7 +258,7 @@ package struct Accounts: Service {
                 let change = try counter.change("credits", in: document, tx)
                 try tx.put(document, [change])
             } catch {
-                if error.isUnreadableValue { tx.report(error, while: "handing over \(document.shown)") }
+                if error.code == .unreadableValue { tx.report(error, while: "handing over \(document.shown)") }
             }
         }
     }

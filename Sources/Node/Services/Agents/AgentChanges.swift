@@ -28,8 +28,8 @@ package struct AgentChanges {
     func finished() throws(NodeError) -> [DocumentMap.Change] {
         guard list.count <= Self.maximumChanges else {
             throw NodeError(
-                status: 413,
-                message: "\(list.count) fields would change, and one request may change \(Self.maximumChanges); change "
+                .tooLarge,
+                "\(list.count) fields would change, and one request may change \(Self.maximumChanges); change "
                     + "fewer at once")
         }
         // A removed field has no timestamp, so write a field that records the time of the update.
@@ -115,7 +115,7 @@ package struct AgentChanges {
 
     private static func check(count: Int, _ name: String) throws(NodeError) {
         guard count > maximumMembers else { return }
-        throw .invalid("\(name): may have at most \(maximumMembers) members; put more inside one of them")
+        throw .invalid(field: "\(name)", "may have at most \(maximumMembers) members; put more inside one of them")
     }
 }
 

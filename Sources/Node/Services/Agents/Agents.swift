@@ -102,8 +102,8 @@ package struct Agents: Service {
         guard index.count < AgentIndex.maximum else {
             refused += 1
             throw NodeError(
-                status: 507,
-                message: "there are \(AgentIndex.maximum) agents already; retire those that nobody needs with DELETE "
+                .limitReached,
+                "there are \(AgentIndex.maximum) agents already; retire those that nobody needs with DELETE "
                     + "/api/agents/{agent_id}")
         }
         let reply = Reply(status: 201, stamp: try tx.create(name, list))
@@ -176,9 +176,8 @@ extension Caller {
     package func check(is agent: Name) throws(NodeError) {
         guard let caller = self.agent, caller != agent else { return }
         throw NodeError(
-            status: 403,
-            message:
-                "\(caller.shown) asks about what belongs to \(agent.shown); only that agent itself may, and operators, "
+            .forbidden,
+            "\(caller.shown) asks about what belongs to \(agent.shown); only that agent itself may, and operators, "
                 + "whose requests name no agent (no Hypha-Agent)")
     }
 }

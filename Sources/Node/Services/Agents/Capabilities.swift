@@ -135,8 +135,8 @@ extension Agents {
         let others = graph.values.reduce(0) { $0 + $1.count } - before.count
         guard others + wanted.count <= Self.maximumRelations || wanted.count <= before.count else {
             throw NodeError(
-                status: 507,
-                message: "there are \(others) other relations between capabilities, and there may be "
+                .limitReached,
+                "there are \(others) other relations between capabilities, and there may be "
                     + "\(Self.maximumRelations); remove some")
         }
         var stamp: HybridTimestamp?

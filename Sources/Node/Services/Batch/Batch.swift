@@ -80,8 +80,8 @@ package struct Batch: Service {
         }
         guard (1...maximumWrites).contains(found.count) else {
             throw NodeError(
-                status: found.isEmpty ? 400 : 413,
-                message: "writes: a batch has 1 to \(maximumWrites) writes, and this one has \(found.count)"
+                found.isEmpty ? .invalidRequest : .tooLarge,
+                "writes: a batch has 1 to \(maximumWrites) writes, and this one has \(found.count)"
                     + (found.isEmpty ? "" : "; split it into several batches"))
         }
         return found
@@ -99,7 +99,9 @@ package struct Batch: Service {
         guard things.count == 1, let (name, thing) = things.first else {
             throw .invalid("expected one of \(names.joined(separator: ", ")), found \(things.count) of them")
         }
-        guard thing.kind == .object else { throw .invalid("\(name): expected an object, found \(thing.kind.phrase)") }
+        guard thing.kind == .object else {
+            throw .invalid(field: "\(name)", "expected an object, found \(thing.kind.phrase)")
+        }
         let kinds = NewBatch.kinds.filter { $0.thing == name }
         var method = kinds[0].methods[0]
         if let given = fields["method"], given.kind != .null {
@@ -110,7 +112,7 @@ package struct Batch: Service {
                 field: "method", "expected \(kinds.flatMap { $0.methods }.joined(separator: " or ")) with \(name)")
         }
         guard name != "event" || thing.range.count <= maximumEventBytes else {
-            throw NodeError(status: 413, message: "an event may have \(maximumEventBytes) bytes; shorten its payload")
+            throw NodeError(.tooLarge, "an event may have \(maximumEventBytes) bytes; shorten its payload")
         }
         return (kind, method, thing)
     }

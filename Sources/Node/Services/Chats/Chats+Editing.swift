@@ -118,9 +118,8 @@ extension Chats {
         for agent in agents { try tx.agents.check(agent) }
         guard agents.reduce(0, { $0 + $1.text.utf8.count }) <= Self.maximumParticipantBytes else {
             throw NodeError(
-                status: 413,
-                message:
-                    "the participants' names have more than \(Self.maximumParticipantBytes) bytes; add some of them "
+                .tooLarge,
+                "the participants' names have more than \(Self.maximumParticipantBytes) bytes; add some of them "
                     + "afterwards")
         }
         guard type == .group || agents.count == 2 else {
@@ -136,8 +135,8 @@ extension Chats {
         if let chat = index.chat(id) { return try createAgain(chat, type, creator, &tx) }
         guard index.count < ChatIndex.maximum else {
             throw NodeError(
-                status: 507,
-                message: "there are \(ChatIndex.maximum) chats already; delete some with DELETE /api/chats/{id}")
+                .limitReached,
+                "there are \(ChatIndex.maximum) chats already; delete some with DELETE /api/chats/{id}")
         }
         for agent in agents { try checkRoom(for: agent) }
         let stamp = try put(id, try creation(new, creator, agents, tx), &tx)

@@ -35,7 +35,7 @@ struct Condition: JSONRecord {
             let tag = part.filter { $0 != " " && $0 != "\t" }
             let quoted = tag.hasPrefix("W/") ? tag.dropFirst(2) : tag[...]
             guard quoted.count >= 2, quoted.first == "\"", quoted.last == "\"" else {
-                throw .invalid("\(header): expected * or the ETag of an answer, in its quotes, found \(tag.shown)")
+                throw .invalid(field: header, "expected * or the ETag of an answer, in its quotes, found \(tag.shown)")
             }
             if isStrong, tag.hasPrefix("W/") { continue }
             if let stamp, quoted.dropFirst().dropLast() == stamp.description { isNamed = true }
@@ -50,6 +50,6 @@ struct Condition: JSONRecord {
         if isMatched, !isKnown { return }
         let now = stamp.map { "its ETag is \"\($0)\" now" } ?? "it does not exist"
         throw NodeError(
-            status: 412, message: "key \(key.shown) is not as the condition says: \(now); read it and try again")
+            .preconditionFailed, "key \(key.shown) is not as the condition says: \(now); read it and try again")
     }
 }

@@ -56,7 +56,7 @@ struct ContextSearch: Sendable {
         if byteCount + namespace.index.byteCount > Self.maximumBytes { namespaces.removeAll() }
         namespaces[Name(document)] = namespace
         guard namespace.version == documents.version(of: document) else {
-            throw NodeError(status: 503, message: "this node is still indexing the namespace; repeat the search")
+            throw NodeError(.unavailable, "this node is still indexing the namespace; repeat the search")
         }
         return found.sorted { $0.score != $1.score ? $0.score > $1.score : $0.name < $1.name }.map(\.name)
     }

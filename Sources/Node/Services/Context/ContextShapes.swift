@@ -45,7 +45,8 @@ extension Contexts {
         package func validate() throws(NodeError) {
             guard name != "history", name != "watch" else {
                 throw .invalid(
-                    "key: history and watch are what a namespace's history and its stream of changes are called; "
+                    field: "key",
+                    "history and watch are what a namespace's history and its stream of changes are called; "
                         + "choose another key")
             }
             try check(name, "key")

@@ -155,8 +155,8 @@ package struct Contexts: Service {
         tx.meter.charge(steps: 3 * new.valueCount, bytes: 3 * stored.count)
         guard stored.count <= Self.maximumValueBytes else {
             throw NodeError(
-                status: 413,
-                message: "a value may have \(Self.maximumValueBytes) bytes, and this one would have \(stored.count); "
+                .tooLarge,
+                "a value may have \(Self.maximumValueBytes) bytes, and this one would have \(stored.count); "
                     + "spread it over several keys")
         }
         let stamp = try tx.putOrCreate(
@@ -201,7 +201,7 @@ package struct Contexts: Service {
             return
         }
         refused += 1
-        throw NodeError(status: 507, message: message)
+        throw NodeError(.limitReached, message)
     }
 }
 

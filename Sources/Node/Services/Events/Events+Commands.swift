@@ -47,7 +47,7 @@ extension Events {
         let text =
             value.kind == .string
             ? JSONText.text(value, message) : Name(bytes: message.extracting(value.range).array).text
-        guard let level = AckLevel(text) else { throw .invalid("ack: expected \(AckLevel.expected)") }
+        guard let level = AckLevel(text) else { throw .invalid(field: "ack", "expected \(AckLevel.expected)") }
         return level
     }
 }

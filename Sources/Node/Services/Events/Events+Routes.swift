@@ -118,7 +118,9 @@ private struct EventQuery: JSONRecord {
     ]
 
     func validate() throws(NodeError) {
-        if scope != nil, topic != nil { throw .invalid("topic: an event has a topic or a scope; ask for one of them") }
+        if scope != nil, topic != nil {
+            throw .invalid(field: "topic", "an event has a topic or a scope; ask for one of them")
+        }
     }
 }
 
@@ -177,13 +179,13 @@ private struct NewEvents: JSONRepresentable {
 }
 
 private struct EventResult: JSONView {
-    let status: Int, id: UUID, message: String
+    let status: Int, id: UUID, error: NodeError
 
     static let schemaName: String? = "EventResult"
     static let fields: [JSONField<Self>] = [
         .computed("status", \.status, .integer(200...599), "The status that a request of its own would have had."),
         .computed("id", \.id, .uuid, "The id of an accepted event.").omittingNull,
-        .computed("message", \.message, .text, "Why the event was refused.").omittingNull,
+        .inline(computed: \.error).omittingNull,
     ]
 }
 

@@ -91,7 +91,7 @@ package struct Events: Service {
         let bytes = found.reduce(0) { $0 + $1.scope.count + $1.pattern.count }
         guard found.count <= Paging.maximumLimit, bytes <= Paging.maximumBulkBytes else {
             throw NodeError(
-                status: 422, message: "too many signals for one response; narrow it with scope, pattern or min_strength"
+                .tooMuchWork, "too many signals for one response; narrow it with scope, pattern or min_strength"
             )
         }
         tx.meter.charge(steps: 20 * found.count, bytes: bytes)

@@ -115,8 +115,8 @@ private struct TakeCommand: TakeInput {
         guard !tx.cluster.isCatchingUp else { throw .catchingUp }
         guard let agent = tx.call.session.flatMap({ tx.clients.sessions[$0]?.agent }) else {
             throw NodeError(
-                status: 400,
-                message: "say first whose mailbox it is: connect with ?agent=NAME, or send {\"type\":\"identify\","
+                .invalidRequest,
+                "say first whose mailbox it is: connect with ?agent=NAME, or send {\"type\":\"identify\","
                     + "\"agent_id\":NAME}")
         }
         guard limit ?? 1 <= tx.settings.mailboxSize else {

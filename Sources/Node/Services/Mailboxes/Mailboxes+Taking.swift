@@ -75,8 +75,8 @@ extension Mailboxes {
         guard !mustWait(input, for: agent, tx) else { return nil }
         guard index.mailbox(of: agent, tx) != nil else {
             throw NodeError(
-                status: 507,
-                message: "too many agents are known here; take at another node, or after a restart of this one")
+                .limitReached,
+                "too many agents are known here; take at another node, or after a restart of this one")
         }
         let node = coordinator(of: agent, tx)
         guard node != tx.cluster.me || tx.cluster.isStale else {

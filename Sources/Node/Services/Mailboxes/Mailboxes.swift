@@ -111,8 +111,8 @@ package struct Mailboxes: Service {
         guard index.openCount < MailboxIndex.maximum else {
             counters.refusedMailboxes += 1
             throw NodeError(
-                status: 507,
-                message: "there are \(MailboxIndex.maximum) mailboxes already; close one that nobody needs with DELETE "
+                .limitReached,
+                "there are \(MailboxIndex.maximum) mailboxes already; close one that nobody needs with DELETE "
                     + "/api/bus/mailbox/{agent_id}")
         }
         let time = tx.cluster.uniqueStamp().time

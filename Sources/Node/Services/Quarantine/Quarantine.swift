@@ -64,7 +64,7 @@ package struct Quarantine: Service {
                 let deaths = tx.documents.exists(document.text) ? try Self.deaths(of: document, tx) : []
                 if deaths.count >= Self.fatalDeaths { quarantined.append(document) }
                 try record(deaths, of: document, &tx)
-            } catch  where error.isUnreadableValue {
+            } catch  where error.code == .unreadableValue {
                 tx.report(error, while: "quarantine of \(document.shown)")
             } catch {
                 wake = tx.now.advanced(milliseconds: 1_000)

@@ -40,18 +40,18 @@ package struct Replies: Service {
         let id: UUID, topic: Name, correlation: Name, type: Name?, timeoutMs: Int
         /// The reply topic was generated for this request alone, so the client needs no grant to read the reply.
         var hasOwnTopic = false
-        var message = ""
+        var error = NodeError(.noReply, "")
 
         static let schemaName: String? = "NoReply"
         static let fields: [JSONField<Self>] = [
-            .computed("message", \.message, .text), .computed("id", \.id, .uuid, "The request's id."),
+            .inline(computed: \.error), .computed("id", \.id, .uuid, "The request's id."),
             .computed("correlation_id", \.correlation, .name),
             .computed("response_topic", \.topic, .name, "Where a reply may still come."),
         ]
 
-        func failed(_ message: String) -> Self {
+        func failed(_ code: ErrorCode, _ message: String) -> Self {
             var response = self
-            response.message = message
+            response.error = NodeError(code, message)
             return response
         }
 
@@ -173,11 +173,13 @@ package struct Replies: Service {
         let late =
             "no reply within \(request.timeoutMs) ms; the request stays published, and a later reply comes on response_topic"
         return Answer.wait(
-            for: .condition("reply", key), ms: request.timeoutMs, else: .other(Reply(status: 504), request.failed(late))
+            for: .condition("reply", key), ms: request.timeoutMs,
+            else: .other(Reply(status: 504), request.failed(.noReply, late))
         ) { (replies: inout Self, tx) in
             try arrival.event.flatMap { try Self.answer(request, from: $0, tx) } ?? replies.wait(request, tx)
         }.ifStopped { reason in
             request.failed(
+                .unavailable,
                 "\(reason) before a reply came; the request stays published: wait for its reply at another node, with "
                     + "the same id, or on response_topic")
         }

@@ -38,9 +38,8 @@ package struct Spending: Service {
         if budget.limits[.usd] != nil {
             guard let cost = Self.prices(tx).microdollars(for: usage) else {
                 throw NodeError(
-                    status: 429,
-                    message:
-                        "\(usage.model.shown) has no price, so nobody knows whether the budget of \(agent.shown) allows it; set "
+                    .rateLimited,
+                    "\(usage.model.shown) has no price, so nobody knows whether the budget of \(agent.shown) allows it; set "
                         + "one with PUT /api/context/prices/\(usage.model.shown)")
             }
             amounts[.usd] = cost + 1
@@ -52,7 +51,7 @@ package struct Spending: Service {
             try spending.open(budget, &tx)
             guard let id = try spending.take(wanted, amounts, &tx) else {
                 return try .lacking(
-                    wanted, refusal: NodeError(status: 429, message: Self.refusal(of: budget, wanted, tx)))
+                    wanted, refusal: NodeError(.rateLimited, Self.refusal(of: budget, wanted, tx)))
             }
             return .done(.ok(Reserved(id: id)))
         }

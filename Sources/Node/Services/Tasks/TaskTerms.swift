@@ -92,9 +92,8 @@ package struct TaskTerms: Equatable, JSONRecord {
     func checkIsFor(_ agent: Name) throws(NodeError) {
         guard reservedFor.isEmpty || reservedFor.contains(agent) else {
             throw NodeError(
-                status: 403,
-                message:
-                    "task \(id.shown) is for \(reservedFor.map(\.shown).joined(separator: ", ")) alone; claim one that is "
+                .forbidden,
+                "task \(id.shown) is for \(reservedFor.map(\.shown).joined(separator: ", ")) alone; claim one that is "
                     + "for anybody")
         }
     }

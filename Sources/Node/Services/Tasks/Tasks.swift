@@ -70,8 +70,8 @@ package struct Tasks: Service {
         guard index.hasRoom else {
             refused += 1
             throw NodeError(
-                status: 507,
-                message: "there are \(TaskIndex.maximum) tasks already, which is the most; those that have ended are "
+                .limitReached,
+                "there are \(TaskIndex.maximum) tasks already, which is the most; those that have ended are "
                     + "forgotten after a week")
         }
         let name = DocumentKind.task.name(terms.id)
@@ -258,8 +258,8 @@ package struct Tasks: Service {
         for skill in terms.skills where !tx.agents.hasSkill(skill, agent) { missing.append(skill) }
         guard !missing.isEmpty else { return }
         throw NodeError(
-            status: 403,
-            message: "\(agent.shown) lacks what task \(terms.id.shown) requires: "
+            .forbidden,
+            "\(agent.shown) lacks what task \(terms.id.shown) requires: "
                 + missing.prefix(10).map { $0.shown }.joined(separator: ", ")
                 + (missing.count > 10 ? " and \(missing.count - 10) more" : "")
                 + "; add it to its capabilities or available_resources if it has it")

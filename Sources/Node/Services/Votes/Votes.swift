@@ -118,9 +118,8 @@ package struct Votes: Service {
         guard all.count < Self.maximum else {
             refused += 1
             throw NodeError(
-                status: 507,
-                message:
-                    "there are \(Self.maximum) votes already, which is the most; they are forgotten a week after their end"
+                .limitReached,
+                "there are \(Self.maximum) votes already, which is the most; they are forgotten a week after their end"
             )
         }
         let stamp = try tx.create(DocumentKind.vote.name(terms.id), [VoteState.termsField.set(terms)])

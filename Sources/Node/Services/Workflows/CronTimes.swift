@@ -24,7 +24,8 @@ struct CronTimes: Equatable, Sendable {
             guard let bits = Self.bits(part, Self.ranges[number]) else {
                 throw .invalid(
 
-                    "\(Self.names[number]): expected *, numbers from \(Self.ranges[number].lowerBound) to \(Self.ranges[number].upperBound), "
+                    field: "\(Self.names[number])",
+                    "expected *, numbers from \(Self.ranges[number].lowerBound) to \(Self.ranges[number].upperBound), "
                         + "ranges such as 1-5 or steps such as */10, found \(String(part).shown)")
             }
             fields.append(bits)

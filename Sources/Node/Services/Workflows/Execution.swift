@@ -438,7 +438,7 @@ struct Execution: Sendable {
         if let list = step.forEach {
             guard let items = try list.value(in: scope(nil, budget)).elements, items.count <= Self.maximumParts else {
                 throw NodeError(
-                    status: 422, message: "for_each: expected a list of at most \(Self.maximumParts) elements")
+                    .tooMuchWork, "for_each: expected a list of at most \(Self.maximumParts) elements")
             }
             try budget.spend(steps: 10 * items.count)
             parts = items.enumerated().map { Part(name: "\(step.id).\($0)", step: at, item: $1, index: $0) }
@@ -530,9 +530,8 @@ struct Execution: Sendable {
     func checkRoom(for value: [UInt8], added: Int = 0) throws(NodeError) {
         guard weight + added + Meter.steps(toParse: value.span.bytes) > Self.maximumWeight else { return }
         throw NodeError(
-            status: 413,
-            message:
-                "execution \(id.shown) would hold more than 16 MiB or 500,000 values; store large results elsewhere "
+            .tooLarge,
+            "execution \(id.shown) would hold more than 16 MiB or 500,000 values; store large results elsewhere "
                 + "and pass a reference")
     }
 

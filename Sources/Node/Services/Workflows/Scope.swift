@@ -25,8 +25,8 @@ final class Budget {
         used += steps + bytes / Meter.bytesPerStep
         guard used > Self.steps else { return }
         throw NodeError(
-            status: 422,
-            message: "expressions take more than \(Self.steps) steps of work; let an agent process the data")
+            .tooMuchWork,
+            "expressions take more than \(Self.steps) steps of work; let an agent process the data")
     }
 
     /// Spends the steps for walking a value, and returns about the number of bytes of its JSON.
@@ -39,11 +39,11 @@ final class Budget {
             bytes += more
             guard bytes > limit else { return }
             throw NodeError(
-                status: 422, message: "a value would have more than \(limit) bytes; pass a reference instead")
+                .tooMuchWork, "a value would have more than \(limit) bytes; pass a reference instead")
         }
         func add(inner: JSONValue) throws(NodeError) {
             guard depth < JSONScanner.maximumDepth + Self.envelopeDepth else {
-                throw NodeError(status: 422, message: "a value would be nested too deeply; use flatter data")
+                throw NodeError(.tooMuchWork, "a value would be nested too deeply; use flatter data")
             }
             try add(try measure(inner, limit: limit, depth: depth + 1))
         }

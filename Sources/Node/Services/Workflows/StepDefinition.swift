@@ -129,7 +129,8 @@ struct StepDefinition: JSONRecord {
         mutating func validate() throws(NodeError) {
             guard let firstMs else {
                 guard factor == nil, mostMs == nil else {
-                    throw .invalid("\(factor == nil ? "most_ms" : "factor"): applies to first_ms; set first_ms")
+                    throw .invalid(
+                        field: "\(factor == nil ? "most_ms" : "factor")", "applies to first_ms; set first_ms")
                 }
                 return policy.delaysMs = delaysMs ?? policy.delaysMs
             }

@@ -41,8 +41,8 @@ struct Workflow: Sendable {
         }
         guard expressionBytes <= Self.maximumExpressionBytes else {
             throw NodeError(
-                status: 413,
-                message: "steps: the expressions have \(expressionBytes) bytes together, and may have "
+                .tooLarge,
+                "steps: the expressions have \(expressionBytes) bytes together, and may have "
                     + "\(Self.maximumExpressionBytes); split the workflow")
         }
         var steps: [Step] = []
@@ -56,11 +56,11 @@ struct Workflow: Sendable {
         var numbers: [String: Int] = [:]
         for (number, step) in steps.enumerated() {
             guard numbers.updateValue(number, forKey: step.id) == nil else {
-                throw .invalid("steps[\(number)].id: there is another step \(step.id)")
+                throw .invalid(field: "steps[\(number)].id", "there is another step \(step.id)")
             }
         }
         func number(_ id: String, _ place: String) throws(NodeError) -> Int {
-            guard let number = numbers[id] else { throw .invalid("\(place): there is no step \(id.shown)") }
+            guard let number = numbers[id] else { throw .invalid(field: place, "there is no step \(id.shown)") }
             return number
         }
         for at in steps.indices {
@@ -70,7 +70,7 @@ struct Workflow: Sendable {
             // What a step talks about has to be over.
             for name in steps[at].names.sorted() where !Self.ownNames.contains(name) {
                 let other = try number(name, "steps[\(at)]: an expression")
-                guard other != at else { throw .invalid("steps[\(at)]: it uses its own result") }
+                guard other != at else { throw .invalid(field: "steps[\(at)]", "it uses its own result") }
                 steps[at].dependsOn.insert(other)
             }
             if case .step(let id) = steps[at].onFailure {
@@ -121,7 +121,7 @@ struct Workflow: Sendable {
             }
             guard order.count > before else {
                 let rest = steps.indices.filter { !isPlaced[$0] }.map { steps[$0].id }
-                throw .invalid("steps: \(rest.prefix(10).joined(separator: ", ")) wait for each other")
+                throw .invalid(field: "steps", "\(rest.prefix(10).joined(separator: ", ")) wait for each other")
             }
         }
         return order

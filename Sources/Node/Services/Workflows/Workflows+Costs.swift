@@ -92,7 +92,7 @@ extension Workflows {
                 }
             }
         } catch {
-            if error.isUnreadableValue { tx.report(error, while: "reading the costs of execution \(id.shown)") }
+            if error.code == .unreadableValue { tx.report(error, while: "reading the costs of execution \(id.shown)") }
             return []
         }
     }

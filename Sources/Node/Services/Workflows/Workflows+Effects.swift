@@ -131,8 +131,8 @@ extension Workflows {
     private static func limited(_ text: [UInt8], _ subject: String) throws(NodeError) -> [UInt8] {
         guard text.count > maximumValueBytes else { return text }
         throw NodeError(
-            status: 413,
-            message: "\(subject) has \(text.count) bytes and may have \(maximumValueBytes); pass a reference instead")
+            .tooLarge,
+            "\(subject) has \(text.count) bytes and may have \(maximumValueBytes); pass a reference instead")
     }
 
     /// Starts the execution that does a part, with an equal share of its parent's allowance of descendants.

@@ -54,8 +54,8 @@ extension Workflows {
             }
             guard !asks[at] else {
                 throw NodeError(
-                    status: 403,
-                    message: "outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
+                    .forbidden,
+                    "outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
             }
             results.removeAll { $0.part == step }
             let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)

@@ -70,8 +70,8 @@ extension Caller {
 
     fileprivate func lacking(_ grant: String) -> NodeError {
         NodeError(
-            status: 403,
-            message: "its author \(rights.subject.shown) lacks the grant `\(grant)`; an operator can give it")
+            .forbidden,
+            "its author \(rights.subject.shown) lacks the grant `\(grant)`; an operator can give it")
     }
 }
 
@@ -107,16 +107,15 @@ extension Workflows {
         guard approvers.isEmpty else {
             guard !approvers.contains(agent) else { return }
             throw NodeError(
-                status: 403,
-                message: "\(approvers.map(\.shown).joined(separator: ", ")) may answer, and not \(agent.shown)")
+                .forbidden,
+                "\(approvers.map(\.shown).joined(separator: ", ")) may answer, and not \(agent.shown)")
         }
         let definer = terms.definers.last ?? terms.author
         let isDefiner = definer.account == Name(caller.rights.account) && definer.subject == Name(caller.rights.subject)
         guard !caller.isOperator, !isDefiner else { return }
         throw NodeError(
-            status: 403,
-            message:
-                "the step names no approver in `by`, so only \(definer.name.shown), who defined the workflow, or an "
+            .forbidden,
+            "the step names no approver in `by`, so only \(definer.name.shown), who defined the workflow, or an "
                 + "operator may answer")
     }
 }

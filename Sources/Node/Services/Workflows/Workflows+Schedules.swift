@@ -84,7 +84,7 @@ extension Workflows {
         let isNew = !tx.documents.exists(document)
         guard !isNew || tx.keys(of: .schedule).count < Self.maximumWorkflows else {
             throw NodeError(
-                status: 507, message: "there are \(Self.maximumWorkflows) schedules, which is the most; delete some")
+                .limitReached, "there are \(Self.maximumWorkflows) schedules, which is the most; delete some")
         }
         let stamp = try tx.putOrCreate(
             document, [Self.plan.set(schedule), Self.scheduler.set(author), Self.stopped.unset])

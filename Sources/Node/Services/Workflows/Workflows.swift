@@ -134,7 +134,7 @@ package struct Workflows: Service {
         let known = tx.documents.fields(of: document, prefix: Self.versions.prefix)
         guard !known.isEmpty || tx.keys(of: .workflow).count < Self.maximumWorkflows else {
             throw NodeError(
-                status: 507, message: "there are \(Self.maximumWorkflows) workflows, which is the most; delete some")
+                .limitReached, "there are \(Self.maximumWorkflows) workflows, which is the most; delete some")
         }
         let isNew = !known.contains { $0.name == "v/\(version)" }
         var changes = [Self.current.set(version)]
@@ -216,7 +216,7 @@ package struct Workflows: Service {
         }
         let text = terms.encoded()
         guard Meter.steps(toParse: text.span.bytes) <= Execution.maximumWeight * 9 / 10 else {
-            throw NodeError(status: 413, message: "the input has more than 400,000 values; pass a reference instead")
+            throw NodeError(.tooLarge, "the input has more than 400,000 values; pass a reference instead")
         }
         let stamp = try tx.create(
             DocumentKind.execution.name(id), [.set(field: ExecutionField.terms, value: text)] + fields)
@@ -231,19 +231,18 @@ package struct Workflows: Service {
         let own = author.account.flatMap { index.running[$0] } ?? (0, 0)
         guard !isNew || index.runningCount < Self.maximumExecutions else {
             throw NodeError(
-                status: 507,
-                message: "\(index.runningCount) executions are under way, which is the most; try again later")
+                .limitReached,
+                "\(index.runningCount) executions are under way, which is the most; try again later")
         }
         // Those under way get more, so that they can end.
         guard index.runningBytes < (isNew ? limit : 2 * limit) else {
             throw NodeError(
-                status: 507, message: "executions under way take the memory that there is for them; try again later")
+                .limitReached, "executions under way take the memory that there is for them; try again later")
         }
         guard own.bytes < (isNew ? limit / 2 : limit / 4 * 3), !isNew || own.count < Self.maximumExecutions / 2 else {
             throw NodeError(
-                status: 507,
-                message:
-                    "the executions of \(author.name.shown) take its share of the memory for executions; wait until "
+                .limitReached,
+                "the executions of \(author.name.shown) take its share of the memory for executions; wait until "
                     + "some end, or cancel some")
         }
     }
@@ -275,7 +274,7 @@ package struct Workflows: Service {
                 "unknown execution \(id.shown); if it began at another node, send that answer's Hypha-Clock along")
         }
         guard reader.may(.read, .task, terms.workflow) else {
-            throw NodeError(status: 403, message: "this needs the grant `read task \(terms.workflow.shown)`")
+            throw NodeError(.forbidden, "this needs the grant `read task \(terms.workflow.shown)`")
         }
         if let known { return known }
         let fields = tx.documents.fields(of: name)
@@ -309,7 +308,7 @@ package struct Workflows: Service {
         // A tenant chooses the names of its principals, and could choose an approver's.
         guard Access.principal(of: tx.caller, tx) == nil else {
             throw NodeError(
-                status: 403, message: "a token of a tenant's identity service cannot approve; use one from an operator")
+                .forbidden, "a token of a tenant's identity service cannot approve; use one from an operator")
         }
         try Self.check(
             tx.caller, as: tx.caller.may(.act, .agent, agent) ? agent : "", mayApprove: approvers, known.terms)

@@ -1,3 +1,4 @@
+import JSON
 import Testing
 import Transport
 
@@ -14,7 +15,7 @@ struct BrowserGateTests {
         gate.origins = ["https://app.example"]
         let text = Array("\(method) \(path) HTTP/1.1\r\n\(headers)\r\n".utf8)
         var parser = HTTPParser()
-        guard case .request = parser.read(text.span.bytes) else { throw Refusal(message: "unreadable") }
+        guard case .request = parser.read(text.span.bytes) else { throw Refusal(.invalidRequest, "unreadable") }
         do throws(Refusal) {
             // Twice: the second request finds what the first one has left.
             for _ in 0..<2 {

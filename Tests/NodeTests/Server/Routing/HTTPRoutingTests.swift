@@ -9,7 +9,9 @@ import Transport
 private func route(_ method: String, _ target: String, headers: String) throws(Refusal) -> Router.Destination {
     let text = Array("\(method) \(target) HTTP/1.1\r\nHost: a\r\n\(headers)\r\n".utf8)
     var parser = HTTPParser()
-    guard case .request = parser.read(text.span.bytes) else { throw Refusal(message: "the request cannot be read") }
+    guard case .request = parser.read(text.span.bytes) else {
+        throw Refusal(.invalidRequest, "the request cannot be read")
+    }
     return try Router.standard.route(parser.head, text.span.bytes)
 }
 

@@ -47,7 +47,7 @@ extension Subjects {
         if !tx.caller.isOperator { try tx.posting.checkMayPublish(on: subject.string) }
     }
 
-    private static var reserved: NodeError { NodeError(status: 403, message: "only nodes publish on this subject") }
+    private static var reserved: NodeError { NodeError(.forbidden, "only nodes publish on this subject") }
 
     /// Whether a subject is in the client's own inbox, or is the inbox of a request that the client has received. A
     /// read-only caller may not reply: it could outrun the real responder.
@@ -60,7 +60,7 @@ extension Subjects {
 
     func checkIsNotForeign(_ subject: RawSpan, to owner: [UInt8]) throws(NodeError) {
         guard inboxes.belongs(subject, to: owner) == false else { return }
-        throw NodeError(status: 403, message: "the inbox belongs to another caller")
+        throw NodeError(.forbidden, "the inbox belongs to another caller")
     }
 
     // MARK: - Subscribing

@@ -194,7 +194,7 @@ package struct Subjects: Service {
                 } else {
                     try checkMayPublish(message, bytes, from: session, tx)
                     guard !tx.meter.isOver(slice) else {
-                        throw NodeError(status: 422, message: "Too Many Deliveries: publish fewer messages at once")
+                        throw NodeError(.tooMuchWork, "Too Many Deliveries: publish fewer messages at once")
                     }
                     counters.published += 1
                     let isHeard = pass(message, bytes, from: session, &tx)
@@ -215,17 +215,17 @@ package struct Subjects: Service {
         _ session: SessionID, _ number: UInt32, _ interest: Interest, _ tx: borrowing Transaction
     ) throws(NodeError) {
         guard let pattern = AddressPattern(interest.pattern), pattern.segments.count <= Self.maximumSegments else {
-            throw NodeError(status: 400, message: "Invalid Subject")
+            throw NodeError(.invalidRequest, "Invalid Subject")
         }
         guard interest.queue.count <= Self.maximumQueueNameBytes else {
             throw NodeError(
-                status: 400, message: "Invalid Queue Name: longer than \(Self.maximumQueueNameBytes) bytes")
+                .invalidRequest, "Invalid Queue Name: longer than \(Self.maximumQueueNameBytes) bytes")
         }
         guard interest.queue.isEmpty || interests[interest] != nil || queueInterests < Self.maximumQueueInterests else {
-            throw NodeError(status: 400, message: "maximum subscriptions exceeded")
+            throw NodeError(.invalidRequest, "maximum subscriptions exceeded")
         }
         guard clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions else {
-            throw NodeError(status: 400, message: "maximum subscriptions exceeded")
+            throw NodeError(.invalidRequest, "maximum subscriptions exceeded")
         }
         try checkMaySubscribe(interest, pattern, tx)
         if let old = clients[session]?.subscriptions[number] { end(old) }

@@ -42,7 +42,7 @@ package struct SoormaIdentity: Service {
         if let known {
             _ = try principal(known, tenant, tx)
         } else if tx.keys(of: .principal).count >= maximumPrincipals {
-            throw NodeError(status: 507, message: "there are \(maximumPrincipals) principals, which is the most")
+            throw NodeError(.limitReached, "there are \(maximumPrincipals) principals, which is the most")
         }
         let id = known ?? Name(tx.newID().text)
         return try save(

@@ -88,8 +88,8 @@ struct MemoryChanges {
         byteCount += value.count - (before?.count ?? -name.utf8.count)
         guard byteCount <= Self.maximumBytes else {
             throw NodeError(
-                status: 413,
-                message: "all of it may have \(Self.maximumBytes) bytes, and would have more with "
+                .tooLarge,
+                "all of it may have \(Self.maximumBytes) bytes, and would have more with "
                     + "\(name.shown); remove what is no longer needed, or keep it in working memory")
         }
         list.append(.set(field: name, value: value))
@@ -100,9 +100,8 @@ struct MemoryChanges {
     static func check(_ value: [UInt8], _ name: String) throws(NodeError) {
         guard value.count > maximumValueBytes else { return }
         throw NodeError(
-            status: 413,
-            message:
-                "\(name.shown): one value may have \(maximumValueBytes) bytes, and this one has \(value.count); "
+            .tooLarge,
+            "\(name.shown): one value may have \(maximumValueBytes) bytes, and this one has \(value.count); "
                 + "spread it over several keys, or keep it elsewhere and name it here")
     }
 

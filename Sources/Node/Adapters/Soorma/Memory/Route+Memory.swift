@@ -59,7 +59,7 @@ extension JSONType<Name?> {
 extension Response {
     /// Shows a document that the request has just written.
     static func written(_ body: Body?, stamp: HybridTimestamp?) throws(NodeError) -> Self {
-        guard let body else { throw NodeError(status: 500, message: "the document is missing after it was written") }
+        guard let body else { throw NodeError(.internalError, "the document is missing after it was written") }
         return .ok(body, stamp: stamp)
     }
 

@@ -203,7 +203,7 @@ package struct SoormaRegistry: Service {
                 let type = try EventType.jsonType.read(stored: stored, at: variant.document)
                 rules[PayloadRule(topic: variant.name.text, type: type.name.text)] = try payloadSchema(of: type, tx)
             } catch {
-                if error.isUnreadableValue { tx.report(error, while: "enforcing \(variant.document.shown)") }
+                if error.code == .unreadableValue { tx.report(error, while: "enforcing \(variant.document.shown)") }
             }
         }
         return rules

@@ -43,6 +43,6 @@ extension NodeError {
     /// A write would exceed a limit of its service, which counts such refusals.
     package static func noRoom(_ refused: inout Int, _ message: String) -> NodeError {
         refused += 1
-        return NodeError(status: 507, message: message)
+        return NodeError(.limitReached, message)
     }
 }

@@ -101,8 +101,8 @@ package struct DocumentIndex: Sendable {
         refresh(tx, within: tx.meter)
         guard !waiting.isEmpty else { return }
         throw NodeError(
-            status: 503,
-            message: "this node has yet to index \(waiting.count) documents; retry in a moment, or at another node")
+            .unavailable,
+            "this node has yet to index \(waiting.count) documents; retry in a moment, or at another node")
     }
 
     private mutating func replace(_ key: Name, _ new: Entry?) {

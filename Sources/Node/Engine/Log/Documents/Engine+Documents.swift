@@ -21,8 +21,8 @@ extension Engine {
         // write.
         guard changes.count <= DocumentMap.maximumChanges else {
             throw NodeError(
-                status: 413,
-                message: "one write may change \(DocumentMap.maximumChanges) fields, and this one would change "
+                .tooLarge,
+                "one write may change \(DocumentMap.maximumChanges) fields, and this one would change "
                     + "\(changes.count); change fewer members at once")
         }
         // No node could apply the put.
@@ -39,14 +39,14 @@ extension Engine {
         // A patch merged with the existing value may be larger than any request body.
         guard scratch.count <= LogEntry.maximumBodyBytes else {
             throw NodeError(
-                status: 413,
-                message: "one write may have \(LogEntry.maximumBodyBytes) bytes, and this one would have "
+                .tooLarge,
+                "one write may have \(LogEntry.maximumBodyBytes) bytes, and this one would have "
                     + "\(scratch.count); change fewer or smaller members at once")
         }
         for case .set(let field, let value) in changes where Self.isTooDeep(value.span.bytes) {
             throw NodeError(
-                status: 422,
-                message: "\(field.shown) would be nested more than \(JSONScanner.maximumStoredDepth) levels deep; "
+                .tooMuchWork,
+                "\(field.shown) would be nested more than \(JSONScanner.maximumStoredDepth) levels deep; "
                     + "use flatter data")
         }
         let stamp = nextStamp(now: reaction.now)
@@ -113,8 +113,8 @@ extension Engine {
         meter.charge(steps: fields / 8)
         guard size > limit else { return }
         throw NodeError(
-            status: 413,
-            message: "\(subject) may have \(limit) bytes, and would have \(size); keep large data in shared context")
+            .tooLarge,
+            "\(subject) may have \(limit) bytes, and would have \(size); keep large data in shared context")
     }
 
     /// Notifies the services about the document that a put has changed.

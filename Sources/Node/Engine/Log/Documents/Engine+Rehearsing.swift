@@ -77,8 +77,8 @@ extension Engine {
         rehearsal?.bytes += entryBytes + origin.count + Self.entryOverheadBytes
         guard let bytes = rehearsal?.bytes, bytes > Self.maximumRequestBytes else { return }
         throw NodeError(
-            status: 413,
-            message: "up to here the request would add \(bytes) bytes to the log, and it may add "
+            .tooLarge,
+            "up to here the request would add \(bytes) bytes to the log, and it may add "
                 + "\(Self.maximumRequestBytes); send this write and those behind it in another request")
     }
 

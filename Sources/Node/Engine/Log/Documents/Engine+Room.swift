@@ -41,9 +41,8 @@ extension Engine {
         let excess = isEnding ? limit / 4 : writer.isOperator ? 0 : -limit / Self.operatorsReserve
         guard used - excess < limit else {
             throw NodeError(
-                status: 507,
-                message:
-                    "documents and signals take the \(limit) bytes that they may here; delete some, or "
+                .limitReached,
+                "documents and signals take the \(limit) bytes that they may here; delete some, or "
                     + "start the nodes with a greater --documents-bytes")
         }
         guard let owner = Self.owner(writer) else { return }
@@ -51,9 +50,8 @@ extension Engine {
         let own = documents.byteCount(of: owner) + min(signalGrowth[owner], signals.byteCount)
         guard own / (isEnding ? 2 : 1) >= share else { return }
         throw NodeError(
-            status: 507,
-            message:
-                "\(writer.rights.subject.shown) has filled its share of \(share) bytes of --documents-bytes; delete "
+            .limitReached,
+            "\(writer.rights.subject.shown) has filled its share of \(share) bytes of --documents-bytes; delete "
                 + "some of its data, or ask an operator for a role with a greater limits.documents_bytes")
     }
 

@@ -64,8 +64,8 @@ extension Engine {
             do throws(NodeError) {
                 guard count <= Self.maximumListedEvents else {
                     throw NodeError(
-                        status: 413,
-                        message: "one request takes \(Self.maximumListedEvents) events; send this in another")
+                        .tooLarge,
+                        "one request takes \(Self.maximumListedEvents) events; send this in another")
                 }
                 try meter.require(for: "accepting these events")
                 try add(SEMPFields(bytes.extracting(start..<end)), bytes, start..<end, to: &drafts)
@@ -74,8 +74,7 @@ extension Engine {
             } catch {
                 if error.status == 401 || error.status == 403 { currentRequest.partialDenial = error }
                 out.append(atMost: 32) { Self.beginResult(error.status, &$0) }
-                out.append(constant: ",\"message\":")
-                out.append(json: error.message)
+                error.appendFields(to: &out)
                 out.append(UInt8(ascii: "}"))
             }
         }
@@ -110,8 +109,8 @@ extension Engine {
         while try scan({ () throws(JSONError) in try scanner.nextElement(bytes) }) {
             guard drafts.order.count < Self.maximumListedEvents else {
                 throw NodeError(
-                    status: 413,
-                    message: "a list has at most \(Self.maximumListedEvents) events; split it into several requests")
+                    .tooLarge,
+                    "a list has at most \(Self.maximumListedEvents) events; split it into several requests")
             }
             let start = scanner.at
             // Field ranges are relative to the start of the event.

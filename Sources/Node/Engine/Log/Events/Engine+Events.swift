@@ -141,7 +141,7 @@ extension Engine {
     }
 
     private static var eventTooLarge: NodeError {
-        NodeError(status: 413, message: "the event is too large with the signals it touches; shorten its payload")
+        NodeError(.tooLarge, "the event is too large with the signals it touches; shorten its payload")
     }
 
     /// Writes a SEMP or bus event that a transaction has staged. Its signals are chosen now, after the earlier writes.

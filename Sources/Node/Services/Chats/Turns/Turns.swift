@@ -47,8 +47,8 @@ package struct Turns: Service {
         state.rules = try TurnState.rulesField.value(of: chat, tx) ?? state.rules
         if let proposal = state.proposal {
             throw NodeError(
-                status: 503,
-                message: "chat \(chat.shown) is strict, and no majority has stored the turn of \(proposal.agent.shown) "
+                .noMajority,
+                "chat \(chat.shown) is strict, and no majority has stored the turn of \(proposal.agent.shown) "
                     + "yet; send the message again in a moment, or to a node of the larger side")
         }
         let holder = state.holder(at: tx.nowMs)

@@ -82,9 +82,8 @@ struct SearchableMemory: Sendable {
         guard behind == 0 else {
             counters.notReady += 1
             throw NodeError(
-                status: 503,
-                message:
-                    "this node has yet to index \(behind) documents; retry in a moment, or at another node")
+                .unavailable,
+                "this node has yet to index \(behind) documents; retry in a moment, or at another node")
         }
         counters.queries += 1
     }
@@ -217,7 +216,7 @@ extension JSONType {
                 let (bytes, most) = (byteCount(value), SearchableMemory.maximumContentBytes)
                 guard bytes > most else { return value }
                 throw NodeError(
-                    status: 413, message: "may have \(most) bytes, and this one has \(bytes); store it in parts")
+                    .tooLarge, "may have \(most) bytes, and this one has \(bytes); store it in parts")
             }, write: { $0 })
     }
 }
