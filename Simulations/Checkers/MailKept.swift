@@ -74,7 +74,7 @@ extension Cluster {
     func takenMailStaysTaken() throws(Violation) {
         for node in running {
             for agent in Society.agents {
-                let peek = look(node, .get("/api/bus/peek?max=1000", query: ["agent_id": SocialAct.name(agent)]))
+                let peek = look(node, .get("/api/bus/peek?limit=1000", query: ["agent_id": SocialAct.name(agent)]))
                 let waiting = peek.flatMap { try? JSONReader.parse($0) }?.array ?? []
                 for message in waiting {
                     let id = message["id"]?.text ?? ""

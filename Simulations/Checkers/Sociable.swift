@@ -39,7 +39,7 @@ extension Cluster {
         for agent in Society.agents {
             views.append(("reputation of \(agent)", .get("/api/agents/\(SocialAct.name(agent))/reputation")))
             views.append(
-                ("messages for \(agent)", .get("/api/bus/peek?max=1000", query: ["agent_id": SocialAct.name(agent)])))
+                ("messages for \(agent)", .get("/api/bus/peek?limit=1000", query: ["agent_id": SocialAct.name(agent)])))
         }
         views.append((allMail, .get("/api/bus/history?limit=10000")))
         return views

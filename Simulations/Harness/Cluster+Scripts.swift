@@ -151,7 +151,7 @@ extension Cluster {
 
     /// The ids of the messages that wait for `agent-1`.
     func waitingMail(at node: Int) throws(Violation) -> [String] {
-        let (_, list) = try answer(.get("/api/bus/peek?agent_id=agent-1&max=2000"), at: node)
+        let (_, list) = try answer(.get("/api/bus/peek?agent_id=agent-1&limit=2000"), at: node)
         return (list.array ?? []).compactMap { $0["id"]?.text }
     }
 

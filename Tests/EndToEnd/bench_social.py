@@ -226,7 +226,7 @@ def run(node, agents: int, messages: int, dice: random.Random):
     row("one manifest", lambda n: f"/api/agents/{agent(dice.randrange(agents))}")
     row("page of an agent's chats", lambda n: f"/api/chats?agent_id={agent(agents - 1)}")
     large = f"/api/chats/{chats.ids[0]}/messages"
-    middle = [pipe.ask("GET", f"{large}?limit=1&before={stamp}")[0] for stamp in stamps(pipe, large, dice)]
+    middle = [pipe.ask("GET", f"{large}?limit=1&after={stamp}")[0] for stamp in stamps(pipe, large, dice)]
     small = [dice.randrange(1, len(chats.ids)) if len(chats.ids) > 1 else 0 for _ in range(REQUESTS)]
     row("history, newest 100, a chat of a thousand", lambda n: f"/api/chats/{chats.ids[small[n]]}/messages")
     row(f"history, newest 100, a chat of {chats.sizes[0]:,}", lambda n: large)

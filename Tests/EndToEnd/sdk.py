@@ -142,7 +142,7 @@ class Stage:
 
     def unknown(self, node) -> set[str]:
         """The queue groups of which a node has not heard."""
-        known = {group["group"] for group in node.get("/api/groups").json()["groups"]}
+        known = {group["group"] for group in node.get("/api/groups").json()}
         return {group for program in self.programs for group in program.groups()} - known
 
 

@@ -199,7 +199,7 @@ def test_a_dropped_key_ends_its_operators_token(cluster):
         for _ in range(3):
             assert session.post(f"{node.url}/api/events", json=event).status_code == 201
         made = json.loads(cluster.operate("key", "rotate", "--json"))
-        old = next(key["id"] for key in node.get("/api/cluster/keys").json()["keys"] if key["id"] != made["id"])
-        poll(lambda: not node.get("/api/cluster/keys").json()["keys"][0]["missing"], 10, "all have the new key")
+        old = next(key["id"] for key in node.get("/api/cluster/keys").json() if key["id"] != made["id"])
+        poll(lambda: not node.get("/api/cluster/keys").json()[0]["missing"], 10, "all have the new key")
         cluster.operate("key", "drop", old)
         poll(lambda: session.post(f"{node.url}/api/events", json=event).status_code == 401, 5, "the old token ends")

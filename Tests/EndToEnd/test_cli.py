@@ -300,7 +300,7 @@ def test_the_lists_show_what_agents_do(one):
     gone = hypha("context", own, "goal", *at)
     assert gone.returncode == 1 and "404" in gone.stderr
 
-    assert listed(one, "groups") == one.get("/api/groups").json()["groups"]
+    assert listed(one, "groups") == one.get("/api/groups").json()
 
 
 def test_health_tells_by_its_exit_code(one):
@@ -311,7 +311,7 @@ def test_health_tells_by_its_exit_code(one):
 
 def test_the_demo_gives_something_to_see(one):
     with Terminal("demo", "--node", one.url, "--agents", "12") as demo:
-        poll(lambda: len(one.get("/api/presence").json()["agents"]) >= 12, 20, "twelve agents are connected")
+        poll(lambda: len(one.get("/api/presence").json()) >= 12, 20, "twelve agents are connected")
         poll(lambda: one.get("/api/signals?scope=kitchen.bread").json() + one.get("/api/signals?scope=kitchen.sauce").json(),
              20, "they reward what works")
         demo.child.terminate()

@@ -291,7 +291,7 @@ def test_a_client_certificate_ends_with_the_key_that_signed_it(networked, tmp_pa
     with tls_wire(context) as wire:
         assert reads_events(wire)
         session = wire.socket.session
-        [old_key] = old.ok("GET", "/api/cluster/keys")["keys"]
+        [old_key] = old.ok("GET", "/api/cluster/keys")
         cluster.use_key(old.ok("POST", "/api/cluster/keys")["key"])
         poll(lambda: cluster.operator.request("DELETE", f"/api/cluster/keys/{old_key['id']}").ok, 5, "the old key is dropped")
         poll(lambda: old.get("/api/events").status_code == 401, 5, "the old operator token ends")

@@ -205,7 +205,7 @@ def test_a_deleted_group_tells_its_consumers(three):
         assert here.next("left")["group"] == there.next("left")["group"] == group
     for node in three:
         poll(lambda: node.get(f"/api/groups/{group}").status_code == 404, 10, f"{node.name} forgets it")
-        assert group not in [g["group"] for g in node.get("/api/groups").json()["groups"]]
+        assert group not in [g["group"] for g in node.get("/api/groups").json()]
 
 
 def test_what_a_stream_was_sent_is_not_done_before_it_says_so(one):

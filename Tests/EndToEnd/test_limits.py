@@ -24,13 +24,8 @@ def test_a_body_of_1_mib_passes(one):
 def test_a_list_ends_at_16_mib_and_says_where_to_go_on(make_cluster):
     node = make_cluster(1).start()[0]
     stored = [node.emit(event(scope="large", payload={"action": "a", "x": "x" * 1_000_000}))["id"] for _ in range(20)]
-    found, more, pages = [], None, 0
-    while pages == 0 or more:
-        reply = node.get("/api/events/scope/large", params={"before": more} if more else {})
-        assert len(reply.content) < 18 * MIB
-        found += [one["id"] for one in reply.json()]
-        more, pages = reply.headers.get("Hypha-More"), pages + 1
-    assert pages == 2 and found == stored[::-1]
+    pages = node.pages("/api/events/scope/large")
+    assert [len(page) for page in pages] == [17, 3] and [one["id"] for page in pages for one in page] == stored[::-1]
 
 
 def test_a_header_of_almost_16_kib_passes(one):

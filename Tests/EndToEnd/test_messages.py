@@ -87,7 +87,7 @@ def test_priority_types_conversations_and_stats(three):
     for peer in three:
         assert ids(peer.get(f"/api/bus/peek?agent_id={agent}", headers=clock).json()) == order
         assert ids(peer.get(f"/api/bus/conversation/{correlation}").json()) == ids(sent)
-        assert ids(peer.get(f"/api/bus/history?agent_id={agent}&since={sent[1]['id']}").json()) == ids(sent[2:])
+        assert ids(peer.get(f"/api/bus/history?agent_id={agent}&after={sent[1]['id']}").json()) == ids(sent[2:])
         assert peer.get("/api/bus/stats").json()["by_agent"][agent] == {"sent": 0, "received": 4}
     assert ids(take(three[1], agent, "?type=vote", **clock)) == [sent[1]["id"]]
     assert ids(take(three[2], agent, "?max=1", **clock))[0] == sent[3]["id"]
@@ -117,7 +117,7 @@ def test_ids_are_idempotent_and_mistakes_are_named(three):
                           ({"extra": True}, "extra"), ({"seq": 1}, "seq")):
         reply = three[0].post("/api/bus/messages", message() | change)
         assert reply.status_code == 400 and reply.json()["message"].startswith(f"Validation error: {field}: ")
-    for path in ("/api/bus/peek", "/api/bus/count", "/api/bus/history?since=never", "/api/bus/peek?agent_id=a&max=0"):
+    for path in ("/api/bus/peek", "/api/bus/count", "/api/bus/history?after=never", "/api/bus/peek?agent_id=a&limit=0"):
         assert three[0].get(path).status_code == 400, path
     assert three[0].get("/api/bus/nothing").status_code == 404
     assert three[0].get("/api/bus/mailbox/a/take").status_code == 405

@@ -44,8 +44,8 @@ def test_sessions_at_several_nodes_are_shown_at_all(three, agent):
             assert all(s["node_gone"] is False and s["groups"] == [] and s["connected_at"].endswith("Z") for s in shown)
             assert len({(s["replica"], s["session"]) for s in shown}) == 3
             for node in three:
-                answer = node.get("/api/presence").json()
-                assert agent in [a["agent_id"] for a in answer["agents"]] and answer["reachable"] == 3
+                answer = node.get("/api/presence")
+                assert agent in [a["agent_id"] for a in answer.json()] and answer.headers["Hypha-Reachable"] == "3/3"
             # Another name is another agent.
             socket.send({"type": "identify", "agent_id": f"{agent} too"})
             everywhere(three, f"{agent} too", [("n3", "websocket")])
@@ -70,7 +70,7 @@ def test_who_has_no_name_is_not_shown(three):
         with Socket(three[0]), EventStream(three[0]) as stream:
             assert stream.read()["type"] == "cursor"
             here = three[0].get("/api/cluster").json()["replica"]
-            shown = [session for agent in three[0].get("/api/presence").json()["agents"]
+            shown = [session for agent in three[0].get("/api/presence").json()
                      for session in agent["sessions"] if session["replica"] == here]
             assert len(shown) == 1, shown
 

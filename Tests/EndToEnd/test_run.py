@@ -101,7 +101,7 @@ def test_programs_in_any_language(cluster, folder):
         cat > /dev/null; echo psst
         """)
     poll(lambda: cluster[2].get("/api/agents/shout").json()["capabilities"] == ["whispering"], 5, "it can do something else")
-    poll(lambda: [len(entry["sessions"]) for entry in cluster[1].get("/api/presence").json()["agents"] if entry["agent_id"] == "shout"] == [1]
+    poll(lambda: [len(entry["sessions"]) for entry in cluster[1].get("/api/presence").json() if entry["agent_id"] == "shout"] == [1]
          and folder.log.read_text().count("shout  takes tasks") == 2, 10, "only the new version takes tasks")
     assert folder.ask(cluster[1], "shout", "quiet") == "psst"
 

@@ -41,9 +41,9 @@ def test_messages_are_sealed_and_outlive_their_key(cluster, tmp_path):
     # What is public is not sealed, so the search finds what there is.
     assert any(WORD[::-1].encode() in path.read_bytes() for path in data[0].rglob("*") if path.is_file())
     # The key goes, and its messages stay.
-    old = cluster[0].get("/api/cluster/keys").json()["keys"][0]["id"]
+    old = cluster[0].get("/api/cluster/keys").json()[0]["id"]
     cluster.operate("key", "rotate")
-    poll(lambda: not cluster[0].get("/api/cluster/keys").json()["keys"][0]["missing"], 10, "all have the new key")
+    poll(lambda: not cluster[0].get("/api/cluster/keys").json()[0]["missing"], 10, "all have the new key")
     send(1)
     cluster.operate("key", "drop", old)
     operator = succeeded(hypha("key", "show", "--token", "--data", str(data[0]))).strip()

@@ -274,7 +274,6 @@ def test_messages_are_sent_delivered_read_and_counted(three, story):
     assert [m["id"] for m in story.get(f"{room}/messages", by=bob)] == ids
     assert [m["id"] for m in story.get(f"{room}/messages", by=eve)] == [first["id"], own]
     assert [m["id"] for m in story.get(f"{room}/messages", by=bob, limit=1)] == ids[2:]
-    assert [m["id"] for m in story.get(f"{room}/messages", by=bob, limit=1, before=own)] == ids[1:2]
     assert [m["id"] for m in story.get(f"{room}/messages", by=bob, limit=1, after=ids[0])] == ids[1:2]
     assert (unread(bob), unread(eve), unread(ada)) == (3, 2, 0)
     story.post(f"{room}/messages/{ids[1]}/read", by=bob)
@@ -476,7 +475,7 @@ def test_shared_context_is_set_at_one_peer_and_watched_at_others(three, story):
     assert [change["action"] for change in history] == ["delete", "update", "set"]
     assert [(change["old_value"], change["new_value"]) for change in history] == [
         ({"done": 2}, None), ({"ship": "friday", "done": 1}, {"done": 2}), (None, {"ship": "friday", "done": 1})]
-    assert story.get(f"{place}/history", key="goal/1", limit=1, before=history[0]["id"]) == history[1:2]
+    assert story.get(f"{place}/history", key="goal/1", limit=1) == history[:1]
     assert len(story.get(f"{place}/history")) == 5
     story.refused(404, "goal/1", team, method="GET", path=f"{place}/goal%2F1")
     story.refused(403, ada, bob, method="PUT", path=f"{place}/x", body={"value": 1, "agent_id": ada}, by=bob)

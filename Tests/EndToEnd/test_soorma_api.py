@@ -102,7 +102,7 @@ def known(nodes, agent_name: str, topic: str = "business-facts"):
     """Waits until every node knows the queue group of an agent name."""
     for node in nodes:
         poll(lambda: node.get(f"/api/groups/soorma/{agent_name}/{topic}").status_code == 200
-             or f"soorma/{agent_name}/{topic}" in [g["group"] for g in node.get("/api/groups").json()["groups"]],
+             or f"soorma/{agent_name}/{topic}" in [g["group"] for g in node.get("/api/groups").json()],
              10, f"{node.name} knows the group of {agent_name}")
 
 

@@ -88,7 +88,7 @@ def test_a_tenants_data_survives_its_nodes(rented):
          20, "the killed node has read what it missed")
     # Keys of tenants follow from the cluster's.
     rented.operate("key", "rotate")
-    poll(lambda: len(rented[0].get("/api/cluster/keys").json()["keys"]) == 2, 10, "a new key")
+    poll(lambda: len(rented[0].get("/api/cluster/keys").json()) == 2, 10, "a new key")
     assert ask(rented[2], "PUT", "/api/context/kept/last?ack=mem:3", rented.acme, None, {"value": 3})[0] == 201
 
 

@@ -39,20 +39,13 @@ def fill(node, count: int) -> list[str]:
 
 
 def test_keys_with_many_values_come_in_several_pages(node):
-    keys, found, pages = fill(node, 12), [], 0
-    while page := node.get("/api/context/big?values=false" + (f"&after={found[-1]}" if found else "")).json():
-        found += [entry["key"] for entry in page]
-        pages += 1
-    assert found == keys and pages > 1
+    keys, pages = fill(node, 12), node.pages("/api/context/big?values=false")
+    assert [entry["key"] for page in pages for entry in page] == keys and len(pages) > 1
 
 
 def test_a_history_with_many_values_comes_in_several_pages(node):
-    keys = fill(node, 12)
-    replies = [node.get("/api/context/big/history")]
-    while more := replies[-1].headers.get("Hypha-More"):
-        replies.append(node.get(f"/api/context/big/history?before={more}"))
-    assert [change["key"] for reply in replies for change in reply.json()] == keys[::-1]
-    assert len(replies) > 1
+    keys, pages = fill(node, 12), node.pages("/api/context/big/history")
+    assert [change["key"] for page in pages for change in page] == keys[::-1] and len(pages) > 1
 
 
 def test_a_search_indexes_a_large_namespace_over_several_requests(node):
@@ -135,13 +128,11 @@ def test_a_large_event_reaches_many_queue_groups(node, clients):
 ], ids=["workflows", "schedules", "budgets"])
 def test_large_entries_of_a_list_come_in_several_pages(node, path, key, body):
     assert node.request("PUT", "/api/workflows/w", json={"steps": [{"id": "a", "agent_id": "x"}]}).ok
-    names, found, pages = [f"x{number}" for number in range(8)], [], 0
+    names = [f"x{number}" for number in range(8)]
     for name in names:
         assert send(node, "PUT", f"{path.replace('budgets', 'context/budgets')}/{name}", body).ok
-    while page := node.get(f"{path}?after={found[-1] if found else 'w'}").json():
-        found += [entry[key] for entry in page]
-        pages += 1
-    assert found == names and pages > 1
+    pages = node.pages(path)
+    assert [entry[key] for page in pages for entry in page if entry[key] > "w"] == names and len(pages) > 1
 
 
 def test_a_claim_gets_steps_before_all_are_decided(node):

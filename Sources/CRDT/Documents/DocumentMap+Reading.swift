@@ -157,10 +157,11 @@ extension DocumentMap {
     /// When a document was last created; nil if it does not exist.
     public func created(_ document: String) -> HybridTimestamp? { existing(document).map { documents[$0].created } }
 
-    /// The names of the `most` newest documents that start with `prefix`, the newest first.
+    /// The names of the `most` newest documents that start with `prefix`, the newest first. With `before`, only
+    /// documents that were created before that stamp count.
     ///
     /// Looks at every document once. A document that is too old costs one comparison.
-    public func newest(_ most: Int, prefix: String) -> [String] {
+    public func newest(_ most: Int, prefix: String, before: HybridTimestamp? = nil) -> [String] {
         guard most > 0 else { return [] }
         let most = min(most, documents.end)
         let start = Array(prefix.utf8)
@@ -169,6 +170,7 @@ extension DocumentMap {
         for slot in 0..<UInt32(documents.end) {
             let document = documents[slot]
             guard document.created > oldest, document.exists, has(document.text, prefix: start) else { continue }
+            if let before, document.created >= before { continue }
             found.append((document.created, slot))
             // Sorts and cuts the list at twice the wanted length, so that sorting costs little per document.
             guard found.count >= most * 2 else { continue }

@@ -10,6 +10,8 @@ package struct HTTPAnswer: Equatable {
     package var clock: String?
     package var behind: String?
     package var lost: String?
+    /// The path and query of the next page, if a list continues (`Link`, RFC 8288).
+    package var nextPage: String?
     package var body: [UInt8]
 
     /// Parses a complete response (RFC 9112), whose body is chunked, has a length, or ends with the connection. Returns
@@ -27,7 +29,8 @@ package struct HTTPAnswer: Equatable {
             }
             return HTTPAnswer(
                 status: head.status, tick: header("hypha-tick").flatMap { UInt64($0) }, clock: header("hypha-clock"),
-                behind: header("hypha-clock-behind"), lost: header("hypha-clock-lost"), body: body)
+                behind: header("hypha-clock-behind"), lost: header("hypha-clock-lost"),
+                nextPage: header("link").map { String($0.dropFirst().prefix { $0 != ">" }) }, body: body)
         }
     }
 
@@ -122,6 +125,24 @@ package struct HTTPClient {
         }
         return (value, answer)
     }
+
+    /// Fetches the pages of a list until it ends, or until `limit` items have arrived. `hasMore` means the latter.
+    ///
+    /// - Parameter isOldestFirst: Whether later pages have older items, which then go first.
+    package func list(
+        _ path: String, limit: Int = 1_000_000, isOldestFirst: Bool = false
+    ) throws(ClientError) -> (items: [JSONValue], hasMore: Bool) {
+        var (items, next) = ([JSONValue](), String?.some(path + (path.contains("?") ? "&" : "?") + "limit=\(limit)"))
+        for _ in 0..<Self.maximumPages {
+            guard let url = next, items.count < limit else { break }
+            let (page, answer) = try json("GET", url)
+            items.insert(contentsOf: page.elements ?? [], at: isOldestFirst ? 0 : items.count)
+            next = answer.nextPage
+        }
+        return (Array(isOldestFirst ? items.suffix(limit) : items.prefix(limit)), next != nil || items.count > limit)
+    }
+
+    private static let maximumPages = 10_000
 
     /// The length of the whole response, if its head has a `Content-Length`.
     private static func expectedBytes(_ bytes: [UInt8]) -> Int? {

@@ -415,7 +415,8 @@ package struct NodeCore: ~Copyable, Sendable {
                 try services.run(handler, parameters, .route(endpoint, parameters), call, body, &engine, &reaction)
             case .node(let handler):
                 services.due = nil
-                let decision = try Decision(handler(&self, request, body, &reaction))
+                var decision = try Decision(handler(&self, request, body, &reaction))
+                endpoint.linkNextPage(&decision.head, of: request.parameters)
                 reaction.reply(call.request ?? RequestID(.max), decision.head) { $0 += decision.body }
             case .exchange, .server:
                 throw NodeError(.notImplemented, "\(request.description.shown) is served over HTTP alone")

@@ -42,7 +42,7 @@ extension NodeCore {
         let layout = RequestLayout<Input>(method, path)
         var operation = Operation(
             method, path, summary, about: about, tag: Tag("Cluster and node", label: label, readsAgent: false),
-            needs: needs, traits: RequestTraits(.status, isList: path == "/api/presence", needsState: false),
+            needs: needs, traits: RequestTraits(.status, isList: Input.self == Page<Name>.self, needsState: false),
             statuses: statuses, input: layout, output: Output.self)
         change(&operation)
         let target = Endpoint.Target.node { (core, request, body, reaction) throws(NodeError) in
@@ -167,7 +167,9 @@ extension NodeCore {
         let list = route(
             .get, "/api/cluster/keys", "List the cluster's keys, and who has them", label: "keys", needs: needs,
             statuses: [401: forOperator, 409: noKeys]
-        ) { (core, _: NoInput, _, _) in .ok(try core.engine.listKeys()) }
+        ) { (core, page: Page<Int>, _, _) in
+            try page.response(ranking: core.engine.listKeys(), core.engine.meter) { $0 }
+        }
         let rotate = route(
             .post, "/api/cluster/keys", "Create a new key",
             about:
@@ -202,18 +204,6 @@ extension NodeCore {
 
     // MARK: - Presence
 
-    private struct PresenceList: JSONView {
-        static let maximumAgents = 10_000
-
-        let agents: [AgentPresence], reachable: Int
-
-        static let fields: [JSONField<Self>] = [
-            .computed("agents", { Array($0.agents.prefix(maximumAgents)) }, .record, "At most 10,000."),
-            .computed("truncated", { $0.agents.count > maximumAgents }, .bool),
-            .computed("reachable", \.reachable, .count, "Members that are alive."),
-        ]
-    }
-
     private struct NamedAgent: JSONRecord {
         var agent: Name = ""
         static let fields: [JSONField<Self>] = [.required("agent_id", \.agent, .anyName, "The agent.")]
@@ -221,14 +211,14 @@ extension NodeCore {
 
     private static var presenceRoutes: [Entry] {
         let list = route(.get, "/api/presence", "List the connected agents", label: "presence", needs: [.read(.agent)])
-        {
-            $0.headers = ["Hypha-Reachable"]
-        } _: { (core, _: NoInput, _, reaction) -> Response<PresenceList> in
+        { (core, page: Page<Name>, _, reaction) -> Response<[AgentPresence]> in
             let caller = core.engine.currentRequest.caller
-            let agents = AgentPresence.all(core.engine, now: reaction.now).filter {
-                caller.may(.read, .agent, $0.agent)
+            let agents = Dictionary(AgentPresence.all(core.engine, now: reaction.now).map { ($0.agent, $0) }) {
+                $1
             }
-            return .ok(PresenceList(agents: agents, reachable: core.engine.cluster.membership.aliveCount))
+            return try page.response(sorting: agents.keys, core.engine.meter) {
+                caller.may(.read, .agent, $0) ? agents[$0] : nil
+            }
         }
         let one = route(
             .get, "/api/presence/{agent_id}", "Show where an agent is connected", label: "presence",

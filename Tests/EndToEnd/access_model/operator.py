@@ -130,7 +130,7 @@ class Operator:
             for path in ("/api/agents", "/compat/registry/agents", "/compat/aethermind/api/agents"):
                 add(f"{path}/{agent}", Place("agent", agent))
             add(f"/api/agents/{agent}/attention", Place("private", agent))
-            add("/api/bus/peek", Place("mailbox", agent), "id", query={"agent_id": agent, "max": 100})
+            add("/api/bus/peek", Place("mailbox", agent), "id", query={"agent_id": agent, "limit": 100})
         add("/api/graph/nodes", Place("memory", "graph"), "id", query={"limit": 1000})
         add("/v1/events", Place("cluster", "registry"))
         for path in ("/api/access/tokens", "/api/access/roles", "/api/access/tenants"):

@@ -66,16 +66,6 @@ probe.unreachable("It takes a peer with 65,537 connections, which is more than o
                   "sessions known of one peer")
 
 
-@probe("agents in the list of presence", slow=True)
-def presence(t):
-    for number in range(10_000):
-        t.socket(f"/ws?agent={name(number, 200)}")
-    assert not t.get("/api/presence")["truncated"]
-    t.socket("/ws?agent=more")
-    listed = t.get("/api/presence")
-    assert listed["truncated"] and len(listed["agents"]) == 10_000
-
-
 probe = Section("Chats and turns")
 
 

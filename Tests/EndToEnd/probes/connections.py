@@ -249,7 +249,7 @@ def list_of_100_000(t):
         t.send(POST("/api/batch", {"writes": [{"node": {"id": uid(first + n), "type": "t"}} for n in range(1_000)]}))
     assert len(t.get("/api/graph/nodes?limit=200000")) == 100_000
     t.publish_all(100_001, lambda number: semp(payload={"pattern": name(number)}))
-    assert "hypha-more" in t.exchange(GET(f"/api/events?{ALL}")).headers
+    assert "link" in t.exchange(GET(f"/api/events?{ALL}")).headers
     t.send(GET("/api/signals"), 422)
     t.read(f"/api/events/trace/t?{ALL}", "/api/traces/t", "/api/traces")
 
@@ -257,9 +257,9 @@ def list_of_100_000(t):
 @probe("work for one page of a list")
 def page_work(t):
     t.fill(8, lambda number: PUT(f"/api/context/n/{number}", {"value": numbers(400_000)}))
-    keys = [entry["key"] for entry in t.get("/api/context/n")]
-    assert 2 <= len(keys) < 8 and t.get(f"/api/context/n?after={keys[-1]}")
-    assert "hypha-more" in t.exchange(GET("/api/context/n/history")).headers
+    first = t.exchange(GET("/api/context/n"))
+    assert 2 <= first.body.count(b'"key":') < 8 and t.get(first.headers["link"][1:].partition(">")[0])
+    assert "link" in t.exchange(GET("/api/context/n/history")).headers
 
 
 @probe("values in a response that an adapter (MCP, A2A, NATS) reads")

@@ -334,7 +334,7 @@ def groups(t):
     assert sockets[0].ask(consume(name(64, 128)))["type"] == "error"
     assert sockets[15].ask(consume("more"))["type"] == "error"
     t.send(publish(bus(numbers(10_000))))
-    assert len(t.get("/api/groups")["groups"]) == 1_024
+    assert len(t.get("/api/groups?limit=2000")) == 1_024
 
 
 @probe("events handed out and not acknowledged, per group and coordinator", "events that wait for a consumer in memory",
@@ -419,7 +419,7 @@ def mailbox(t):
     t.await_metric("messages_dropped_total", 1)
     assert [message["content"] for message in t.send(take())] == list(range(1, 1_001))
     t.fill(10, lambda _: mail(content="x" * 1_000_000))
-    t.read("/api/bus/peek?agent_id=bob&max=1000")
+    t.read("/api/bus/peek?agent_id=bob&limit=1000")
     first = len(t.send(take()))
     assert first in (8, 9) and len(t.send(take())) == 10 - first
 

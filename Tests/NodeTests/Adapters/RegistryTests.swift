@@ -20,14 +20,14 @@ struct RegistryTests {
     }
 
     private mutating func names(
-        _ i: Int, type: String? = nil, status: String? = nil, capability: String? = nil, after: String? = nil,
+        _ i: Int, type: String? = nil, status: String? = nil, capability: String? = nil, cursor: String? = nil,
         limit: Int = 100
     ) -> [String] {
         world.ask(
             i,
             .get(
                 "/compat/registry/agents",
-                query: ["type": type, "status": status, "capability": capability, "after": after, "limit": limit])
+                query: ["type": type, "status": status, "capability": capability, "cursor": cursor, "limit": limit])
         ).list.compactMap { $0["name"] as? String }
     }
 
@@ -141,7 +141,7 @@ struct RegistryTests {
         _ = register(0, #"{"name":"b","agent_type":"coder","capabilities":["x"],"status":"idle"}"#)
         _ = register(0, #"{"name":"a","agent_type":"coder","capabilities":["x","y"]}"#)
         _ = register(0, #"{"name":"c","agent_type":"judge","capabilities":["x"]}"#)
-        #expect(names(0) == ["a", "b", "c"] && names(0, after: "a", limit: 1) == ["b"])
+        #expect(names(0) == ["a", "b", "c"] && names(0, cursor: Page<Name>.cursor(at: "a"), limit: 1) == ["b"])
         #expect(names(0, type: "coder") == ["a", "b"] && names(0, type: "coder", status: "active") == ["a"])
         #expect(names(0, capability: "y") == ["a"] && names(0, type: "judge", capability: "y").isEmpty)
     }

@@ -149,7 +149,7 @@ struct PresenceTests {
                 it.world.ask(node, .get("/api/presence/ada")).object["sessions"] as? [[String: Any]] ?? []
             #expect(sessions.compactMap { $0["node"] as? String } == ["n0", "n1"])
             #expect(sessions.allSatisfy { $0["form"] as? String == "websocket" && $0["node_gone"] as? Bool == false })
-            #expect((it.world.ask(node, .get("/api/presence")).object["agents"] as? [Any])?.count == 1)
+            #expect(it.world.ask(node, .get("/api/presence")).list.count == 1)
         }
         #expect(it.world.ask(2, .get("/api/presence/bob")).status == 404)
         it.world.close(2, at: 1)

@@ -64,7 +64,7 @@ struct ChatMessageTests {
         #expect(
             world.chats(0, .post("/api/chats/c/messages"), #"{"content":1,"from":"a","chat_id":"c"}"#).status == 201)
         #expect(world.page(as: "eve").status == 403 && world.page(as: "nobody").status == 404)
-        #expect(world.page(as: "a", after: "x").status == 400 && world.page(as: "a", before: id(9)).status == 400)
+        #expect(world.page(as: "a", after: "x").status == 400 && world.page(as: "a", cursor: id(9)).status == 400)
     }
 
     @Test("have ids: a repetition returns the same message, and different content is refused")
@@ -90,7 +90,7 @@ struct ChatMessageTests {
         #expect(world.page(0, as: "a").text == world.page(1, as: "a").text)
     }
 
-    @Test("are paged: the latest, or before or after a message, by id, stamp and time")
+    @Test("are paged: back from the latest, or forward from an id, a stamp or a time")
     func pages() {
         var world = Self.world()
         var stamps: [String] = []
@@ -99,17 +99,16 @@ struct ChatMessageTests {
             world.now = world.now.advanced(milliseconds: 10)
         }
         #expect(world.said(as: "c") == (0..<10).map(id) && world.said(as: "c", limit: 3) == (7..<10).map(id))
-        for before in [id(7), stamps[7]] {
-            #expect(world.said(as: "c", before: before, limit: 3) == (4..<7).map(id))
-        }
+        let older = world.page(as: "c", limit: 3).cursor
+        #expect(world.said(as: "c", cursor: older, limit: 3) == (4..<7).map(id))
+        #expect(world.page(as: "c", cursor: older, limit: 7).cursor == nil)
         for after in [id(4), stamps[4]] {
             #expect(world.said(as: "c", after: after, limit: 3) == (5..<8).map(id))
-            #expect(world.said(as: "c", after: after, before: id(7)) == (5..<7).map(id))
+            let newer = world.page(as: "c", after: after, limit: 3).cursor
+            #expect(world.said(as: "c", after: after, cursor: newer) == (8..<10).map(id))
         }
         let time = world.page(as: "c").list[5]["timestamp"] as? String ?? ""
-        #expect(world.said(as: "c", before: time).count == 5 && world.said(as: "c", after: time, limit: 1) == [id(5)])
-        #expect(world.said(as: "c", before: id(0)).isEmpty && world.said(as: "c", after: id(9)).isEmpty)
-        #expect(world.said(as: "c", after: id(7), before: id(4)).isEmpty)
+        #expect(world.said(as: "c", after: time, limit: 1) == [id(5)] && world.said(as: "c", after: id(9)).isEmpty)
     }
 
     @Test("match a plain list in pages and counts, even if there are many and some arrive late")
@@ -134,8 +133,9 @@ struct ChatMessageTests {
             for agent in ["a", "b", "c"] {
                 let visible = expected.filter { $0.to == nil || $0.from == agent || $0.to == agent }
                 #expect(world.said(i, as: agent, limit: 10_000) == visible.map(\.id))
+                let middle = world.page(i, as: agent, limit: visible.count { $0.time >= count / 2 }).cursor
                 #expect(
-                    world.said(i, as: agent, before: id(count / 2), limit: 50)
+                    world.said(i, as: agent, cursor: middle, limit: 50)
                         == visible.filter { $0.time < count / 2 }.suffix(50).map(\.id))
                 #expect(
                     world.said(i, as: agent, after: id(count / 2), limit: 50)
@@ -206,7 +206,7 @@ struct ChatMessageTests {
         #expect(world.metric(0, "chat_marks_total") == 299 && world.metric(0, "chat_marks_pending") == 0)
         world.speak(0, "m0", 2)
         _ = world.page(as: "m1")
-        world.run(milliseconds: 1_500)
+        world.run(milliseconds: count / 2)
         #expect(world.metric(0, "chat_marks_pending") == 1, "the others have used up three seconds")
         world.run(milliseconds: 2_000)
         #expect(world.metric(0, "chat_marks_total") == 300)

@@ -219,12 +219,16 @@ struct ChatTests {
             world.group(0, "g\(n)", [n % 2 == 0 ? "a" : "b"], join: n == 1 ? "invite" : "open")
         }
         func ids(_ answer: Answer) -> [String] { answer.list.compactMap { $0["id"] as? String } }
+        func secondPage(_ url: URLText) -> [String] {
+            let cursor = world.chats(0, .get(url)).cursor
+            return ids(world.chats(0, .get(url, query: ["cursor": cursor])))
+        }
         #expect(ids(world.chats(0, .get("/api/chats?limit=10"))) == ["g4", "g3", "g2", "g1", "g0"])
-        #expect(ids(world.chats(0, .get("/api/chats?before=g3&limit=2"))) == ["g2", "g1"])
+        #expect(secondPage("/api/chats?limit=2") == ["g2", "g1"])
         #expect(ids(world.chats(0, .get("/api/chats?agent_id=a&limit=10"))) == ["g4", "g2", "g0"])
-        #expect(ids(world.chats(0, .get("/api/chats?agent_id=a&before=g4&limit=1"))) == ["g2"])
+        #expect(secondPage("/api/chats?agent_id=a&limit=1") == ["g2"])
         #expect(ids(world.chats(0, .get("/api/chats?limit=10"), by: "a")) == ["g4", "g3", "g2", "g0"])
-        #expect(world.chats(0, .get("/api/chats?before=x&limit=10")).status == 404)
+        #expect(world.chats(0, .get("/api/chats?cursor=x&limit=10")).status == 400)
         #expect(world.chats(0, .get("/api/chats?agent_id=x&limit=10")).status == 404)
         #expect(world.chats(0, .delete("/api/chats/g2"), by: "a").status == 204)
         #expect(ids(world.chats(0, .get("/api/chats?agent_id=a&limit=10"))) == ["g4", "g0"])

@@ -21,18 +21,18 @@ extension NodeWorld {
     }
 
     fileprivate mutating func keys(
-        _ i: Int, in namespace: String = "global", after: String? = nil, limit: Int = 100
+        _ i: Int, in namespace: String = "global", cursor: String? = nil, limit: Int = 100
     ) -> [String] {
-        ask(i, .get("/api/context/\(namespace)?values=false", query: ["after": after, "limit": limit])).list.compactMap
-        {
-            $0["key"] as? String
-        }
+        ask(i, .get("/api/context/\(namespace)?values=false", query: ["cursor": cursor, "limit": limit])).list
+            .compactMap {
+                $0["key"] as? String
+            }
     }
 
     fileprivate mutating func changes(
-        _ i: Int, of key: String? = nil, in namespace: String = "global", limit: Int = 100, before: String? = nil
+        _ i: Int, of key: String? = nil, in namespace: String = "global", limit: Int = 100, cursor: String? = nil
     ) -> [[String: Any]] {
-        ask(i, .get("/api/context/\(namespace)/history", query: ["key": key, "limit": limit, "before": before])).list
+        ask(i, .get("/api/context/\(namespace)/history", query: ["key": key, "limit": limit, "cursor": cursor])).list
     }
 }
 
@@ -121,11 +121,12 @@ struct ContextTests {
         world.deliver()
         let sorted = names.sorted { $0.utf8.lexicographicallyPrecedes($1.utf8) }
         #expect(world.keys(1).map { Array($0.utf8) } == sorted.map { Array($0.utf8) })
-        #expect(world.keys(1, limit: 2) == ["Z", "a.b"] && world.keys(1, after: "a.b", limit: 2).first == "a/b")
+        let second = world.ask(1, .get("/api/context/global?limit=2")).cursor
+        #expect(world.keys(1, limit: 2) == ["Z", "a.b"] && world.keys(1, cursor: second, limit: 2).first == "a/b")
         let withValues = world.ask(1, .get("/api/context/b?limit=9&values=true")).list
         #expect(withValues.first?["value"] as? String == "v")
         #expect(world.keys(1, in: "nothing.here") == [])
-        let listed = world.ask(1, .get("/api/context?after=b&limit=1")).list
+        let listed = world.ask(1, .get("/api/context?limit=1", query: ["cursor": Page<Name>.cursor(at: "b")])).list
         #expect(listed.compactMap { $0["namespace"] as? String } == ["global"])
     }
 
@@ -178,14 +179,12 @@ struct ContextTests {
             #expect(all[0]["agent_id"] is NSNull && all[1]["agent_id"] as? String == "ada")
             let page = world.changes(i, of: "k", limit: 2)
             #expect(page.map { $0["id"] as? String } == all.prefix(2).map { $0["id"] as? String })
-            for place in ["id", "stamp"] {
-                let rest = world.changes(i, of: "k", limit: 2, before: page[1][place] as? String)
-                #expect(rest.map { $0["new_value"] as? Int } == [4, 3])
-            }
+            let next = world.ask(i, .get("/api/context/global/history?key=k&limit=2")).cursor
+            #expect(world.changes(i, of: "k", limit: 2, cursor: next).map { $0["new_value"] as? Int } == [4, 3])
             #expect(world.changes(i, of: "nothing").isEmpty && world.changes(i, in: "nothing").isEmpty)
         }
-        let wrong = world.ask(0, .get("/api/context/global/history?limit=1&before=x"))
-        #expect(wrong.status == 400 && wrong.message.contains("before"))
+        let wrong = world.ask(0, .get("/api/context/global/history?limit=1&cursor=x"))
+        #expect(wrong.status == 400 && wrong.message.contains("cursor"))
     }
 
     @Test("records the writer of a change, and refuses one that differs from the caller")

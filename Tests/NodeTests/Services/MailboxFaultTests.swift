@@ -199,13 +199,13 @@ struct MailboxFaultTests {
             #expect(world.ask(.post("/api/bus/messages"), message(41, to: "broadcast"))?.status == 201)
             let taken = list(world.ask(.post("/api/bus/mailbox/bob/take?max=3"))?.text)
             #expect(taken == [30, 1, 2].map { id($0) })
-            let before = world.ask(.get("/api/bus/peek?agent_id=bob&max=100"))?.text
+            let before = world.ask(.get("/api/bus/peek?agent_id=bob&limit=100"))?.text
             let past = world.ask(.get("/api/bus/history?limit=100"))?.text
             world.pass(milliseconds: 2_000, step: 50)
             for _ in 0..<2 {
                 try world.restart()
                 world.pass(milliseconds: 1_000, step: 50)
-                #expect(world.ask(.get("/api/bus/peek?agent_id=bob&max=100"))?.text == before)
+                #expect(world.ask(.get("/api/bus/peek?agent_id=bob&limit=100"))?.text == before)
                 #expect(world.ask(.get("/api/bus/history?limit=100"))?.text == past)
                 #expect(world.ask(.post("/api/bus/messages"), message(1))?.status == 200, "its id is known")
             }

@@ -46,16 +46,16 @@ extension NodeWorld {
         ids(take(i, agent, type: type, max: max))
     }
 
-    mutating func peek(_ i: Int, _ agent: String = "bob", max: Int = 2_000) -> [String] {
-        ids(ask(i, .get("/api/bus/peek", query: ["agent_id": agent, "max": max])))
+    mutating func peek(_ i: Int, _ agent: String = "bob", limit: Int = 2_000) -> [String] {
+        ids(ask(i, .get("/api/bus/peek", query: ["agent_id": agent, "limit": limit])))
     }
 
     mutating func count(_ i: Int, _ agent: String = "bob") -> Int {
         ask(i, .get("/api/bus/count", query: ["agent_id": agent])).object["count"] as? Int ?? -1
     }
 
-    mutating func history(_ i: Int, _ agent: String? = nil, since: String? = nil, limit: Int = 1_000) -> [String] {
-        ids(ask(i, .get("/api/bus/history", query: ["agent_id": agent, "since": since, "limit": limit])))
+    mutating func history(_ i: Int, _ agent: String? = nil, after: String? = nil, limit: Int = 1_000) -> [String] {
+        ids(ask(i, .get("/api/bus/history", query: ["agent_id": agent, "after": after, "limit": limit])))
     }
 
 }
@@ -173,7 +173,7 @@ struct MessageTests {
             world.deliver()
         }
         #expect(world.peek(0) == [5, 2, 4, 1, 3].map { id($0) })
-        #expect(world.peek(1, max: 2) == [5, 2].map { id($0) })
+        #expect(world.peek(1, limit: 2) == [5, 2].map { id($0) })
         #expect(world.taken(0, type: "vote") == [id(4)])
         #expect(world.taken(1, max: 2) == [5, 2].map { id($0) })
         #expect(world.taken(0) == [1, 3].map { id($0) })
@@ -242,8 +242,8 @@ struct MessageTests {
             #expect(world.history(i, "bob") == [1, 2, 4].map { id($0) })
             #expect(world.history(i, "eve") == [3, 4].map { id($0) })
             #expect(world.history(i, limit: 2) == [3, 4].map { id($0) })
-            #expect(world.history(i, since: id(2)) == [3, 4].map { id($0) })
-            #expect(world.history(i, "bob", since: id(1), limit: 1) == [id(2)])
+            #expect(world.history(i, after: id(2)) == [3, 4].map { id($0) })
+            #expect(world.history(i, "bob", after: id(1), limit: 1) == [id(2)])
             #expect(world.ids(world.ask(i, .get("/api/bus/conversation/x?limit=100"))) == [1, 2, 4].map { id($0) })
             let stats = world.ask(i, .get("/api/bus/stats")).object
             #expect(stats["messages"] as? Int == 4)
@@ -251,7 +251,7 @@ struct MessageTests {
             let agents = stats["by_agent"] as? [String: [String: Int]]
             #expect(agents?["eve"] == ["sent": 2, "received": 0] && agents?["ada"] == ["sent": 1, "received": 2])
         }
-        #expect(world.ask(0, .get("/api/bus/history?since=soon&limit=1")).status == 400)
+        #expect(world.ask(0, .get("/api/bus/history?after=soon&limit=1")).status == 400)
     }
 
     @Test("reach connected agents at once and stay until taken")

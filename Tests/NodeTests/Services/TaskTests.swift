@@ -147,21 +147,22 @@ struct TaskTests {
         _ = world.taskAnswer(0, .post("/api/tasks/n2/claim"), claim("ada"))
         _ = world.taskAnswer(1, .delete("/api/tasks/n3"))
         func found(
-            _ i: Int, status: String? = nil, skill: String? = nil, agent: String? = nil, before: String? = nil,
+            _ i: Int, status: String? = nil, skill: String? = nil, agent: String? = nil, cursor: String? = nil,
             limit: Int = 100
         ) -> [String] {
             let query: Request.Query = [
-                "status": status, "skill": skill, "agent_id": agent, "before": before, "limit": limit,
+                "status": status, "skill": skill, "agent_id": agent, "cursor": cursor, "limit": limit,
             ]
             return world.ask(i, .get("/api/tasks", query: query)).list.compactMap { $0["id"] as? String }
         }
         for i in 0..<3 {
             #expect(found(i) == ["n4", "n3", "n2", "n1", "t"])
-            #expect(found(i, before: "n3", limit: 2) == ["n2", "n1"])
+            let cursor = world.ask(i, .get("/api/tasks?limit=2")).cursor
+            #expect(found(i, cursor: cursor, limit: 2) == ["n2", "n1"])
             #expect(found(i, status: "open") == ["n4", "n1", "t"] && found(i, status: "cancelled") == ["n3"])
             #expect(found(i, skill: "sew") == ["t"] && found(i, agent: "ada") == ["n2"] && found(i, agent: "bob") == [])
             for wrong in [("odd", nil), (nil, "nowhere")] as [(String?, String?)] {
-                let request = Request.get("/api/tasks?limit=5", query: ["status": wrong.0, "before": wrong.1])
+                let request = Request.get("/api/tasks?limit=5", query: ["status": wrong.0, "cursor": wrong.1])
                 #expect(world.ask(i, request).status == 400)
             }
             let text = world.ask(i, .get("/metrics")).text

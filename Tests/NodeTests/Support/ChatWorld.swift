@@ -85,20 +85,20 @@ extension NodeWorld {
     }
 
     mutating func page(
-        _ i: Int = 0, as agent: String?, in chat: String = "c", after: String? = nil, before: String? = nil,
+        _ i: Int = 0, as agent: String?, in chat: String = "c", after: String? = nil, cursor: String? = nil,
         limit: Int = 100
     ) -> Answer {
         chats(
-            i, .get("/api/chats/\(chat)/messages", query: ["after": after, "before": before, "limit": limit]), by: agent
+            i, .get("/api/chats/\(chat)/messages", query: ["after": after, "cursor": cursor, "limit": limit]), by: agent
         )
     }
 
     /// The ids of a page of messages.
     mutating func said(
-        _ i: Int = 0, as agent: String?, in chat: String = "c", after: String? = nil, before: String? = nil,
+        _ i: Int = 0, as agent: String?, in chat: String = "c", after: String? = nil, cursor: String? = nil,
         limit: Int = 100
     ) -> [String] {
-        ids(page(i, as: agent, in: chat, after: after, before: before, limit: limit))
+        ids(page(i, as: agent, in: chat, after: after, cursor: cursor, limit: limit))
     }
 
     mutating func unread(_ i: Int, _ agent: String) -> Int {

@@ -29,6 +29,8 @@ struct Answer {
     var lost = ""
     /// The text of `Hypha-Ack`; empty for none.
     var ack = ""
+    /// The cursor of the next page, if a list continues.
+    var cursor: String?
 
     /// The answer as an object; empty if it is none.
     var object: [String: Any] {
@@ -423,7 +425,8 @@ struct NodeWorld {
                     status: reply.status, text: text(body), tick: reply.tick,
                     stamp: reply.stamp?.description ?? "", tag: reply.tag?.description ?? "",
                     clock: text(reply.tokens.clock),
-                    behind: text(reply.tokens.behind), lost: text(reply.tokens.lost), ack: reply.ack?.description ?? "")
+                    behind: text(reply.tokens.behind), lost: text(reply.tokens.lost), ack: reply.ack?.description ?? "",
+                    cursor: reply.cursor)
                 if checksResponses, let asked = requests[i]?[request],
                     let violation = asked.violation(status: reply.status, body: Array(effects.bytes[body]))
                 {

@@ -103,16 +103,16 @@ extension A2A {
         private func list() -> ExchangeStep {
             let size = min(max(params["pageSize"]?.wholeNumber ?? 50, 1), 100)
             let token = params["pageToken"]?.string.flatMap { $0.isEmpty ? nil : $0 }
-            let url = URLText("/api/tasks?limit=\(size + 1)").adding("before", token).adding("for", target)
+            let url = URLText("/api/tasks?limit=\(size)").adding("cursor", token).adding("for", target)
             return .ask(.get(url)) { answer in
                 guard answer.isGood else { return refuse(answer) }
                 let found = answer.body.elements ?? []
                 let context = params["contextId"]?.string ?? ""
-                let tasks = found.prefix(size).filter { context.isEmpty || Dialect.context($0).string == context }
-                let next = found.count > size ? found[size - 1]["id"]?.string ?? "" : ""
+                let tasks = found.filter { context.isEmpty || Dialect.context($0).string == context }
                 return .end(
                     request.result([
-                        "tasks": .array(tasks.map { dialect.task($0, output: []) }), "nextPageToken": .string(next),
+                        "tasks": .array(tasks.map { dialect.task($0, output: []) }),
+                        "nextPageToken": .string(answer.cursor ?? ""),
                         "pageSize": .number(size), "totalSize": .number(tasks.count),
                     ]))
             }

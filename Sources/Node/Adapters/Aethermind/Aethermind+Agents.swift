@@ -13,8 +13,8 @@ extension Aethermind {
             .get, "/api/agents", "List the agents that can be run",
             about: "These are the introduced agents, those that take work, and those that are a model and a prompt.",
             tag: tag, needs: [.read(.agent)]
-        ) { (workflows: inout Workflows, _: NoInput, tx) -> Response<[RunnableAgent]> in
-            try .list(workflows.agentNames(tx), tx.meter) {
+        ) { (workflows: inout Workflows, page: CompletePage, tx) -> Response<[RunnableAgent]> in
+            try page.page.response(sorting: workflows.agentNames(tx), tx.meter) {
                 tx.may(.read, .agent, $0) ? RunnableAgent($0, workflows, tx) : nil
             }
         },

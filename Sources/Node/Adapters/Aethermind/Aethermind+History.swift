@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import Kit
@@ -9,9 +10,9 @@ extension Aethermind {
             (workflows: inout Workflows, request: LogRequest, tx) -> Response<LogPage> in
             var query = request.query
             query.agent = try query.agent.map { try workflows.name(of: $0, tx) }
-            let found = query.positions(atMost: Workflows.searchedLines, tx)
+            let found = query.find(atMost: LogRequest.searchedLines, tx).positions
             let slice = tx.meter.slice(steps: Meter.stepsPerPage)
-            let lines = found.dropFirst(request.offset).prefix(query.limit).compactMap {
+            let lines = found.dropFirst(request.offset).prefix(query.page.limit).compactMap {
                 tx.meter.isOver(slice) ? nil : LoggedLine(at: $0, tx)
             }
             return .ok(LogPage(lines: lines, total: found.count))
@@ -20,20 +21,23 @@ extension Aethermind {
             (workflows: inout Workflows, request: CostRequest, tx) -> Response<[CallCost]> in
             var query = request.query
             query.agent = try query.agent.map { try workflows.name(of: $0, tx) }
-            return .ok(try workflows.costs(query, tx))
+            return try workflows.costs(query, tx)
         },
     ]
 }
 
 private struct LogRequest: JSONRecord {
+    /// The most lines that a request searches for.
+    static let searchedLines = 10_000
+
     var query = LogQuery(), offset = 0
 
     static let fields: [JSONField<Self>] = [
         .ifSet("level", \.query.level, .choice, "Only lines of this level."),
         .ifSet("agentId", \.query.agent, .anyName, "A name or an id."),
         .ifSet("executionId", \.query.execution, .anyName, "Only lines of this execution."),
-        .field("offset", \.offset, .integer(0...Workflows.searchedLines), "The number of lines to skip."),
-        .limit(\.query.limit),
+        .field("offset", \.offset, .integer(0...searchedLines), "The number of lines to skip."),
+        .limit(\.query.page.limit),
     ]
 }
 
@@ -44,14 +48,14 @@ private struct LogPage: JSONView {
 }
 
 private struct CostRequest: JSONRecord {
-    var query = CostQuery()
+    var query = CostQuery(limit: 1_000)
 
     static let fields: [JSONField<Self>] = [
         .ifSet("agentId", \.query.agent, .anyName, "A name or an id."),
         .ifSet("workflowName", \.query.workflow, .anyName, "Only calls of this workflow."),
         .field("startDate", \.query.fromMs, date(at: "T00:00:00Z"), "The first day or time."),
         .field("endDate", \.query.toMs, date(at: "T23:59:59Z"), "The last day or time."),
-        .limit(\.query.limit),
+        .inline(\.query.page),
     ]
 
     /// A time, or a date that `time` completes. The dashboard sends an empty string for none.

@@ -6,7 +6,8 @@ import Workflows
 extension Aethermind {
     static let workflowRoutes: [Route<Workflows>] = [
         Route(.get, "/api/workflows", "List the workflows", tag: tag, needs: [.read(.task)]) {
-            (workflows: inout Workflows, page: NamePage, tx) in try workflows.definitions(page, tx, as: Listed.init)
+            (workflows: inout Workflows, page: CompletePage, tx) in
+            try workflows.definitions(page.page, tx, as: Listed.init)
         },
         Route(
             .post, "/api/workflows", "Create a workflow", tag: tag, needs: [.write(.task)], statuses: Workflows.defined

@@ -85,6 +85,13 @@ package struct Aethermind: Service {
     }
 }
 
+/// The dashboard follows no `Link`, so its lists have as many items as possible by default.
+struct CompletePage: JSONRecord {
+    var page = Page<Name>(limit: Paging.maximumLimit)
+
+    static let fields: [JSONField<Self>] = [.inline(\.page)]
+}
+
 private struct Redirect: JSONView {
     let location: String
 

@@ -57,15 +57,14 @@ struct KeyWatch {
     }
 
     private func keys(
-        _ found: [String] = [], after: String? = nil, then: @escaping @Sendable ([String]) -> ExchangeStep
+        _ found: [String] = [], cursor: String? = nil, then: @escaping @Sendable ([String]) -> ExchangeStep
     )
         -> ExchangeStep
     {
-        .ask(.get(URLText("/api/context/\(bucket)?values=false&limit=1000").adding("after", after))) { answer in
+        .ask(.get(URLText("/api/context/\(bucket)?values=false&limit=1000").adding("cursor", cursor))) { answer in
             let names = (answer.body.elements ?? []).compactMap { $0["key"]?.string }
             let all = found + names.filter { pattern.matches(Array($0.utf8).span.bytes) }
-            // A page of large values ends early, so only an empty page is the last one.
-            return names.isEmpty ? then(all) : keys(all, after: names.last, then: then)
+            return answer.cursor.map { keys(all, cursor: $0, then: then) } ?? then(all)
         }
     }
 

@@ -25,7 +25,7 @@ struct AgentsCommand: Command {
 
     func run() throws -> Int32 {
         if !agent.isEmpty { return try access.show("/api/agents/\(part(agent))") }
-        let filter = query([("status", status), ("capability", capability), ("limit", "\(limit)")])
+        let filter = query([("status", status), ("capability", capability)])
         return try access.list(
             "/api/agents\(filter)", "agent", limit: limit, ["AGENT", "CONNECTED", "STATUS", "CAN", "DOES"]
         ) { agent in

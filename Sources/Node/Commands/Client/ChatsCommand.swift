@@ -31,7 +31,7 @@ struct ChatsCommand: Command {
 
     func run() throws -> Int32 {
         if chat.isEmpty {
-            let filter = query([("agent_id", access.agent), ("limit", "\(limit)")])
+            let filter = query([("agent_id", access.agent)])
             return try access.list(
                 "/api/chats\(filter)", "chat", limit: limit, ["CHAT", "TOPIC", "MEMBERS", "LAST MESSAGE"]
             ) { chat in [chat["id"], chat["topic"], chat["participants"], chat["last_activity_at"]] }
@@ -40,7 +40,7 @@ struct ChatsCommand: Command {
         if let words, let agent = access.agent {
             return try access.write("POST", messages, ["from": .string(agent), "content": .string(words)])
         }
-        return try access.list("\(messages)?limit=\(limit)", "message", limit: limit, ["TIME", "FROM", "MESSAGE"]) {
+        return try access.list(messages, "message", limit: limit, isOldestFirst: true, ["TIME", "FROM", "MESSAGE"]) {
             message in
             [message["timestamp"], message["from"], message["content"]]
         }

@@ -49,14 +49,13 @@ struct ContextCommand: Command {
 
     func run() throws -> Int32 {
         let path = "/api/context/\(part(namespace))"
-        let limited = query([("limit", "\(limit)")])
         if namespace.isEmpty {
-            return try access.list("/api/context\(limited)", "namespace", limit: limit, ["NAMESPACE", "KEYS"]) {
+            return try access.list("/api/context", "namespace", limit: limit, ["NAMESPACE", "KEYS"]) {
                 [$0["namespace"], $0["keys"]]
             }
         }
         if key.isEmpty {
-            return try access.list("\(path)\(limited)", "key", limit: limit, ["KEY", "BY", "SINCE", "VALUE"]) {
+            return try access.list(path, "key", limit: limit, ["KEY", "BY", "SINCE", "VALUE"]) {
                 entry in
                 [entry["key"], entry["agent_id"], entry["updated_at"], entry["value"]]
             }

@@ -51,7 +51,7 @@ struct EventsCommand: Command {
         var events: [JSONValue] = []
         if chosen == nil, topic == nil {
             let client = HTTPClient(access.node, clock: clock.tokens)
-            events = try client.json("GET", "/api/events?topic=%3E&limit=\(limit)").0.elements ?? []
+            events = try client.list("/api/events?topic=%3E", limit: limit).items
         }
         let parameters = id == nil ? query([("topic", topic), ("limit", "\(limit)")]) : ""
         let (found, _) = try clock.ask(access.node, "GET", "/api/events\(path)\(parameters)")

@@ -15,7 +15,7 @@ struct GroupsCommand: Command {
     func run() throws -> Int32 {
         if !group.isEmpty { return try access.show("/api/groups/\(part(group))") }
         return try access.list(
-            "/api/groups", "queue group", in: "groups", ["GROUP", "OPEN", "IN WORK", "CONSUMERS", "GIVEN UP"]
+            "/api/groups", "queue group", ["GROUP", "OPEN", "IN WORK", "CONSUMERS", "GIVEN UP"]
         ) { group in
             [group["group"], group["open"], group["in_flight"], group["consumers"], group["dead_lettered"]]
         }

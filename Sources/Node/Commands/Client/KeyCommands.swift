@@ -12,13 +12,13 @@ struct KeyListCommand: Command {
     static var flags: [Flag<Self>] { KeySource.flags(\.source) + Access.flags(\.access) }
 
     func run() throws -> Int32 {
-        let (answer, _) = try HTTPClient(access.node, token: source.token()).json("GET", "/api/cluster/keys")
+        let keys = try HTTPClient(access.node, token: source.token()).list("/api/cluster/keys").items
         guard !access.json else {
-            say(line(answer))
+            say(keys.map(line).joined())
             return 0
         }
         var table = Table(["KEY", "MADE", "IN USE", "MEMBERS", "MISSING"])
-        for key in answer["keys"]?.elements ?? [] {
+        for key in keys {
             func names(_ member: String) -> String {
                 (key[member]?.elements ?? []).map(\.plain).joined(separator: " ")
             }

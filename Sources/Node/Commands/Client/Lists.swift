@@ -14,19 +14,12 @@ extension Access {
     ///
     /// - Parameters:
     ///   - noun: the singular name of an item, for the line below the table: `task`.
-    ///   - limit: the requested number of items. If that many arrive, there may be more.
-    ///   - key: the field whose last value is `after` for the next page, if all pages are wanted.
+    ///   - limit: the maximum number of items; see `HTTPClient.list`.
     func list(
-        _ path: String, _ noun: String, limit: Int? = nil, in member: String? = nil, pagedBy key: String? = nil,
-        _ headings: [String], row: (JSONValue) -> [JSONValue?]
+        _ path: String, _ noun: String, limit: Int = 1_000_000, isOldestFirst: Bool = false, _ headings: [String],
+        row: (JSONValue) -> [JSONValue?]
     ) throws(ClientError) -> Int32 {
-        let (answer, _) = try client.json("GET", path)
-        var things = (member.map { answer[$0] ?? .null } ?? answer).elements ?? []
-        while let key, let last = things.last?[key]?.string,
-            let page = try client.json("GET", "\(path)?after=\(part(last))").0.elements, !page.isEmpty
-        {
-            things += page
-        }
+        let (things, hasMore) = try client.list(path, limit: limit, isOldestFirst: isOldestFirst)
         if json {
             say(things.map(line).joined())
         } else if things.isEmpty {
@@ -34,7 +27,7 @@ extension Access {
         } else {
             var table = Table(headings)
             for thing in things { table.add(row(thing).map(cell)) }
-            let more = limit == things.count ? "; there may be more: --limit COUNT" : ""
+            let more = hasMore ? "; there are more: --limit COUNT" : ""
             say(table.text + "\(things.count) \(noun)\(things.count == 1 ? "" : "s")\(more)\n")
         }
         return 0

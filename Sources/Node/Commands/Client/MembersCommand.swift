@@ -20,25 +20,19 @@ struct MembersCommand: Command {
         return 0
     }
 
-    private static let maximumPages = 1_000
-
     /// A line for each absent member that holds credits.
     private func waitingShares(_ cluster: JSONValue) -> String {
         let absent = (cluster["members"]?.elements ?? []).filter { ["dead", "left"].contains($0["state"]?.plain) }
         guard !absent.isEmpty else { return "" }
         var waiting: [String: (credits: Int, accounts: Int)] = [:]
-        var query = ""
-        for _ in 0..<Self.maximumPages {
-            guard let page = try? HTTPClient(access.node).json("GET", "/api/accounts?limit=1000\(query)").0.elements
-            else { return "the credits that wait at absent members are unknown: GET /api/accounts failed\n" }
-            for case .object(let shares)? in page.map({ $0["waiting"] }) {
-                for (node, credits) in shares {
-                    let sum = waiting[node] ?? (0, 0)
-                    waiting[node] = (sum.credits + Int(credits.double ?? 0), sum.accounts + 1)
-                }
+        guard let accounts = try? HTTPClient(access.node).list("/api/accounts").items else {
+            return "the credits that wait at absent members are unknown: GET /api/accounts failed\n"
+        }
+        for case .object(let shares)? in accounts.map({ $0["waiting"] }) {
+            for (node, credits) in shares {
+                let sum = waiting[node] ?? (0, 0)
+                waiting[node] = (sum.credits + Int(credits.double ?? 0), sum.accounts + 1)
             }
-            guard let last = page.last?["agent_id"]?.plain else { break }
-            query = "&after=\(part(last))"
         }
         return absent.compactMap { member in
             let name = printable(member["name"]?.plain ?? "?")

@@ -43,9 +43,11 @@ struct MessagesCommand: Command {
         }
         let path =
             all
-            ? "/api/bus/history" + query([("agent_id", agent), ("limit", "\(limit)")])
-            : "/api/bus/peek" + query([("agent_id", agent), ("max", "\(limit)")])
-        return try access.list(path, "message", limit: limit, ["TIME", "FROM", "TO", "TYPE", "MESSAGE"]) { message in
+            ? "/api/bus/history" + query([("agent_id", agent)])
+            : "/api/bus/peek" + query([("agent_id", agent)])
+        return try access.list(
+            path, "message", limit: limit, isOldestFirst: all, ["TIME", "FROM", "TO", "TYPE", "MESSAGE"]
+        ) { message in
             [
                 message["timestamp"], message["sender"], message["receiver"], message["message_type"],
                 message["content"],

@@ -38,7 +38,7 @@ struct TasksCommand: Command {
             ]
             return try access.write("POST", "/api/tasks", body)
         }
-        let filter = query([("status", status), ("skill", skill), ("agent_id", agent), ("limit", "\(limit)")])
+        let filter = query([("status", status), ("skill", skill), ("agent_id", agent)])
         return try access.list(
             "/api/tasks\(filter)", "task", limit: limit, ["TASK", "STATUS", "FROM", "WITH", "SINCE", "WHAT"]
         ) { task in

@@ -27,7 +27,7 @@ struct Administration {
 
     /// Prints a list as a table, or as lines of JSON.
     func list(_ path: String, _ headings: [String], row: (JSONValue) -> [JSONValue?]) throws -> Int32 {
-        let things = try client().json("GET", path).0.elements ?? []
+        let things = try client().list(path).items
         guard !access.json else {
             say(things.map(line).joined())
             return 0
@@ -160,7 +160,7 @@ struct RoleListCommand: Command {
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
     func run() throws -> Int32 {
-        let roles = try settings.client().json("GET", "/api/access/roles").0.elements ?? []
+        let roles = try settings.client().list("/api/access/roles").items
         for role in roles {
             say(
                 settings.access.json

@@ -34,7 +34,7 @@ struct WorkflowCommand: Command {
 
     func run() throws -> Int32 {
         guard !name.isEmpty else {
-            return try access.list("/api/workflows", "workflow", pagedBy: "name", ["WORKFLOW", "STEPS"]) { one in
+            return try access.list("/api/workflows", "workflow", ["WORKFLOW", "STEPS"]) { one in
                 [one["name"], .array((one["steps"]?.elements ?? []).compactMap { $0["id"] })]
             }
         }
@@ -122,7 +122,7 @@ struct ExecutionCommand: Command {
 
     func run() throws -> Int32 {
         guard !id.isEmpty else {
-            let filter = query([("workflow", workflow), ("status", status), ("limit", "\(limit)")])
+            let filter = query([("workflow", workflow), ("status", status)])
             return try access.list(
                 "/api/executions\(filter)", "execution", limit: limit,
                 ["EXECUTION", "WORKFLOW", "STATUS", "SINCE", "MS", "WHY"]

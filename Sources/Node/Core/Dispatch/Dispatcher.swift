@@ -176,7 +176,9 @@ struct Dispatcher: Sendable {
         let isError = decision.head.status >= 400
         if isError { engine.counters.refused += 1 }
         guard case .command(let session, let ref) = job.call.client, case .command(let command) = job.source else {
-            return reaction.reply(job.call.request ?? RequestID(.max), decision.head) { $0 += decision.body }
+            var head = decision.head
+            if case .route(let endpoint, let parameters) = job.source { endpoint.linkNextPage(&head, of: parameters) }
+            return reaction.reply(job.call.request ?? RequestID(.max), head) { $0 += decision.body }
         }
         guard engine.sessions[session] != nil else { return }
         guard !isError else { return engine.send(error: decision.body, to: session, ref: ref, &reaction) }

@@ -32,6 +32,16 @@ package final class Endpoint: Sendable {
         let common = Reference.parameters.filter { operation.commonParameters.contains($0.key) }.map(\.parameter)
         queryParameters = (operation.parameters + common).filter { $0.place == .query }
     }
+
+    /// Adds the URL of the next page to the head of a list that continues.
+    func linkNextPage(_ head: inout Reply, of parameters: RequestParameters) {
+        guard let cursor = head.cursor else { return }
+        var values = pathNames.map { parameters.path[$0, default: ""].percentEncoded }[...]
+        let path = operation.path.split(separator: "/").map { $0.first == "{" ? values.removeFirst() : String($0) }
+        let query = parameters.query.merging(["cursor": cursor]) { $1 }.sorted(by: <)
+        let url: URLText = "/\(encoded: path.joined(separator: "/"))"
+        head.nextPage = query.reduce(url) { $0.adding($1.key.percentEncoded, $1.value) }.text
+    }
 }
 
 /// A request that the router has matched with a route. Its body is passed separately.

@@ -19,8 +19,9 @@ import CRDT
     package struct Headers: Sendable {
         /// Milliseconds since the Unix epoch at which signals were read, for the header `Hypha-Tick`.
         package var tick: UInt64?
-        /// For a truncated list: the stamp to pass as `before` for the next page (`Hypha-More`).
-        package var more: HybridTimestamp?
+        /// For a list that continues: the cursor of the next page, which a handler sets, and that page's URL, which the
+        /// core adds (`Link`).
+        package var cursor: String?, nextPage: String?
         /// The stamp of the document write that the response reports (`Hypha-Stamp`). It is the request's own write, or
         /// an earlier one with the same effect.
         package var stamp: HybridTimestamp?
@@ -89,12 +90,12 @@ import CRDT
     }
 
     package init(
-        status: UInt16, tick: UInt64? = nil, content: Content = .json, more: HybridTimestamp? = nil,
+        status: UInt16, tick: UInt64? = nil, content: Content = .json, cursor: String? = nil,
         stamp: HybridTimestamp? = nil, tag: HybridTimestamp? = nil, retrySeconds: Int? = nil
     ) {
         self.status = status
         self.content = content
-        guard tick != nil || more != nil || stamp != nil || tag != nil || retrySeconds != nil else { return }
-        box = .some(Headers(tick: tick, more: more, stamp: stamp, tag: tag, retrySeconds: retrySeconds))
+        guard tick != nil || cursor != nil || stamp != nil || tag != nil || retrySeconds != nil else { return }
+        box = .some(Headers(tick: tick, cursor: cursor, stamp: stamp, tag: tag, retrySeconds: retrySeconds))
     }
 }

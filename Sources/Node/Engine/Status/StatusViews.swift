@@ -134,25 +134,19 @@ package struct MemberList: JSONView {
 }
 
 /// The cluster's keys, the newest first.
-package struct KeyList: JSONView {
-    struct Entry: JSONView {
-        let key: ClusterKey, isInUse: Bool, holders: [String], missing: [String]
+package struct KeyStatus: JSONView {
+    let key: ClusterKey, isInUse: Bool, holders: [String], missing: [String]
 
-        static let fields: [JSONField<Self>] = [
-            .computed("id", { "\($0.key.id)" }, .text),
-            .computed(
-                "created_at", { $0.key.createdMs == 0 ? nil : $0.key.createdMs }, .optional(.time),
-                "Null for a key that was given to every node by hand."),
-            .computed("in_use", \.isInUse, .bool, "This node encrypts with it."),
-            .computed("members", \.holders, .list(of: .text), "Linked members that have it."),
-            .computed("missing", \.missing, .list(of: .text), "Members that have not reported it."),
-        ]
-    }
-
-    let keys: [Entry]
-
-    package static let schemaName: String? = "Keys"
-    package static let fields: [JSONField<Self>] = [.computed("keys", \.keys, .record)]
+    package static let schemaName: String? = "Key"
+    package static let fields: [JSONField<Self>] = [
+        .computed("id", { "\($0.key.id)" }, .text),
+        .computed(
+            "created_at", { $0.key.createdMs == 0 ? nil : $0.key.createdMs }, .optional(.time),
+            "Null for a key that was given to every node by hand."),
+        .computed("in_use", \.isInUse, .bool, "This node encrypts with it."),
+        .computed("members", \.holders, .list(of: .text), "Linked members that have it."),
+        .computed("missing", \.missing, .list(of: .text), "Members that have not reported it."),
+    ]
 }
 
 /// An agent that is connected, and its sessions at all nodes.

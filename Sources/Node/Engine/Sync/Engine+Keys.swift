@@ -64,16 +64,15 @@ extension Engine {
         flushCluster(RawSpan(), &reaction)
     }
 
-    package func listKeys() throws(NodeError) -> KeyList {
+    package func listKeys() throws(NodeError) -> [KeyStatus] {
         try checkHasKeys()
         func name(_ peer: ReplicaID) -> String { cluster.membership.member(peer)?.name ?? "\(peer)" }
         let others = cluster.membership.members.filter { $0.isPresent && $0.replica != replica }.map(\.replica)
-        let keys = cluster.keys.map { key, holders in
-            KeyList.Entry(
+        return cluster.keys.map { key, holders in
+            KeyStatus(
                 key: key, isInUse: key.id == cluster.secrets?.sealing, holders: [settings.name] + holders.map(name),
                 missing: others.filter { !holders.contains($0) }.map(name))
         }
-        return KeyList(keys: keys)
     }
 
     private func checkHasKeys() throws(NodeError) {

@@ -33,6 +33,8 @@ package struct APIResponse: Sendable {
     /// `ETag`, with its quotes, and `Hypha-Stamp`.
     package var tag: String?
     package var stamp: String?
+    /// The cursor of the next page, if a list continues.
+    package var cursor: String?
 
     package init(status: Int, body: JSONValue, atMs: UInt64) {
         (self.status, self.body, self.atMs) = (status, body, atMs)

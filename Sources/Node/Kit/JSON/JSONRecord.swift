@@ -1,3 +1,5 @@
+import CRDT
+
 /// A type with one JSON shape.
 package protocol JSONRepresentable: Sendable {
     static var jsonType: JSONType<Self> { get }
@@ -165,6 +167,14 @@ extension JSONValue: JSONRepresentable {
 
 extension Name: JSONRepresentable {
     package static var jsonType: JSONType<Name> { .name }
+}
+
+extension Int: JSONRepresentable {
+    package static var jsonType: JSONType<Int> { .integer }
+}
+
+extension HybridTimestamp: JSONRepresentable {
+    package static var jsonType: JSONType<HybridTimestamp> { .stamp }
 }
 
 extension Array: JSONRepresentable where Element: JSONRepresentable {

@@ -37,8 +37,8 @@ package enum Reference {
                 list may lack what the third has.
                 """),
         Header(
-            name: "Hypha-More", schema: .text(),
-            about: "The list was cut to a bearable size: give this as `before` for what follows."),
+            name: "Link", schema: .text(pattern: #"^</[^>]*>; rel="next"$"#),
+            about: "The URL of the next page (RFC 8288). The last page has no such header."),
         Header(
             name: "Hypha-Tick", schema: .integer(0...Int.max),
             about: "The moment at which signals were read, in milliseconds since the Unix epoch."),
@@ -109,6 +109,9 @@ extension Operation {
     /// Whether the response is a WebSocket or an event stream.
     package var isEndless: Bool { statuses.contains { $0.code == 101 || $0.mediaType == "text/event-stream" } }
 
+    /// Whether its input has a `Page`.
+    package var isPaged: Bool { Set(parameters.map(\.name)).isSuperset(of: ["limit", "cursor"]) }
+
     /// The parameters that all routes of its kind take: keys of `Reference.parameters`.
     package var commonParameters: [String] {
         var found: [String] = []
@@ -127,6 +130,7 @@ extension Operation {
         if kind != .status { found += ["Hypha-Clock", "Hypha-Clock-Behind", "Hypha-Clock-Lost"] }
         if kind == .write { found += ["Hypha-Ack", "Hypha-Stamp"] }
         if traits.isList { found.append("Hypha-Reachable") }
+        if isPaged { found.append("Link") }
         return found + headers
     }
 

@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 
@@ -5,54 +6,156 @@ import JSON
 package enum Paging {
     package static let defaultLimit = 100
     package static let maximumLimit = 100_000
-    /// A list ends after this many bytes, so that one request neither stalls the event loop nor fills the memory.
-    package static let maximumBytes = 8 << 20
-    /// The same for lists of events and documents, which clients fetch in bulk.
-    package static let maximumBulkBytes = 16 << 20
+    /// A page ends after this many bytes, so that one request neither stalls the event loop nor fills the memory.
+    package static let maximumBytes = 16 << 20
+}
+
+/// The query parameters `limit` and `cursor`, which every list takes.
+///
+/// A list is a JSON array. If more items follow, the response has a header `Link: <…>; rel="next"` (RFC 8288), whose
+/// URL repeats the request with a new cursor. The cursor encodes the `Position` of the last item in the list's order,
+/// so it works at every node, and also after that item is deleted. A page can end before `limit`, when it has reached
+/// `Paging.maximumBytes` or used up its share of the turn.
+package struct Page<Position: JSONRepresentable>: JSONRecord {
+    package var limit = Paging.defaultLimit
+    /// The position after which the page starts; nil for the first page.
+    package var cursor: Position?
+
+    package static var fields: [JSONField<Self>] {
+        let cursor = JSONType<String>.text.converting(
+            expecting: "a cursor from the Link header of this list",
+            read: { text -> Position?? in text.isEmpty ? .some(nil) : position(ofCursor: text).map { .some($0) } },
+            write: { $0.map(Self.cursor(at:)) ?? "" })
+        return [
+            .limit(\.limit),
+            .field("cursor", \.cursor, cursor, "Where to continue. Follow the header `Link` of the previous page."),
+        ]
+    }
+
+    package init() {}
+
+    package init(limit: Int) { self.limit = limit }
+
+    /// The number of items to fetch. The extra one shows whether another page follows.
+    package var lookahead: Int { limit + 1 }
+
+    package static func cursor(at position: Position) -> String { Base64URL.encode(position.encoded()) }
+
+    private static func position(ofCursor text: String) -> Position? {
+        let characters = Array(text.utf8)
+        return try? Position(json: JSONValue(Base64URL.decode(characters.span.bytes)))
+    }
+
+    /// The page that starts with `items`.
+    ///
+    /// - Parameters:
+    ///   - items: The first `lookahead` items after the cursor, or all if there are fewer.
+    ///   - stoppedAt: The position at which the search for them has run out of work, if it has.
+    ///   - isReversed: Whether the array has the items in the opposite order.
+    ///   - element: Returns nil for an item to leave out.
+    package func response<Item, Element>(
+        of items: [Item], _ meter: Meter, stoppedAt: Position? = nil, isReversed: Bool = false,
+        position: (Item) -> Position?, element: (Item) throws -> Element?
+    ) throws(NodeError) -> Response<[Element]> {
+        let rest = stoppedAt ?? (items.count > limit ? items.last.flatMap(position) : nil)
+        return try fill(from: items, meter, continuingAt: rest, isReversed: isReversed, position, element)
+    }
+
+    /// The page ends only after an item that it contains, so that its cursor reveals no hidden one.
+    fileprivate func fill<Item, Element>(
+        from items: [Item], _ meter: Meter, continuingAt rest: Position? = nil, isReversed: Bool = false,
+        _ position: (Item) -> Position?, _ element: (Item) throws -> Element?
+    ) throws(NodeError) -> Response<[Element]> {
+        let (slice, type) = (meter.slice(steps: Meter.stepsPerPage), Element.jsonType)
+        var (texts, bytes, last, next) = ([[UInt8]](), 0, Item?.none, rest)
+        for item in items {
+            var isFull = last != nil && (bytes >= Paging.maximumBytes || meter.isOver(slice))
+            if !isFull {
+                if last == nil { try meter.require(for: "finding an item that the caller may read") }
+                let value: Element?
+                do { value = try element(item) } catch { throw NodeError(error) }
+                guard let value else { continue }
+                isFull = texts.count == limit
+                if !isFull { texts.append(type.encoded(value)) }
+            }
+            guard !isFull else {
+                next = last.flatMap(position)
+                break
+            }
+            (last, bytes) = (item, bytes + texts[texts.count - 1].count)
+            meter.charge(steps: 4)
+        }
+        if isReversed { texts.reverse() }
+        var body = [UInt8(ascii: "[")]
+        body.reserveCapacity(bytes + texts.count + 2)
+        for text in texts {
+            if body.count > 1 { body.append(UInt8(ascii: ",")) }
+            body += text
+        }
+        body.append(UInt8(ascii: "]"))
+        return Response(outcome: .reply(Reply(status: 200, cursor: next.map(Self.cursor(at:))), body: body))
+    }
+}
+
+extension Page<Name> {
+    /// The page of a list that is ordered by name. `element` returns nil for a name that the caller may not see.
+    ///
+    /// - Throws: 422 if hidden names take all work of the request before the first item is found.
+    package func response<Element>(
+        sorting names: some Sequence<Name>, _ meter: Meter, element: (Name) throws -> Element?
+    ) throws(NodeError) -> Response<[Element]> {
+        try fill(from: names.filter { name in cursor.map { $0 < name } ?? true }.sorted(), meter, { $0 }, element)
+    }
+}
+
+extension Page<Int> {
+    /// The page of a list whose items have no position but their rank, such as search results.
+    package func response<Item, Element>(
+        ranking items: [Item], _ meter: Meter, element: (Item) throws -> Element?
+    ) throws(NodeError) -> Response<[Element]> {
+        try fill(from: items.indices.filter { $0 > cursor ?? -1 }, meter, { $0 }) { try element(items[$0]) }
+    }
+}
+
+extension Page<HybridTimestamp> {
+    /// The page of the newest documents that are wanted.
+    package func response<Entry, Element>(
+        of documents: DocumentsByAge<Entry>, _ meter: Meter, where isWanted: (Name, Entry) -> Bool,
+        element: (Name) throws -> Element?
+    ) throws(NodeError) -> Response<[Element]> {
+        let found = documents.newest(lookahead, before: cursor, where: isWanted)
+        return try response(of: found, meter, position: { documents[$0]?.created }, element: element)
+    }
+
+    /// The page of the events that a search for `lookahead` events has found.
+    package func response<Element>(
+        of found: EventPage, _ tx: borrowing Transaction, isReversed: Bool = false,
+        element: (_ position: Int) throws -> Element?
+    ) throws(NodeError) -> Response<[Element]> {
+        try response(
+            of: found.positions, tx.meter, stoppedAt: found.next, isReversed: isReversed,
+            position: { tx.events.stamp(at: $0) }, element: element)
+    }
+
+    /// The same for events that are copied from the log.
+    package func response<Event>(
+        copying found: EventPage, _ tx: borrowing Transaction, isReversed: Bool = false
+    ) throws(NodeError) -> Response<[Encoded<Event>]> {
+        try response(of: found, tx, isReversed: isReversed) {
+            tx.events.read(at: $0, for: tx.caller) { Encoded(bytes: $0.array) }
+        }
+    }
 }
 
 extension JSONField {
     /// The query parameter `limit`. A value above `Paging.maximumLimit` is lowered to it.
     package static func limit(_ path: Path<Int>) -> Self {
         let type = JSONType<Int>.integer(1...Int.max).converting(read: { min($0, Paging.maximumLimit) }, write: { $0 })
-        return field("limit", path, type, "The most entries; never more than \(Paging.maximumLimit).")
+        return field("limit", path, type, "The maximum number of items in the response.")
     }
 
     /// The field or query parameter `wait_ms` of a long poll.
     package static func waitMs(_ path: Path<Int>) -> Self {
         field("wait_ms", path, .integer(0...600_000), "How long to wait, in milliseconds.")
-    }
-}
-
-/// The query of a list that is ordered by name. A page can end early; the list is complete once a page is empty.
-package struct NamePage: JSONRecord {
-    private var after: Name = ""
-    private var limit = Paging.maximumLimit
-
-    package static let fields: [JSONField<Self>] = [
-        .field("after", \.after, .anyName, "Only names that follow this one: the next page."), .limit(\.limit),
-    ]
-
-    package init() {}
-
-    /// The page of these names. `item` returns nil for a name that the caller may not see.
-    ///
-    /// - Throws: 422 if hidden names take all work of the request before the first item is found.
-    package func response<Item>(
-        of names: [Name], _ meter: Meter, item: (Name) throws -> Item?
-    ) throws(NodeError) -> Response<[Item]> {
-        let (slice, type) = (meter.slice(steps: Meter.stepsPerPage), Item.jsonType)
-        var (out, count) = ([UInt8(ascii: "[")], 0)
-        for name in names.filter({ after < $0 }).sorted() {
-            guard count < limit, count == 0 || !meter.isOver(slice) else { break }
-            try meter.require(for: "finding an entry that the caller may read")
-            let value: Item?
-            do { value = try item(name) } catch { throw NodeError(error) }
-            guard let text = value.map(type.encoded) else { continue }
-            meter.charge(steps: 50 + Meter.steps(toParse: text.span.bytes))
-            out += (count == 0 ? [] : [UInt8(ascii: ",")]) + text
-            count += 1
-        }
-        return Response(outcome: .reply(Reply(status: 200), body: out + [UInt8(ascii: "]")]))
     }
 }

@@ -117,42 +117,6 @@ package struct Response<Body: JSONRepresentable> {
     package static var restart: Self { Self(outcome: .restart) }
 }
 
-extension Response {
-    /// A JSON array of the items for which `element` returns a value. It is cut at `limitBytes`, or once it has taken
-    /// the work of one page. Then `more` gets the last item that was looked at, and returns the value of `Hypha-More`.
-    package static func list<Item, Element>(
-        _ items: some Sequence<Item>, _ meter: Meter, head: Reply = Reply(status: 200),
-        atMost limitBytes: Int = Paging.maximumBytes, more: (Item) -> HybridTimestamp? = { _ in nil },
-        _ element: (Item) throws -> Element?
-    ) throws(NodeError) -> Self where Body == [Element] {
-        var (head, out, last) = (head, [UInt8(ascii: "[")], Item?.none)
-        let (slice, type) = (meter.slice(steps: Meter.stepsPerPage), Element.jsonType)
-        for item in items {
-            guard out.count < limitBytes, !meter.isOver(slice) else {
-                if let stamp = last.flatMap(more) { head.more = stamp }
-                break
-            }
-            last = item
-            let value: Element?
-            do { value = try element(item) } catch { throw NodeError(error) }
-            guard let value else { continue }
-            if out.count > 1 { out.append(UInt8(ascii: ",")) }
-            type.write(value, into: &out)
-            meter.charge(steps: 4)
-        }
-        return Self(outcome: .reply(head, body: out + [UInt8(ascii: "]")]))
-    }
-
-    /// A page of events that the caller may read, copied from the log. `Hypha-More` says how to continue.
-    package static func events<Event>(_ page: EventPage, _ tx: borrowing Transaction) throws(NodeError) -> Self
-    where Body == [Encoded<Event>] {
-        try list(
-            page.positions, tx.meter, head: Reply(status: 200, more: page.next), atMost: Paging.maximumBulkBytes,
-            more: { tx.events.stamp(at: $0) }
-        ) { tx.events.read(at: $0, for: tx.caller) { Encoded(bytes: $0.array) } }
-    }
-}
-
 // MARK: - Bodies that are not JSON
 
 /// The body of a route that responds with 204.

@@ -235,8 +235,7 @@ final class AdapterExchanges: LoopPart {
             return true
         }
         answered(
-            request, status: reply.status, (try? JSONValue(bytes.extracting(body))) ?? .null,
-            tag: reply.tag.map { "\"\($0)\"" }, stamp: reply.stamp?.description)
+            request, status: reply.status, (try? JSONValue(bytes.extracting(body))) ?? .null, reply)
         return true
     }
 
@@ -248,12 +247,14 @@ final class AdapterExchanges: LoopPart {
     }
 
     private func answered(
-        _ request: RequestID, status: UInt16, _ body: JSONValue, tag: String? = nil, stamp: String? = nil
+        _ request: RequestID, status: UInt16, _ body: JSONValue, _ head: Reply? = nil
     ) {
         guard let (exchange, index) = asked.removeValue(forKey: request) else { return }
         exchange.open.remove(request)
         var answer = APIResponse(status: Int(status), body: body, atMs: loop.now / 1_000)
-        (answer.tag, answer.stamp) = (tag, stamp)
+        (answer.tag, answer.stamp, answer.cursor) = (
+            head?.tag.map { "\"\($0)\"" }, head?.stamp?.description, head?.cursor
+        )
         exchange.answers[index] = answer
         guard exchange.open.isEmpty, let step = exchange.next else { return }
         guard !exchange.answers.contains(where: { $0?.status == 401 }) else {

@@ -470,7 +470,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         if let tick = headers.tick { lines.add("Hypha-Tick", "\(tick)") }
         if let stamp = headers.stamp { lines.add("Hypha-Stamp", "\(stamp)") }
         if let tag = headers.tag { lines.add("ETag", "\"\(tag)\"") }
-        if let more = headers.more { lines.add("Hypha-More", "\(more)") }
+        if let url = headers.nextPage { lines.add("Link", "<\(url)>; rel=\"next\"") }
         if let seconds = headers.retrySeconds { lines.add("Retry-After", "\(seconds)") }
         if let reach = headers.reach { lines.add("Hypha-Reachable", "\(reach)") }
     }

@@ -24,7 +24,9 @@ extension Access {
         Route(
             .get, "/api/access/tokens", "List the tokens",
             about: "This includes tokens that ended in the last week. Secrets are never shown.", tag: tag, needs: manage
-        ) { (_, _: NoInput, tx) in try .list(Token.all(tx.documents), tx.meter) { $0 } },
+        ) { (_, page: Page<Name>, tx) in
+            try page.response(sorting: names(Token.prefix, tx.documents), tx.meter) { try Token($0, tx.documents) }
+        },
         Route(
             .post, "/api/access/tokens", "Create a token",
             about: "A node accepts the token as soon as it has read it. With `ack=mem:3`, three nodes have.", tag: tag,
@@ -44,10 +46,12 @@ extension Access {
             }
             return .noContent(stamp: token.revokedMs == nil ? try access.revoke(path.id, &tx) : nil)
         },
-        Route(.get, "/api/access/roles", "List the roles", about: "Built-in roles come first.", tag: tag, needs: manage)
-        {
-            (_, _: NoInput, tx) in
-            try .list(Role.standard.map(\.name) + names(Role.prefix, tx.documents), tx.meter) {
+        Route(
+            .get, "/api/access/roles", "List the roles", about: "This includes the built-in ones.", tag: tag,
+            needs: manage
+        ) {
+            (_, page: Page<Name>, tx) in
+            try page.response(sorting: Role.standard.map(\.name) + names(Role.prefix, tx.documents), tx.meter) {
                 try Role($0, tx.documents)
             }
         },
@@ -67,7 +71,8 @@ extension Access {
             return .noContent(stamp: stamp)
         },
         Route(.get, "/api/access/tenants", "List the tenants", tag: tag, needs: manage) {
-            (_, _: NoInput, tx) in .ok(Tenant.all(tx.documents))
+            (_, page: Page<Name>, tx) in
+            try page.response(sorting: Tenant.all(tx.documents).map(\.name), tx.meter) { Tenant(name: $0) }
         },
         Route(
             .put, "/api/access/tenants/{name}", "Create a tenant",

@@ -10,7 +10,7 @@ extension Accounts {
         Route(
             .get, "/api/accounts", "List accounts", about: "Agents that have ever had credits, ordered by id.",
             tag: tag, needs: [.read(.agent)]
-        ) { (_, page: Page, tx) in try list(page, tx) },
+        ) { (_, page: Page<Name>, tx) in try list(page, tx) },
         Route(
             .get, "/api/accounts/{agent_id}", "Read an account", tag: tag, needs: [.read(.agent, "{agent_id}")],
             statuses: [200: "The account.", 404: "Unknown agent."]
@@ -22,7 +22,7 @@ extension Accounts {
             .get, "/api/accounts/{agent_id}/statement", "List an agent's earnings and expenses",
             about: "The newest first, as long as events are kept. They are also events on the topic `hypha.accounts`.",
             tag: tag, needs: [.read(.agent, "{agent_id}")], statuses: [200: "The entries.", 404: "Unknown agent."]
-        ) { (_, query: StatementQuery, tx) in try statement(query, tx) }.with { $0.headers = ["Hypha-More"] },
+        ) { (_, query: StatementQuery, tx) in try statement(query, tx) },
         Route(
             .post, "/api/accounts/{agent_id}/grants", "Give an agent new credits",
             about: "For operators. Credits are created in no other way.", tag: tag, needs: [.manage("accounts")],
@@ -45,23 +45,12 @@ extension Accounts {
         static let fields: [JSONField<Self>] = [.required("agent_id", \.agent, .anyName, "The account's owner.")]
     }
 
-    private struct Page: JSONRecord {
-        var after: Name = "", limit = Paging.defaultLimit
-
-        static let fields: [JSONField<Self>] = [
-            .field("after", \.after, .anyName, "Only agents whose ids follow this one: the next page."),
-            .limit(\.limit),
-        ]
-    }
-
     private struct StatementQuery: JSONRecord {
-        var owner = Owner(), before: String?, limit = Paging.defaultLimit
+        var owner = Owner(), page = Page<HybridTimestamp>()
 
         static let fields: [JSONField<Self>] = [
             .inline(\.owner),
-            .field(
-                "before", \.before, .optional(.text), "Only entries older than this: an entry's id, a stamp or a time."),
-            .limit(\.limit),
+            .inline(\.page),
         ]
     }
 
@@ -128,27 +117,23 @@ extension Accounts {
         ]
     }
 
-    private static func list(_ page: Page, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Account]> {
-        var agents: [Name] = []
-        for agent in tx.keys(of: .account) where agents.count < page.limit && page.after < agent {
-            if tx.may(.read, .agent, agent) { agents.append(agent) }
+    private static func list(_ page: Page<Name>, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Account]> {
+        try page.response(sorting: tx.keys(of: .account), tx.meter) {
+            tx.may(.read, .agent, $0) ? try Account(of: $0, showsShare: false, tx) : nil
         }
-        return try .list(agents, tx.meter) { try Account(of: $0, showsShare: false, tx) }
     }
 
     private static func statement(
         _ query: StatementQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[StatementEntry]> {
         try tx.agents.check(query.owner.agent)
-        let (name, before) = (query.owner.agent.canonical, try tx.events.stamp(before: query.before))
+        let (name, page) = (query.owner.agent.canonical, query.page)
         let candidates = tx.events.index.candidates(trace: name.span.bytes)
-        let found = tx.events.page(candidates, before: before, most: query.limit) { view, json in
+        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) { view, json in
             view.kind == .bus && json.extracting(view.address).isEqual(to: Array(topic.utf8))
                 && json.extracting(view.correlation).isEqual(to: name)
         }
-        return try .list(
-            found.positions, tx.meter, head: Reply(status: 200, more: found.next), more: { tx.events.stamp(at: $0) }
-        ) {
+        return try page.response(of: found, tx) {
             try movement(at: $0, for: tx.caller, tx).map {
                 StatementEntry(id: $0.id, atMs: $0.atMs, movement: $0.movement)
             }

@@ -52,10 +52,10 @@ extension Agents {
         let offline = index.term(.status, "offline")
         let ids = find(
             [(.status, filter.status), (.type, filter.type), (.resource, filter.resource)],
-            capability: filter.capability, after: filter.page.after, atMost: filter.page.limit, tx
+            capability: filter.capability, after: filter.page.cursor, atMost: filter.page.lookahead, tx
         ) { number in filter.isAlive.map { isOffline(number, offline, tx) != $0 } ?? true }
-        return try .list(ids, tx.meter, atMost: Paging.maximumBulkBytes) { id in
-            guard tx.may(.read, .agent, id), let view = AgentView(id, tx.documents) else { return nil }
+        return try filter.page.response(of: ids, tx.meter, position: \.self) { id in
+            guard let view = AgentView(id, tx.documents) else { return nil }
             tx.meter.charge(steps: view.steps)
             return try show(self, view, &tx)
         }

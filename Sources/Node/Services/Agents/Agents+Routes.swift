@@ -110,19 +110,8 @@ private struct ProfileRequest: JSONRecord {
     ]
 }
 
-package struct AgentsPage: JSONRecord {
-    var after: Name?, limit = Paging.defaultLimit
-
-    package static let fields: [JSONField<Self>] = [
-        .field("after", \.after, .optional(.anyName), "Only names that follow this one: the next page."),
-        .field("limit", \.limit, .integer(1...Int.max), "The most entries; never more than \(Agents.maximumListed)."),
-    ]
-
-    package init() {}
-}
-
 package struct AgentFilter: JSONRecord {
-    package var status: Name?, type: Name?, resource: Name?, capability: Name?, isAlive: Bool?, page = AgentsPage()
+    package var status: Name?, type: Name?, resource: Name?, capability: Name?, isAlive: Bool?, page = Page<Name>()
 
     package static let fields: [JSONField<Self>] = [
         .field("status", \.status, .optional(.anyName), "Only agents with this status."),

@@ -56,24 +56,23 @@ struct CapabilityRelations: JSONRecord {
 /// Capabilities and their inclusion relations. If "translation" is declared to include "translation.de", every agent
 /// with the first capability also has the second.
 extension Agents {
-    static let maximumListed = 1_000
     private static let maximumRelations = 10_000
     /// The maximum number of agents listed with a capability.
     private static let maximumShown = 100
 
-    /// The sorted ids of the agents that have all the given terms, and either the capability or one that includes it.
+    /// The sorted ids of the readable agents that have all the given terms, and either the capability or one that includes it.
     /// The index must be up to date.
     func find(
         _ terms: [(AgentTerm, Name?)], capability: Name? = nil, after: Name? = nil, atMost limit: Int,
         _ tx: borrowing Transaction, where isWanted: (UInt32) -> Bool = { _ in true }
     ) -> [Name] {
-        let limit = min(limit, Self.maximumListed)
+        let caller = tx.caller
         let names: [Name?] = capability.map { tx.agents.capabilities(including: $0) } ?? [nil]
         var found: [Name] = []
         for name in names {
             let end = found.count + limit
             index.find(terms + [(.skill, name)], after: after) { number in
-                if isWanted(number) { found.append(index.id(number)) }
+                if isWanted(number), caller.may(.read, .agent, index.id(number)) { found.append(index.id(number)) }
                 return found.count < end
             }
         }
@@ -82,7 +81,7 @@ extension Agents {
     }
 
     mutating func listCapabilities(
-        _ page: AgentsPage, _ tx: borrowing Transaction
+        _ page: Page<Name>, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Capability]> {
         index.refresh(tx.documents)
         let related = tx.keys(of: .capability)
@@ -95,16 +94,10 @@ extension Agents {
         // Listing a capability that only hidden agents have would reveal part of their manifests.
         let seesAll = tx.caller.grants?.allows(.read, .agent, all: .everything) ?? true
         let shared = Set(related + included.keys)
-        var shown: [Name] = []
-        for name in names.filter({ name in page.after.map { $0 < name } ?? true }).sorted() {
-            guard shown.count < min(page.limit, Self.maximumListed) else { break }
-            if !seesAll, !shared.contains(name) {
-                let agents = find([(.skill, name)], atMost: Self.maximumShown, tx)
-                guard agents.contains(where: { tx.caller.may(.read, .agent, $0) }) else { continue }
-            }
-            shown.append(name)
+        return try page.response(sorting: names, tx.meter) { name in
+            guard seesAll || shared.contains(name) || !find([(.skill, name)], atMost: 1, tx).isEmpty else { return nil }
+            return capability(name, included[name] ?? [], tx)
         }
-        return try .list(shown, tx.meter) { capability($0, included[$0] ?? [], tx) }
     }
 
     private func capability(_ name: Name, _ included: [Name], _ tx: borrowing Transaction) -> Capability {

@@ -44,20 +44,27 @@ struct ChatIndex: Sendable {
     /// The chats in which an agent's membership is active.
     func chats(of agent: Name) -> [Int] { memberships[agent] ?? [] }
 
-    /// Visits the chats older than `chat`, newest first.
-    func newest(before chat: Int?, _ body: (Int) -> Bool) {
-        var at = order.count
-        if let chat, let time = all.values[chat].listedAt { at = rank(time, chat) }
-        while at > 0 {
-            at -= 1
-            guard body(order[at].chat) else { return }
-        }
+    /// A place in the order of creation, which is the same at every node.
+    struct Position: JSONRecord {
+        var time: UInt64 = 0, key: Name = ""
+
+        static let fields: [JSONField<Self>] = [.required("time", \.time, .count), .required("key", \.key, .anyName)]
     }
 
-    /// Returns up to `most` of `chats` that are older than `chat`, newest first.
-    func newest(of chats: [Int], before chat: Int?, most: Int) -> [Int] {
-        func isNewer(_ a: Int, _ b: Int) -> Bool { isBefore(all.values[b].createdAt, b, all.values[a].createdAt, a) }
-        return Array(chats.filter { one in chat.map { isNewer($0, one) } ?? true }.sorted(by: isNewer).prefix(most))
+    func position(of chat: Int) -> Position {
+        Position(time: all.values[chat].createdAt, key: Name(bytes: all.keys[chat]))
+    }
+
+    /// Up to `most` wanted chats before a position, newest first. `candidates` narrows the search.
+    func newest(_ most: Int, before end: Position?, among candidates: [Int]?, where isWanted: (Int) -> Bool) -> [Int] {
+        func entry(_ chat: Int) -> (createdAt: UInt64, chat: Int) { (all.values[chat].createdAt, chat) }
+        let sorted = candidates?.map(entry).sorted { isBefore($0, $1.createdAt, all.keys[$1.chat]) } ?? order
+        var found: [Int] = []
+        for (_, chat) in sorted.prefix(end.map { rank($0.time, $0.key.bytes, in: sorted) } ?? .max).reversed() {
+            if isWanted(chat) { found.append(chat) }
+            if found.count == most { break }
+        }
+        return found
     }
 
     // MARK: - Messages
@@ -190,19 +197,19 @@ struct ChatIndex: Sendable {
     private mutating func list(_ chat: Int) {
         let time = all.values[chat].exists ? all.values[chat].createdAt : nil
         guard all.values[chat].listedAt != time else { return }
-        if let listed = all.values[chat].listedAt { order.remove(at: rank(listed, chat)) }
+        if let listed = all.values[chat].listedAt { order.remove(at: rank(listed, all.keys[chat], in: order)) }
         all.values[chat].listedAt = time
-        if let time { order.insert((time, chat), at: rank(time, chat)) }
+        if let time { order.insert((time, chat), at: rank(time, all.keys[chat], in: order)) }
     }
 
     /// The index of the first element of `order` that does not sort before the chat.
-    private func rank(_ time: UInt64, _ chat: Int) -> Int {
-        order.partitionPoint { !isBefore($0.createdAt, $0.chat, time, chat) }
+    private func rank(_ time: UInt64, _ key: [UInt8], in order: [(createdAt: UInt64, chat: Int)]) -> Int {
+        order.partitionPoint { !isBefore($0, time, key) }
     }
 
     /// Orders chats by creation time, then by id, so that every node lists them in the same order.
-    private func isBefore(_ time: UInt64, _ chat: Int, _ otherTime: UInt64, _ other: Int) -> Bool {
-        time != otherTime ? time < otherTime : all.keys[chat].lexicographicallyPrecedes(all.keys[other])
+    private func isBefore(_ entry: (createdAt: UInt64, chat: Int), _ time: UInt64, _ key: [UInt8]) -> Bool {
+        entry.createdAt != time ? entry.createdAt < time : all.keys[entry.chat].lexicographicallyPrecedes(key)
     }
 
     /// Returns a chat's number, adding the chat if it is new. Nil if the limit is reached.

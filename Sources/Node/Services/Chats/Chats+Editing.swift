@@ -31,12 +31,11 @@ struct ChatPatch: JSONRecord {
 }
 
 struct ChatQuery: JSONRecord {
-    var agent: Name?, before: Name?, limit = Paging.defaultLimit
+    var agent: Name?, page = Page<ChatIndex.Position>()
 
     static let fields: [JSONField<Self>] = [
         .field("agent_id", \.agent, .optional(.name), "Only chats of this agent."),
-        .field("before", \.before, .optional(.anyName), "Only chats that were created before this one."),
-        .limit(\.limit),
+        .inline(\.page),
     ]
 }
 
@@ -70,23 +69,11 @@ extension Chats {
 
     func list(_ query: ChatQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[ChatView]> {
         for agent in [tx.caller.agent, query.agent] { if let agent { try tx.agents.check(agent) } }
-        let last = query.before.flatMap(index.chat)
-        if let before = query.before, last == nil {
-            throw .notFound("query parameter before: no chat \(before.shown) is known here")
+        let candidates = query.agent.map { agent in index.chats(of: agent).filter { index[$0].role(of: agent) != nil } }
+        let found = index.newest(query.page.lookahead, before: query.page.cursor, among: candidates) {
+            maySee($0, tx.caller.participant, tx)
         }
-        var found: [Int] = []
-        if let agent = query.agent {
-            let shown = index.chats(of: agent).filter {
-                index[$0].role(of: agent) != nil && maySee($0, tx.caller.participant, tx)
-            }
-            found = index.newest(of: shown, before: last, most: query.limit)
-        } else {
-            index.newest(before: last) { chat in
-                if maySee(chat, tx.caller.participant, tx) { found.append(chat) }
-                return found.count < query.limit
-            }
-        }
-        return try .list(found, tx.meter) { view(of: $0, tx) }
+        return try query.page.response(of: found, tx.meter, position: index.position) { view(of: $0, tx) }
     }
 
     func show(_ path: ChatPath, _ tx: borrowing Transaction) throws(NodeError) -> Response<ChatView> {

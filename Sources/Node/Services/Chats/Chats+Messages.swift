@@ -5,11 +5,11 @@ import JSON
 import Kit
 
 struct MessageQuery: JSONRecord {
-    var id: Name = "", after: String?, before: String?, limit = Paging.defaultLimit
+    var id: Name = "", after: String?, page = Page<HybridTimestamp>()
 
     static let fields: [JSONField<Self>] = [
         .chat(\.id), .field("after", \.after, .optional(.text), "The first messages after this id, stamp or time."),
-        .field("before", \.before, .optional(.text), "Only messages before this id, stamp or time."), .limit(\.limit),
+        .inline(\.page),
     ]
 }
 
@@ -88,8 +88,10 @@ extension Chats {
     ) throws(NodeError) -> Response<[Encoded<ChatMessage>]> {
         let number = try chat(query.id)
         let reader = try check(.read, number, tx.caller.participant, tx)
-        let after = try stamp(of: query.after, "after", number, tx)
-        let before = try stamp(of: query.before, "before", number, tx)
+        // With `after`, pages go forward in time. Without, they go back from the newest message.
+        var after = query.after == nil ? nil : query.page.cursor
+        if after == nil, let text = query.after { after = try stamp(of: text, number, tx) }
+        let before = query.page.cursor
         index[number].readReceipts(query.id, tx)
         let chat = index[number]
         var found: [ChatTimeline.Entry] = []
@@ -100,16 +102,14 @@ extension Chats {
             else {
                 return true
             }
-            guard found.count < query.limit else { return false }
             bytes += tx.events.byteCount(at: entry.position) + 64
-            isCut = bytes > Paging.maximumBytes && !found.isEmpty
+            isCut = found.count == query.page.limit || bytes > Paging.maximumBytes && !found.isEmpty
             if !isCut { found.append(entry) }
             return !isCut
         }
         if let after {
             chat.timeline.ascending(from: after.time) { entry in
                 let stamp = tx.events.stamp(at: max(entry.position, tx.events.firstRemembered))
-                if let before, entry.time > before.time || !(stamp < before) { return entry.time <= before.time }
                 return entry.time == after.time && !(after < stamp) ? true : take(entry)
             }
         } else {
@@ -124,13 +124,13 @@ extension Chats {
             }
             found.reverse()
         }
-        var reply = Reply(status: 200)
-        if isCut { reply.more = (after == nil ? found.first : found.last).map { tx.events.stamp(at: $0.position) } }
+        let last = isCut ? after == nil ? found.first : found.last : nil
+        let reply = Reply(status: 200, cursor: last.map { Page.cursor(at: tx.events.stamp(at: $0.position)) })
         let progress = ChatProgress(chat)
         if let reader, let last = found.last(where: { $0.sender != UInt32(reader.participant) }) {
             noteDelivered(number, reader.participant, last.time, tx)
         }
-        // `Response.list` could cut off the newest messages.
+        // All of them count as delivered now, so the meter may not end this page early.
         let messages = found.compactMap { entry in
             tx.events.read(at: entry.position, for: .node) { json in
                 Encoded(
@@ -143,18 +143,17 @@ extension Chats {
 
     /// Resolves a message id, a stamp or a time to a stamp.
     private func stamp(
-        of text: String?, _ parameter: String, _ chat: Int, _ tx: borrowing Transaction
-    ) throws(NodeError) -> HybridTimestamp? {
-        guard let text else { return nil }
+        of text: String, _ chat: Int, _ tx: borrowing Transaction
+    ) throws(NodeError) -> HybridTimestamp {
         if let id = UUID(text) {
             guard let entry = message(id, in: chat, tx) else {
                 throw .badQuery(
-                    parameter, "no message \(text) of this chat is stored here; use its stamp or timestamp instead")
+                    "after", "no message \(text) of this chat is stored here; use its stamp or timestamp instead")
             }
             return tx.events.stamp(at: entry.position)
         }
         if let stamp = HybridTimestamp(stampOrTime: text, tx.documents.leads) { return stamp }
-        throw .badQuery(parameter, "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
+        throw .badQuery("after", "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
     }
 
     private func message(_ id: UUID, in chat: Int, _ tx: borrowing Transaction) -> ChatTimeline.Entry? {

@@ -19,7 +19,7 @@ extension Contexts {
             .get, "/api/context", "List namespaces",
             about: "They are ordered by name. A namespace is created by its first key, and stays even without keys.",
             tag: tag, needs: [.read(.context)]
-        ) { .ok($0.namespaces($1, $2)) },
+        ) { try $0.namespaces($1, $2) },
         Route(
             .get, "/api/context/{namespace}", "List a namespace's keys and values",
             about: "They are ordered by name. An unknown namespace is empty. A page of large values ends early.",
@@ -29,7 +29,7 @@ extension Contexts {
         Route(
             .get, "/api/context/{namespace}/history", "List a namespace's changes",
             about: "The newest first, as far back as the logs reach.", tag: tag, needs: [read]
-        ) { try $0.history($1, $2) }.with { $0.headers = ["Hypha-More"] },
+        ) { try $0.history($1, $2) },
         Route(
             .get, "/api/context/{namespace}/watch", "Watch a namespace as Server-Sent Events",
             about: """

@@ -115,18 +115,8 @@ extension Contexts {
         static let fields: [JSONField<Self>] = [.inline(\.write), .inline(\.condition)]
     }
 
-    struct Page: JSONRecord {
-        var after: Name?, limit = Paging.defaultLimit
-
-        static let fields: [JSONField<Self>] = [
-            .field("after", \.after, .optional(.anyName), "Only names that follow this one."), .limit(\.limit),
-        ]
-
-        func of(_ names: [Name]) -> ArraySlice<Name> { names.drop { $0 <= after ?? "" }.prefix(limit) }
-    }
-
     struct ListQuery: JSONRecord {
-        var namespace: Name = "", words: String?, hasValues = true, page = Page()
+        var namespace: Name = "", words: String?, hasValues = true, page = Page<Name>()
 
         static let fields: [JSONField<Self>] = [
             .required("namespace", \.namespace, Contexts.namespace, namespaceAbout),
@@ -135,23 +125,15 @@ extension Contexts {
                 "Only keys whose name or value has one of these words, the best first."),
             .field("values", \.hasValues, .bool, "`false` leaves the values out."), .inline(\.page),
         ]
-
-        func validate() throws(NodeError) {
-            guard words != nil, page.after != nil else { return }
-            throw .badQuery("after", "the best keys come first, so there is no next page of them")
-        }
     }
 
     struct HistoryQuery: JSONRecord {
-        var namespace: Name = "", key: Name?, before: String?, limit = Paging.defaultLimit
+        var namespace: Name = "", key: Name?, page = Page<HybridTimestamp>()
 
         static let fields: [JSONField<Self>] = [
             .required("namespace", \.namespace, Contexts.namespace, namespaceAbout),
             .field("key", \.key, .optional(.anyName), "Only changes of this key."),
-            .field(
-                "before", \.before, .optional(.text),
-                "Only changes before this one: its id, its stamp, or a time like 2026-01-31T12:00:00Z."),
-            .limit(\.limit),
+            .inline(\.page),
         ]
     }
 

@@ -54,25 +54,32 @@ package struct Contexts: Service {
 
     // MARK: - Reading
 
-    mutating func namespaces(_ page: Page, _ tx: borrowing Transaction) -> [NamespaceView] {
+    mutating func namespaces(_ page: Page<Name>, _ tx: borrowing Transaction) throws -> Response<[NamespaceView]> {
         readNames(tx)
-        return page.of(names.filter { tx.may(.read, .context, $0) }.sorted()).map {
+        return try page.response(sorting: names.filter { tx.may(.read, .context, $0) }, tx.meter) {
             NamespaceView(name: $0, keyCount: tx.documents.fieldCount(of: DocumentKind.context.name($0)))
         }
     }
 
     mutating func list(_ query: ListQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[EntryView]> {
         readNames(tx)
-        let (document, prefix) = (DocumentKind.context.name(query.namespace), Self.entries.prefix)
+        let (document, prefix, page) = (DocumentKind.context.name(query.namespace), Self.entries.prefix, query.page)
         var keys: [Name] = []
         if let words = query.words {
             keys = try search.find(words, in: document, prefix: prefix, tx.documents, tx.meter)
+            if let last = page.cursor {
+                guard let rank = keys.firstIndex(of: last) else {
+                    throw .gone("the results have changed since the previous page; repeat the search without a cursor")
+                }
+                keys.removeFirst(rank + 1)
+            }
         } else {
             tx.documents.readFields(of: Array(document.utf8).span.bytes) { field, _, _ in
                 field.withUnsafeBytes { keys.append(Name(bytes: $0.dropFirst(prefix.utf8.count))) }
             }
+            keys = Array(keys.drop { $0 <= page.cursor ?? "" })
         }
-        return try .list(query.page.of(keys), tx.meter, atMost: Paging.maximumBulkBytes) { name in
+        return try page.response(of: keys, tx.meter, position: \.self) { name in
             try Key(query.namespace, name).entry(tx).map { EntryView(key: name, entry: $0, hasValue: query.hasValues) }
         }
     }
@@ -93,15 +100,11 @@ package struct Contexts: Service {
         let candidates =
             key.map { tx.events.index.candidates(trace: $0.span.bytes) }
             ?? tx.events.index.candidates(.bus, address: topic.span.bytes)
-        let before = try tx.events.stamp(before: query.before)
-        let page = tx.events.page(candidates, before: before, most: query.limit) { view, json in
+        let found = tx.events.page(candidates, before: query.page.cursor, most: query.page.lookahead) { view, json in
             view.kind == .bus && json.extracting(view.address).isEqual(to: topic)
                 && (key.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true)
         }
-        return try .list(
-            page.positions, tx.meter, head: Reply(status: 200, more: page.next), atMost: Paging.maximumBulkBytes,
-            more: { tx.events.stamp(at: $0) }
-        ) { position in
+        return try query.page.response(of: found, tx) { position in
             guard let event = tx.events.read(at: position, for: tx.caller, { $0.array }) else { return nil }
             tx.meter.charge(steps: Meter.steps(toParse: event.span.bytes))
             return try HistoryEntry.jsonType.read(stored: event, at: "of a change of context")

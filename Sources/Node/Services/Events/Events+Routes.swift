@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import Kit
@@ -11,30 +12,28 @@ extension Events {
         Route(posting) { (parameters, body, tx) throws(NodeError) in try post(parameters, body, &tx) },
         Route(
             .get, "/api/events", "The newest events",
-            about: """
-                Bus events if `topic` is given, otherwise SEMP events, the newest first. A list ends at 16 MiB; then \
-                `Hypha-More` holds the next `before`.
-                """, tag: events, needs: [.read(.scope, "{scope}")], statuses: [200: "The events."]
+            about: "Bus events if `topic` is given, otherwise SEMP events, the newest first.", tag: events,
+            needs: [.read(.scope, "{scope}")], statuses: [200: "The events."]
         ) { (_, query: EventQuery, tx) -> Response<[Encoded<AnyEvent>]> in
-            if let topic = query.topic { return try list(matching: topic, query.page, tx) }
-            if let scope = query.scope { return try list(.semp, on: scope, query.page, tx) }
-            let before = try tx.events.stamp(before: query.page.before)
-            return try .events(tx.events.newestPage(before: before, most: query.page.limit), tx)
-        }.paged,
+            if let topic = query.topic { return try list(matching: topic, query.window, tx) }
+            if let scope = query.scope { return try list(.semp, on: scope, query.window, tx) }
+            let page = try query.window.page(tx)
+            return try page.response(copying: tx.events.newestPage(before: page.cursor, most: page.lookahead), tx)
+        },
         Route(
             .get, "/api/events/scope/{scope...}", "The SEMP events of a scope",
             about: "The newest first. Slashes in the scope need not be encoded.", tag: events,
             needs: [.read(.scope, "{scope}")], statuses: [200: "The events."]
         ) { (_, query: ScopeQuery, tx) -> Response<[Encoded<SEMPEvent>]> in
-            try list(.semp, on: query.scope, query.page, tx)
-        }.paged,
+            try list(.semp, on: query.scope, query.window, tx)
+        },
         Route(
             .get, "/api/events/trace/{trace_id...}", "Everything in a trace",
             about: """
                 The SEMP events of this trace, and the bus events and messages with this correlation id, the newest \
                 first. Slashes in the trace id need not be encoded.
                 """, tag: events, needs: [], statuses: [200: "Events and messages."]
-        ) { (_, query: TraceQuery, tx) in try trace(query, tx) }.paged,
+        ) { (_, query: TraceQuery, tx) in try trace(query, tx) },
         Route(
             .get, "/api/events/topic/{topic...}", "The bus events on a topic",
             about: "The newest first. The topic cannot be a pattern.",
@@ -42,8 +41,8 @@ extension Events {
             needs: [.read(.topic, "{topic}")],
             statuses: [200: "The events.", 404: "The topic has a wildcard or an empty segment."]
         ) { (_, query: TopicQuery, tx) -> Response<[Encoded<BusEvent>]> in
-            try list(.bus, on: query.topic, query.page, tx)
-        }.paged,
+            try list(.bus, on: query.topic, query.window, tx)
+        },
         Route(
             .get, "/api/events/{id}", "One event", about: "A SEMP event or a bus event, as long as the logs keep it.",
             tag: events, needs: [], statuses: [200: "The event.", 404: "No such event is stored here."]
@@ -81,23 +80,28 @@ extension Events {
     }
 }
 
-extension Route {
-    fileprivate var paged: Self { with { $0.headers = ["Hypha-More"] } }
-}
-
 // MARK: - Queries
 
-/// The paging parameters of an event list.
-struct PageQuery {
-    var limit = Paging.maximumLimit
+/// The part of the history that an event list covers.
+struct EventWindow: JSONRecord {
+    /// SEMP's lists of a scope or a trace are complete by default.
+    var paging = Page<HybridTimestamp>(limit: Paging.maximumLimit)
     var before: String?
+
+    static let fields: [JSONField<Self>] = [
+        .field("before", \.before, .optional(.text), "Only events before this time, stamp or event id."),
+        .inline(\.paging),
+    ]
+
+    /// The page whose cursor takes `before` into account.
+    func page(_ tx: borrowing Transaction) throws(NodeError) -> Page<HybridTimestamp> {
+        var page = paging
+        if page.cursor == nil { page.cursor = try tx.events.stamp(before: before) }
+        return page
+    }
 }
 
 extension JSONField {
-    fileprivate static func before(_ path: Path<String?>) -> Self {
-        field("before", path, .optional(.text), "Only older events than this: an event's id, its `stamp`, or a time.")
-    }
-
     fileprivate static func moment(_ path: Path<UInt64?>) -> Self {
         field(
             "at", path, .optional(.integer(0...(1 << 47) - 1)),
@@ -106,15 +110,15 @@ extension JSONField {
 }
 
 private struct EventQuery: JSONRecord {
-    var scope: Name?, topic: Name?, page = PageQuery(limit: Paging.defaultLimit)
+    var scope: Name?, topic: Name?, window = EventWindow(paging: Page())
 
     static let fields: [JSONField<Self>] = [
         .field("scope", \.scope, .optional(.anyName), "Only events of this scope."),
         .field(
             "topic", \.topic, .optional(.anyName),
-            "The bus events on this topic, which needs `read topic`. A pattern selects the readable ones on all topics that match. "
-                + "Not together with `scope`."),
-        .limit(\.page.limit), .before(\.page.before),
+            "The bus events on this topic, or the readable ones on all topics that match this pattern. Not with `scope`."
+        ),
+        .inline(\.window),
     ]
 
     func validate() throws(NodeError) {
@@ -125,23 +129,23 @@ private struct EventQuery: JSONRecord {
 }
 
 private struct ScopeQuery: JSONRecord {
-    var scope: Name = "", page = PageQuery()
+    var scope: Name = "", window = EventWindow()
     static let fields: [JSONField<Self>] = [
-        .required("scope", \.scope, .anyName, "The scope."), .limit(\.page.limit), .before(\.page.before),
+        .required("scope", \.scope, .anyName, "The scope."), .inline(\.window),
     ]
 }
 
 private struct TopicQuery: JSONRecord {
-    var topic: Name = "", page = PageQuery()
+    var topic: Name = "", window = EventWindow()
     static let fields: [JSONField<Self>] = [
-        .required("topic", \.topic, .anyName, "The topic."), .limit(\.page.limit), .before(\.page.before),
+        .required("topic", \.topic, .anyName, "The topic."), .inline(\.window),
     ]
 }
 
 struct TraceQuery: JSONRecord {
-    var trace: Name = "", page = PageQuery()
+    var trace: Name = "", window = EventWindow()
     static let fields: [JSONField<Self>] = [
-        .required("trace_id", \.trace, .anyName, "The trace id."), .limit(\.page.limit), .before(\.page.before),
+        .required("trace_id", \.trace, .anyName, "The trace id."), .inline(\.window),
     ]
 }
 

@@ -36,7 +36,7 @@ package struct Events: Service {
 
     /// The newest events of a scope or on a topic.
     static func list<Event>(
-        _ kind: EventKind, on address: Name, _ page: PageQuery, _ tx: borrowing Transaction
+        _ kind: EventKind, on address: Name, _ window: EventWindow, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Encoded<Event>]> {
         let text = address.canonical
         let candidates = tx.events.index.candidates(kind, address: text.span.bytes)
@@ -44,35 +44,38 @@ package struct Events: Service {
             throw .notFound(
                 "\"\(address.shown)\" is not a topic; name one topic, or give a pattern to GET /api/events?topic=")
         }
-        let found = tx.events.page(candidates, before: try tx.events.stamp(before: page.before), most: page.limit) {
+        let page = try window.page(tx)
+        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) {
             $0.kind == kind && $1.extracting($0.address).isEqual(to: text)
         }
-        return try .events(found, tx)
+        return try page.response(copying: found, tx)
     }
 
     /// The newest events on a topic, or those that the caller may read on the topics of a pattern.
     static func list(
-        matching topic: Name, _ page: PageQuery, _ tx: borrowing Transaction
+        matching topic: Name, _ window: EventWindow, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Encoded<AnyEvent>]> {
         guard !AddressPattern.isAddress(topic.canonical.span.bytes) else {
             try tx.check(.read, .topic, topic)
-            return try list(.bus, on: topic, page, tx)
+            return try list(.bus, on: topic, window, tx)
         }
-        let (filter, before) = (try Filter(scope: nil, topic: topic.text), try tx.events.stamp(before: page.before))
+        let (filter, page) = (try Filter(scope: nil, topic: topic.text), try window.page(tx))
         let index = tx.events.index
         let candidates = index.positions(from: 0, wanting: [filter]).filter(index.isCanonical)
-        return try .events(tx.events.page(candidates, before: before, most: page.limit) { filter.matches($0, $1) }, tx)
+        tx.meter.charge(steps: tx.events.heldCount / 16)
+        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) { filter.matches($0, $1) }
+        return try page.response(copying: found, tx)
     }
 
     static func trace(
         _ query: TraceQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Encoded<Either<AnyEvent, TracedMessage>>]> {
-        let (text, before) = (query.trace.canonical, try tx.events.stamp(before: query.page.before))
+        let (text, page) = (query.trace.canonical, try query.window.page(tx))
         let candidates = tx.events.index.candidates(trace: text.span.bytes)
-        let found = tx.events.page(candidates, before: before, most: query.page.limit) {
+        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) {
             !$0.kind.isForMembers && $1.extracting($0.kind == .semp ? $0.trace : $0.correlation).isEqual(to: text)
         }
-        return try .events(found, tx)
+        return try page.response(copying: found, tx)
     }
 
     // MARK: - Signals
@@ -89,7 +92,7 @@ package struct Events: Service {
             scope: scope, pattern: query.pattern?.canonical, minimumStrength: query.minimumStrength, atMs: atMs,
             atMost: Paging.maximumLimit + 1)
         let bytes = found.reduce(0) { $0 + $1.scope.count + $1.pattern.count }
-        guard found.count <= Paging.maximumLimit, bytes <= Paging.maximumBulkBytes else {
+        guard found.count <= Paging.maximumLimit, bytes <= Paging.maximumBytes else {
             throw NodeError(
                 .tooMuchWork, "too many signals for one response; narrow it with scope, pattern or min_strength"
             )

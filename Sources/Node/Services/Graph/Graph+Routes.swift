@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import Kit
@@ -12,7 +13,7 @@ extension Graph {
         Route(
             .get, "/api/graph/nodes", "List the graph's nodes", about: "The newest first.", tag: reading, needs: [read]
         ) {
-            (_, query: ListQuery, tx) in try list(query.limit, tx)
+            (_, page: Page<HybridTimestamp>, tx) in try list(page, tx)
         },
         Route(
             .post, "/api/graph/nodes", "Create a graph node",
@@ -131,11 +132,6 @@ extension Graph {
             .inline(\.node), .required("target", \.target, reference, "The node that they lead to."),
             .field("type", \.type, .optional(.anyName), "Only edges of this type."),
         ]
-    }
-
-    private struct ListQuery: JSONRecord {
-        var limit = Paging.defaultLimit
-        static let fields: [JSONField<Self>] = [.limit(\.limit)]
     }
 }
 

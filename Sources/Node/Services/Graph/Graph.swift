@@ -63,10 +63,12 @@ package struct Graph: Service {
         return id
     }
 
-    static func list(_ limit: Int, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Node]> {
+    static func list(_ page: Page<HybridTimestamp>, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Node]> {
         let prefix = DocumentKind.node.prefix
-        return try .list(tx.documents.newest(limit, prefix: prefix), tx.meter, atMost: Paging.maximumBulkBytes) {
-            name in
+        let found = tx.documents.newest(page.lookahead, prefix: prefix, before: page.cursor)
+        return try page.response(of: found, tx.meter) {
+            tx.documents.created($0)
+        } element: { name in
             guard let id = UUID(name.dropping(bytes: prefix.utf8.count)), exists(id, tx) else { return nil }
             tx.meter.charge(steps: 10 * tx.documents.fieldCount(of: name))
             return try Node(id, tx)

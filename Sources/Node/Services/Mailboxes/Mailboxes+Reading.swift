@@ -8,32 +8,45 @@ import Kit
 extension Mailboxes {
     /// The maximum number of agents listed in the statistics.
     private static let maximumBusiest = 1_000
+    static let maximumTakenBytes = 8 << 20
 
-    /// The positions of the messages that an agent can take now, in delivery order.
-    mutating func peek(_ query: MailboxQuery, _ tx: borrowing Transaction) throws(NodeError) -> [Int] {
-        Self.inOrder(index.waiting(for: try Self.key(of: query.agent), tx), query.type, tx).map(\.position)
+    /// The messages that an agent can take now, in delivery order.
+    mutating func waiting(_ query: MailboxQuery, _ tx: borrowing Transaction) throws(NodeError) -> [Mailbox.Entry] {
+        Self.inOrder(index.waiting(for: try Self.key(of: query.agent), tx), query.type, tx)
     }
 
-    /// The newest messages, or the first ones after `since`, in the order of their stamps.
-    func history(_ query: HistoryQuery, _ tx: borrowing Transaction) throws(NodeError) -> [Int] {
+    mutating func peek(_ peek: Peek, _ tx: borrowing Transaction) throws(NodeError) -> Response<Messages> {
+        let rest = try waiting(peek.query, tx).drop { entry in
+            guard let last = peek.page.cursor else { return false }
+            return (last.priority, tx.events.stamp(at: entry.position)) <= (entry.priority, last.stamp)
+        }
+        return try peek.page.response(of: Array(rest), tx.meter) {
+            Peek.Position(priority: $0.priority, stamp: tx.events.stamp(at: $0.position))
+        } element: {
+            tx.events.read(at: $0.position, for: tx.caller) { Encoded(bytes: $0.array) }
+        }
+    }
+
+    /// The newest messages, or the first ones after `after`, in the order of their stamps.
+    func history(_ query: HistoryQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<Messages> {
         let run = query.run?.canonical
         let name = try query.agent.map(Self.key).map(Mailbox.Entry.hash)
-        let since = try query.since.map { text throws(NodeError) in try Self.stamp(of: text, tx) }
-        let history = index.history(tx)
-        var found: [Int] = []
-        for offset in 0..<history.count where found.count < query.limit {
-            // Without `since`, the search begins with the newest message.
-            let entry = history[since == nil ? history.endIndex - 1 - offset : history.startIndex + offset]
+        var bound = query.page.cursor
+        if bound == nil, let text = query.after { bound = try Self.stamp(of: text, tx) }
+        let (history, isBackward) = (index.history(tx), query.after == nil)
+        var found = EventPage()
+        for offset in 0..<history.count where found.positions.count < query.page.lookahead {
+            let entry = history[isBackward ? history.endIndex - 1 - offset : history.startIndex + offset]
             guard name == nil || name == entry.sender || name == entry.receiver,
                 tx.events.holds(entry.position), tx.events.index.isCanonical(entry.position)
             else { continue }
-            if let since, tx.events.stamp(at: entry.position) <= since { continue }
+            let stamp = tx.events.stamp(at: entry.position)
+            if let bound, isBackward ? stamp >= bound : stamp <= bound { continue }
             try tx.meter.require(for: "searching these messages")
             if let run, tx.events.read(at: entry.position, for: .node, { Self.isOf(run, $0) }) != true { continue }
-            if tx.events.isReadable(entry.position, for: tx.caller) { found.append(entry.position) }
+            if tx.events.isReadable(entry.position, for: tx.caller) { found.positions.append(entry.position) }
         }
-        if since == nil { found.reverse() }
-        return found
+        return try query.page.response(copying: found, tx, isReversed: isBackward)
     }
 
     /// Whether a message belongs to a run, given as canonical text.
@@ -47,22 +60,25 @@ extension Mailboxes {
         if let id = UUID(text) {
             guard let position = tx.events.position(of: id),
                 tx.events.index.kind(at: position) == .message
-            else { throw .badQuery("since", "no message \(text) is stored here; use its stamp or timestamp instead") }
+            else { throw .badQuery("after", "no message \(text) is stored here; use its stamp or timestamp instead") }
             return tx.events.stamp(at: position)
         }
         guard let stamp = HybridTimestamp(stampOrTime: text, tx.documents.leads) else {
-            throw .badQuery("since", "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
+            throw .badQuery("after", "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
         }
         return stamp
     }
 
     /// The messages with a correlation id, in the order of their stamps.
-    static func conversation(_ correlation: Name, limit: Int, _ tx: borrowing Transaction) -> [Int] {
+    static func conversation(
+        _ correlation: Name, _ page: Page<HybridTimestamp>, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<Messages> {
         let text = correlation.canonical
-        return tx.events.page(tx.events.index.candidates(trace: text.span.bytes), before: nil, most: limit) {
-            view, json in
+        let candidates = tx.events.index.candidates(trace: text.span.bytes)
+        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) { view, json in
             view.kind == .message && json.extracting(view.correlation).isEqual(to: text)
-        }.positions.reversed()
+        }
+        return try page.response(copying: found, tx, isReversed: true)
     }
 
     mutating func statistics(_ tx: borrowing Transaction) -> MessageCounts {
@@ -83,10 +99,10 @@ extension Mailboxes {
 
     /// The messages that the caller may read, up to the size limit of a response.
     ///
-    /// Unlike `Response.list`, this is not truncated by the meter, because a take would lose the rest.
+    /// Unlike a `Page`, this is not truncated by the meter, because a take would lose the rest.
     static func messages(_ positions: some Sequence<Int>, _ tx: borrowing Transaction) -> Response<Messages> {
         var (messages, bytes) = (Messages(), 0)
-        for position in positions where bytes < Paging.maximumBytes {
+        for position in positions where bytes < Self.maximumTakenBytes {
             guard let json = tx.events.read(at: position, for: tx.caller, { $0.array }) else { continue }
             messages.append(Encoded(bytes: json))
             bytes += json.count

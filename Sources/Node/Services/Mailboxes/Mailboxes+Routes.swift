@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import Kit
@@ -42,26 +43,27 @@ extension Mailboxes {
         Route(
             .get, "/api/bus/peek", "List waiting messages", about: "They stay in the mailbox.", tag: tag, needs: owner
         ) {
-            (mailboxes, peek: Peek, tx) in messages(try mailboxes.peek(peek.query, tx).prefix(peek.most), tx)
+            (mailboxes, peek: Peek, tx) in try mailboxes.peek(peek, tx)
         },
         Route(.get, "/api/bus/count", "Count waiting messages", tag: tag, needs: owner) {
             (mailboxes, query: MailboxQuery, tx) in
-            let count = try mailboxes.peek(query, tx).count
+            let count = try mailboxes.waiting(query, tx).count
             let dropped = mailboxes.index.mailbox(of: try key(of: query.agent), tx)?.dropped ?? 0
             return .ok(WaitingCount(agent: query.agent, count: count, dropped: dropped))
         },
         Route(
             .get, "/api/bus/history", "List messages, including taken ones",
             about: """
-                The newest `limit` messages, or the first ones after `since`, oldest first. `--mailbox-history` limits \
-                how many are kept.
+                Each page is ordered oldest first. Pages go back from the newest message, or forward from `after`. \
+                `--mailbox-history` limits how many messages are kept.
                 """,
             tag: tag, needs: owner
-        ) { (mailboxes, query: HistoryQuery, tx) in messages(try mailboxes.history(query, tx), tx) },
+        ) { (mailboxes, query: HistoryQuery, tx) in try mailboxes.history(query, tx) },
         Route(
             .get, "/api/bus/conversation/{correlation_id...}", "List the messages with a correlation id",
-            about: "Oldest first. Slashes need no encoding.", tag: tag, needs: []
-        ) { (_, query: ConversationQuery, tx) in messages(conversation(query.correlation, limit: query.limit, tx), tx)
+            about: "Each page is ordered oldest first, and pages go back in time. Slashes need no encoding.", tag: tag,
+            needs: []
+        ) { (_, query: ConversationQuery, tx) in try conversation(query.correlation, query.page, tx)
         },
         Route(
             .get, "/api/bus/stats", "Get message statistics",
@@ -134,30 +136,37 @@ struct MailboxQuery: JSONRecord {
     ]
 }
 
-private struct Peek: JSONRecord {
-    var query = MailboxQuery(), most = Paging.defaultLimit
+struct Peek: JSONRecord {
+    /// A place in the delivery order.
+    struct Position: JSONRecord {
+        var priority: UInt8 = 0, stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
 
-    static let fields: [JSONField<Self>] = [
-        .inline(\.query), .field("max", \.most, .integer(1...Int.max), "The most messages."),
-    ]
+        static let fields: [JSONField<Self>] = [
+            .required("priority", \.priority, .count), .required("stamp", \.stamp, .stamp),
+        ]
+    }
+
+    var query = MailboxQuery(), page = Page<Position>()
+
+    static let fields: [JSONField<Self>] = [.inline(\.query), .inline(\.page)]
 }
 
 struct HistoryQuery: JSONRecord {
-    var agent: Name?, run: Name?, since: String?, limit = Paging.defaultLimit
+    var agent: Name?, run: Name?, after: String?, page = Page<HybridTimestamp>()
 
     static let fields: [JSONField<Self>] = [
         .field("agent_id", \.agent, .optional(.name), "Only messages that this agent has sent or received."),
         .field("run_id", \.run, .optional(.anyName), "Only messages of this run."),
-        .field("since", \.since, .optional(.text), "Only later messages: a message's id, its `stamp`, or a time."),
-        .limit(\.limit),
+        .field("after", \.after, .optional(.text), "Only later messages: a message's id, its `stamp`, or a time."),
+        .inline(\.page),
     ]
 }
 
 private struct ConversationQuery: JSONRecord {
-    var correlation: Name = "", limit = Paging.maximumLimit
+    var correlation: Name = "", page = Page<HybridTimestamp>()
 
     static let fields: [JSONField<Self>] = [
-        .required("correlation_id", \.correlation, .anyName, "The correlation id."), .limit(\.limit),
+        .required("correlation_id", \.correlation, .anyName, "The correlation id."), .inline(\.page),
     ]
 }
 

@@ -225,7 +225,7 @@ extension Mailboxes {
             let name = tx.events.name(ofEntryAt: entry.position)
             guard name.sequence > dropped[name.log] else { continue }
             bytes += tx.events.byteCount(at: entry.position)
-            guard chosen.count < most, chosen.isEmpty || bytes < Paging.maximumBytes else { break }
+            guard chosen.count < most, chosen.isEmpty || bytes < Self.maximumTakenBytes else { break }
             chosen.append(entry)
         }
         return Selection(waiting: waiting, chosen: chosen, excess: excess)

@@ -31,8 +31,8 @@ extension Quarantine {
             .get, "/api/quarantine", "List quarantined documents",
             about: "No node decides a document after two nodes, or one node twice, died while deciding it.", tag: tag,
             needs: [.read(.cluster, "quarantine")]
-        ) { (_, _: NoInput, tx) in
-            try .list(tx.cluster.quarantined, tx.meter) {
+        ) { (_, page: Page<Name>, tx) in
+            try page.response(sorting: tx.cluster.quarantined, tx.meter) {
                 Case(document: $0, nodes: try deaths(of: $0, tx).map(\.node))
             }
         },

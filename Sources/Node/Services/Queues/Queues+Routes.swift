@@ -27,8 +27,13 @@ extension Queues {
         Route(
             .get, "/api/groups", "The queue groups",
             about: "The options, consumers and counts of each. Totals are this node's own since it started.", tag: tag,
-            needs: [.read(.group)], traits: .list, statuses: [200: "The groups."]
-        ) { (queues, _: NoInput, tx) in .ok(queues.list(tx)) }.with { $0.headers = ["Hypha-Reachable"] },
+            needs: [.read(.group)], statuses: [200: "The groups."]
+        ) { (queues, page: Page<Name>, tx) in
+            try page.response(sorting: queues.groups.keys.map { Name($0) }, tx.meter) { name in
+                guard tx.may(.read, .group, name), let group = queues.groups[name.text] else { return GroupView?.none }
+                return GroupView(name.text, group, isDetailed: false, tx)
+            }
+        },
         Route(
             .get, "/api/groups/{name}", "One queue group",
             about: "Includes its consumers, and for each log its coordinator and the group's progress.", tag: tag,
@@ -69,12 +74,6 @@ extension Queues {
             try queues.receiveCommand(nack.ack.events, of: nack.ack.group.name, delayMs: nack.delayMs, &tx)
         },
     ]
-
-    private func list(_ tx: borrowing Transaction) -> GroupList {
-        let visible = groups.filter { tx.may(.read, .group, Name($0.key)) }.sorted { $0.key < $1.key }
-        return GroupList(
-            groups: visible.map { GroupView($0.key, $0.value, isDetailed: false, tx) }, members: tx.cluster.memberTally)
-    }
 }
 
 // MARK: - Requests
@@ -195,16 +194,6 @@ struct Settlement: JSONView {
         .computed("acked", { $0.isAck ? $0.known : nil }, .optional(.count)).omittingNull,
         .computed("nacked", { $0.isAck ? nil : $0.known }, .optional(.count)).omittingNull,
         .computed("unknown", \.unknown, .list(of: .uuid), "The ids of events that are unknown here."),
-    ]
-}
-
-private struct GroupList: JSONView {
-    let groups: [GroupView], members: (alive: Int, all: Int)
-
-    static let fields: [JSONField<Self>] = [
-        .computed("groups", \.groups, .record),
-        .computed("reachable", \.members.alive, .count, "The number of members that are alive."),
-        .computed("members", \.members.all, .count),
     ]
 }
 

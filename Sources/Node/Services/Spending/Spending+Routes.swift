@@ -16,7 +16,7 @@ extension Spending {
             .get, "/api/budgets", "List budgets and their remainders",
             about: "The context `budgets` has `{usd, tokens, per}` for each agent with a budget.", tag: tag,
             needs: [.all(.read, .task, ">")], statuses: [200: "The budgets."]
-        ) { (_, page: NamePage, tx) in try budgets(page, tx) },
+        ) { (_, page: Page<Name>, tx) in try budgets(page, tx) },
         Route(
             .post, "/api/budgets/{agent_id}/reserve", "Reserve the expected cost of a model call",
             about: "For gateways: it needs `write cluster gateway`. `POST /api/costs` returns the unused amount.",
@@ -54,11 +54,11 @@ extension Spending {
         ]
     }
 
-    private static func budgets(_ page: NamePage, _ tx: borrowing Transaction) throws(NodeError) -> Response<
+    private static func budgets(_ page: Page<Name>, _ tx: borrowing Transaction) throws(NodeError) -> Response<
         [Remainder]
     > {
         let agents = tx.documents.fields(of: "context/budgets", prefix: "key/").map { Name($0.name.dropping(bytes: 4)) }
-        return try page.response(of: agents, tx.meter) { agent in
+        return try page.response(sorting: agents, tx.meter) { agent in
             let stored = tx.documents.value(of: "key/\(agent)", in: "context/budgets") ?? []
             tx.meter.charge(steps: Meter.steps(toParse: stored.span.bytes))
             guard let budget = Budget(agent, tx.documents) else { return nil }

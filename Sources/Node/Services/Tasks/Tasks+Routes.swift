@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import Kit
@@ -98,8 +99,8 @@ extension Tasks {
     }
 
     struct Query: JSONRecord {
-        var status: TaskState.Status?, skill: Name?, agent: Name?, assignee: Name?, before: Name?
-        var limit = Paging.defaultLimit
+        var status: TaskState.Status?, skill: Name?, agent: Name?, assignee: Name?
+        var page = Page<HybridTimestamp>()
 
         static let fields: [JSONField<Self>] = [
             .field("status", \.status, .optional(.choice), "Only tasks with this status."),
@@ -108,9 +109,7 @@ extension Tasks {
             .field(
                 "for", \.assignee, .optional(.anyName),
                 "Only tasks that are for this agent, or that it does or did last."),
-            .field(
-                "before", \.before, .optional(.anyName), "Only tasks older than this: a task's id, a stamp, or a time."),
-            .limit(\.limit),
+            .inline(\.page),
         ]
 
         func matches(_ entry: TaskIndex.Entry) -> Bool {

@@ -92,18 +92,10 @@ package struct Tasks: Service {
     // MARK: - Reading
 
     func list(_ query: Query, _ tx: borrowing Transaction) throws(NodeError) -> Response<[TaskView]> {
-        let end = query.before.flatMap {
-            index.all[$0]?.created ?? HybridTimestamp(stampOrTime: $0.text, tx.documents.leads)
-        }
-        if let before = query.before, end == nil {
-            throw .badQuery(
-                "before", "expected the id of a task that is known here, a stamp or a time, found \"\(before.shown)\"")
-        }
         let reader = tx.caller
-        let found = index.all.newest(query.limit, before: end) { task, entry in
+        return try query.page.response(of: index.all, tx.meter) { task, entry in
             query.matches(entry) && (reader.isOperator || reader.may(.read, .task, task))
-        }
-        return try .list(found, tx.meter, more: { index.all[$0]?.created }) { task in
+        } element: { task in
             try Self.read(task, tx).map { TaskView($0.state, tx) }
         }
     }

@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import Kit
@@ -23,12 +24,11 @@ struct NewVote: JSONRecord {
 }
 
 struct VoteQuery: JSONRecord {
-    var chat: Name?, before: Name?, limit = Paging.defaultLimit
+    var chat: Name?, page = Page<HybridTimestamp>()
 
     static let fields: [JSONField<Self>] = [
         .field("chat_id", \.chat, .optional(.anyName), "Only votes in this chat."),
-        .field("before", \.before, .optional(.anyName), "Only votes that are older than this id, stamp or time."),
-        .limit(\.limit),
+        .inline(\.page),
     ]
 }
 

@@ -39,15 +39,11 @@ package struct Votes: Service {
     // MARK: - Requests
 
     func list(_ query: VoteQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Encoded<VoteState>]> {
-        let end = query.before.flatMap { all[$0]?.created ?? HybridTimestamp(stampOrTime: $0.text, tx.documents.leads) }
-        if let before = query.before, end == nil {
-            throw .badQuery(
-                "before", "expected the id of a vote that is known here, a stamp or a time, found \(before.shown)")
-        }
-        let found = all.newest(query.limit, before: end) { entry in
+        try query.page.response(of: all, tx.meter) { _, entry in
             (query.chat == nil || query.chat == entry.chat) && (try? Self.check(.read, entry.chat, tx)) != nil
+        } element: {
+            try VoteState($0, tx.documents)?.rendered(tx.meter)
         }
-        return try .list(found, tx.meter) { try VoteState($0, tx.documents)?.rendered(tx.meter) }
     }
 
     static func show(_ read: ReadVote, _ tx: borrowing Transaction) throws(NodeError) -> Response<Encoded<VoteState>> {

@@ -1,3 +1,4 @@
+import CRDT
 import JSON
 import Kit
 
@@ -114,16 +115,19 @@ extension Workflows {
     }
 
     struct ExecutionQuery: JSONRecord {
-        var workflow: Name?, before: Name?
+        var workflow: Name?
         var status: Execution.Status?
-        var limit = Paging.defaultLimit
+        var page = Page<HybridTimestamp>()
 
         static let fields: [JSONField<Self>] = [
             .ifSet("workflow", \.workflow, .anyName, "Only executions of this workflow."),
             .ifSet("status", \.status, .choice, "Only executions with this status."),
-            .ifSet("before", \.before, .anyName, "Only older ones than this: an execution's id, a stamp, or a time."),
-            .limit(\.limit),
+            .inline(\.page),
         ]
+
+        func matches(_ entry: ExecutionIndex.Entry) -> Bool {
+            status ?? entry.status == entry.status && workflow ?? entry.workflow == entry.workflow
+        }
     }
 
     struct ByID: JSONRecord {

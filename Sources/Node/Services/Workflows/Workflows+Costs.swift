@@ -8,9 +8,9 @@ import Spending
 extension Workflows {
     static let costRoutes: [Route<Self>] = [
         Route(
-            .get, "/api/costs", "List model calls and their costs", about: "It covers the newest 1,000 executions.",
+            .get, "/api/costs", "List model calls and their costs", about: "The newest executions come first.",
             tag: Spending.tag, needs: [.read(.task)]
-        ) { (service: inout Self, query: CostQuery, tx) in .ok(try service.costs(query, tx)) },
+        ) { (service: inout Self, query: CostQuery, tx) in try service.costs(query, tx) },
         Route(
             .post, "/api/costs", "Count a model call",
             about: """
@@ -65,19 +65,27 @@ extension Workflows {
         return isFirst
     }
 
-    package mutating func costs(_ query: CostQuery, _ tx: borrowing Transaction) throws -> [CallCost] {
-        let prices = Spending.prices(tx)
-        let ids = index.all.newest(1_000, before: nil) {
-            tx.may(.read, .task, $0.workflow) && query.workflow ?? $0.workflow == $0.workflow
-                && tx.wallMs(of: $0.created) >= query.fromMs ?? 0 && tx.wallMs(of: $0.created) <= query.toMs ?? .max
+    package mutating func costs(_ query: CostQuery, _ tx: borrowing Transaction) throws -> Response<[CallCost]> {
+        let (prices, last, slice) = (Spending.prices(tx), query.page.cursor, tx.meter.slice(steps: Meter.stepsPerPage))
+        let ids = index.all.newest(Self.searchedExecutions, before: nil) {
+            $0.created <= last?.created ?? $0.created && query.matches($0, tx) && tx.may(.read, .task, $0.workflow)
         }
-        var found: [CallCost] = []
-        for id in ids where found.count < query.limit {
-            try tx.meter.require(steps: 20, for: "listing the costs of so many executions")
-            found += calls(of: id, prices, tx).filter { query.agent ?? $0.agent == $0.agent }
+        var (found, stop) = ([(position: CostQuery.Position, call: CallCost)](), CostQuery.Position?.none)
+        for (number, id) in ids.enumerated() where found.count < query.page.lookahead && stop == nil {
+            guard let created = index.all[id]?.created, created != last?.created || last?.part != nil else { continue }
+            tx.meter.charge(steps: 20)
+            for call in calls(of: id, prices, tx) where query.agent ?? call.agent == call.agent {
+                if let last, last.created == created, (call.part, call.number) <= (last.part ?? "", last.number) {
+                    continue
+                }
+                found.append((CostQuery.Position(created: created, part: call.part, number: call.number), call))
+            }
+            if number == Self.searchedExecutions - 1 || tx.meter.isOver(slice) { stop = .init(created: created) }
         }
-        return Array(found.prefix(query.limit))
+        return try query.page.response(of: found, tx.meter, stoppedAt: stop, position: \.position, element: \.call)
     }
+
+    private static let searchedExecutions = 1_000
 
     /// The calls of an execution's finished parts, in the order of their names; none if the caller cannot read it.
     fileprivate mutating func calls(of id: Name, _ prices: Prices, _ tx: borrowing Transaction) -> [CallCost] {
@@ -129,18 +137,41 @@ private struct CallReport: JSONRecord {
 }
 
 package struct CostQuery: JSONRecord {
+    /// A call of the execution with this stamp, or without `part` the end of its calls.
+    package struct Position: JSONRecord {
+        var created = HybridTimestamp(time: 0, replica: ReplicaID(0))
+        var part: String?, number = 0
+
+        package static let fields: [JSONField<Self>] = [
+            .required("created", \.created, .stamp), .ifSet("part", \.part, .text), .field("number", \.number, .count),
+        ]
+
+        package init() {}
+
+        init(created: HybridTimestamp, part: String? = nil, number: Int = 0) {
+            (self.created, self.part, self.number) = (created, part, number)
+        }
+    }
+
     package var agent: Name?, workflow: Name?
     package var fromMs: UInt64?, toMs: UInt64?
-    package var limit = 1_000
+    package var page = Page<Position>()
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("agent_id", \.agent, .anyName, "Only calls of this agent."),
         .ifSet("workflow", \.workflow, .anyName, "Only calls of this workflow."),
         .ifSet("start_at", \.fromMs, .time, "Only executions that began at this time or later."),
-        .ifSet("end_at", \.toMs, .time, "Only executions that began at this time or earlier."), .limit(\.limit),
+        .ifSet("end_at", \.toMs, .time, "Only executions that began at this time or earlier."), .inline(\.page),
     ]
 
     package init() {}
+
+    package init(limit: Int) { page.limit = limit }
+
+    func matches(_ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {
+        let atMs = tx.wallMs(of: entry.created)
+        return workflow ?? entry.workflow == entry.workflow && atMs >= fromMs ?? 0 && atMs <= toMs ?? .max
+    }
 }
 
 package struct CallCost: JSONView {

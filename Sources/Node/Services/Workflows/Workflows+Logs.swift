@@ -5,13 +5,10 @@ import Kit
 
 /// The logs of agents: events on one topic for each workflow.
 extension Workflows {
-    /// The most lines that a request searches for.
-    package static let searchedLines = 10_000
-
     static let logRoutes: [Route<Self>] = [
         Route(.get, "/api/logs", "List the log lines of agents, newest first", tag: traceTag, needs: [.read(.task)]) {
             (_, query: LogQuery, tx) -> Response<[LoggedLine]> in
-            try .list(query.positions(atMost: min(query.limit, searchedLines), tx), tx.meter) { LoggedLine(at: $0, tx) }
+            try query.page.response(of: query.find(atMost: query.page.lookahead, tx), tx) { LoggedLine(at: $0, tx) }
         },
         Route(
             .post, "/api/logs", "Log a line", about: "Keys, tokens, passwords and email addresses are removed.",
@@ -51,18 +48,18 @@ private struct NewLine: JSONRecord {
 package struct LogQuery: JSONRecord {
     package var level: LogLine.Level?
     package var agent: Name?, execution: Name?
-    package var limit = Paging.defaultLimit
+    package var page = Page<HybridTimestamp>()
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("level", \.level, .choice, "Only lines of this level."),
         .ifSet("agent_id", \.agent, .anyName, "Only lines of this agent."),
-        .ifSet("execution_id", \.execution, .anyName, "Only lines of this execution."), .limit(\.limit),
+        .ifSet("execution_id", \.execution, .anyName, "Only lines of this execution."), .inline(\.page),
     ]
 
     package init() {}
 
-    /// The positions of the matching lines in the log, newest first.
-    package func positions(atMost most: Int, _ tx: borrowing Transaction) -> [Int] {
+    /// The matching lines before the cursor, newest first.
+    package func find(atMost most: Int, _ tx: borrowing Transaction) -> EventPage {
         let topics = (tx.keys(of: .workflow) + [Workflows.unnamed]).map {
             JSONText.canonical(Workflows.logTopic + $0.text)
         }
@@ -71,14 +68,14 @@ package struct LogQuery: JSONRecord {
         let candidates =
             execution.map { tx.events.index.candidates(trace: $0.span.bytes) }
             ?? topics.flatMap { tx.events.index.candidates(.bus, address: $0.span.bytes) }.sorted()
-        return tx.events.page(candidates, before: nil, most: most) { view, json in
+        return tx.events.page(candidates, before: page.cursor, most: most) { view, json in
             let address = json.extracting(view.address)
             return view.kind == .bus && address.byteCount > prefix.count
                 && address.extracting(0..<prefix.count).isEqual(to: prefix)
                 && agent.map { json.extracting(view.agent).isEqual(to: $0) } ?? true
                 && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
                 && execution.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
-        }.positions
+        }
     }
 }
 

@@ -23,7 +23,7 @@ extension Workflows {
 
     private static let definitionRoutes: [Route<Self>] = [
         Route(.get, "/api/workflows", "List the workflows", tag: tag, needs: [.read(.task)]) {
-            (service: inout Self, page: NamePage, tx) in try service.definitions(page, tx) { $0 }
+            (service: inout Self, page: Page<Name>, tx) in try service.definitions(page, tx) { $0 }
         },
         Route(
             .post, "/api/workflows", "Create a workflow, or a new version of it",

@@ -37,8 +37,8 @@ extension Workflows {
 
     static let scheduleRoutes: [Route<Self>] = [
         Route(.get, "/api/schedules", "List the schedules", tag: tag, needs: [.read(.task)]) {
-            (_, page: NamePage, tx) -> Response<[NamedSchedule]> in
-            try page.response(of: tx.keys(of: .schedule), tx.meter) { name in
+            (_, page: Page<Name>, tx) -> Response<[NamedSchedule]> in
+            try page.response(sorting: tx.keys(of: .schedule), tx.meter) { name in
                 guard let schedule = try findSchedule(name, tx), tx.may(.read, .task, schedule.workflow) else {
                     return nil
                 }

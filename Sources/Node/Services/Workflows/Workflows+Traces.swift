@@ -10,11 +10,12 @@ import Spending
 extension Workflows {
     static let traceRoutes: [Route<Self>] = [
         Route(.get, "/api/traces", "List the newest executions as trees", tag: traceTag, needs: [.read(.task)]) {
-            (service: inout Self, page: TracePage, tx) -> Response<[TraceTree]> in
-            let found = service.index.all.newest(min(1_000, page.limit), before: nil) {
-                tx.may(.read, .task, $0.workflow)
+            (service: inout Self, page: Page<HybridTimestamp>, tx) -> Response<[TraceTree]> in
+            try page.response(of: service.index.all, tx.meter) {
+                tx.may(.read, .task, $1.workflow)
+            } element: {
+                try? service.trace($0, for: tx.caller, tx)
             }
-            return try service.page(found, tx) { service, id in try? service.trace(id, for: tx.caller, tx) }
         },
         // It needs no grant, because a trace may consist of events, which are checked one by one.
         Route(
@@ -106,12 +107,6 @@ extension Workflows {
         }
         return events
     }
-}
-
-private struct TracePage: JSONRecord {
-    var limit = 50
-
-    static let fields: [JSONField<Self>] = [.limit(\.limit)]
 }
 
 private struct TraceQuery: JSONRecord {

@@ -112,9 +112,9 @@ package struct Workflows: Service {
 
     /// A page of the workflows that the caller may read.
     package mutating func definitions<Item>(
-        _ page: NamePage, _ tx: borrowing Transaction, as item: (NamedDefinition) -> Item
+        _ page: Page<Name>, _ tx: borrowing Transaction, as item: (NamedDefinition) -> Item
     ) throws(NodeError) -> Response<[Item]> {
-        try page.response(of: tx.keys(of: .workflow), tx.meter) { name in
+        try page.response(sorting: tx.keys(of: .workflow), tx.meter) { name in
             guard tx.may(.read, .task, name), try Self.current.value(of: name, tx) != nil else { return nil }
             do throws(NodeError) { return item(try definition(of: name, tx)) } catch {
                 tx.report(error, while: "listing workflow \(name.shown)")
@@ -332,28 +332,11 @@ package struct Workflows: Service {
     mutating func list(_ query: ExecutionQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<
         [ExecutionView]
     > {
-        let end = query.before.flatMap {
-            index.all[$0]?.created ?? HybridTimestamp(stampOrTime: $0.text, tx.documents.leads)
+        try query.page.response(of: index.all, tx.meter) { _, entry in
+            query.matches(entry) && tx.may(.read, .task, entry.workflow)
+        } element: { id in
+            (try? execution(id, for: tx.caller, tx)).map { view(of: $0, tx, isShort: true) }
         }
-        if query.before != nil, end == nil {
-            throw .badQuery("before", "expected the id of an execution, a stamp or a time")
-        }
-        let found = index.all.newest(query.limit, before: end) { entry in
-            query.status ?? entry.status == entry.status && query.workflow ?? entry.workflow == entry.workflow
-                && tx.may(.read, .task, entry.workflow)
-        }
-        return try page(found, tx) { service, id in
-            (try? service.execution(id, for: tx.caller, tx)).map { service.view(of: $0, tx, isShort: true) }
-        }
-    }
-
-    /// Responds with one item for each execution. If the meter ends the list early, `Hypha-More` has the value of
-    /// `before` for the next page.
-    mutating func page<Item>(
-        _ ids: [Name], _ tx: borrowing Transaction, item: (inout Workflows, _ id: Name) throws -> Item?
-    ) throws(NodeError) -> Response<[Item]> {
-        let all = index.all
-        return try .list(ids, tx.meter, more: { all[$0]?.created }) { try item(&self, $0) }
     }
 
     static func end(of execution: Name) -> WaitKey { .condition("ended", execution) }

@@ -67,7 +67,7 @@ extension Response {
     static func bulk<Item>(_ items: some Sequence<Item?>) -> Self where Body == [Item] {
         var (out, type) = ([UInt8(ascii: "[")], Item.jsonType)
         for case let item? in items {
-            guard out.count < Paging.maximumBulkBytes else { break }
+            guard out.count < Paging.maximumBytes else { break }
             if out.count > 1 { out.append(UInt8(ascii: ",")) }
             type.write(item, into: &out)
         }

@@ -135,7 +135,7 @@ struct Listing<Item: Listed>: JSONView {
     init<Candidate>(_ all: some Sequence<Candidate>, atMost most: Int = .max, json: (Candidate) -> [UInt8]?) {
         var byteCount = 0
         for candidate in all {
-            guard items.count < most, byteCount < Paging.maximumBulkBytes else { break }
+            guard items.count < most, byteCount < Paging.maximumBytes else { break }
             guard let bytes = json(candidate) else { continue }
             items.append(Encoded(bytes: bytes))
             byteCount += bytes.count + 1

@@ -8,7 +8,7 @@ package struct EventPage {
     static let searchSteps = Meter.stepsPerUnit * 3 / 4
 
     package var positions: [Int] = []
-    /// If the search stopped early: the stamp to pass as `before` to continue it.
+    /// If the search stopped early: the stamp before which it continues.
     package var next: HybridTimestamp?
 
     package init() {}
@@ -530,7 +530,7 @@ extension Engine {
         guard let text else { return nil }
         if let id = UUID(text) {
             guard let position = index.newest(id, log: cluster.log) else {
-                throw .badQuery("before", "no event \(text) is stored here; page by its stamp or timestamp instead")
+                throw .badQuery("before", "no event \(text) is stored here; use its stamp or timestamp instead")
             }
             return cluster.log.stamp(at: position)
         }

@@ -232,8 +232,7 @@ const lists = {
     }),
   },
   groups: {
-    path: "/api/groups", table: "#groups", head: ["queue group", "waiting", "in work", "consumers", "given up"],
-    of: ({ groups }) => groups,
+    path: "/api/groups?limit=200", table: "#groups", head: ["queue group", "waiting", "in work", "consumers", "given up"],
     row: (group) => ({
       key: group.group,
       open: ["group", group.group],
@@ -279,7 +278,7 @@ async function refresh() {
   const answer = path && (await get(path));
   if (!answer) return;
   if (list.take) return list.take(answer);
-  list.things = list.of?.(answer) ?? answer;
+  list.things = answer;
   display(list);
 }
 
