@@ -66,7 +66,7 @@ public enum Frame {
     }
 
     /// The protocol versions of this build, on links and in datagrams.
-    public static let protocols: Versions = 3...3
+    public static let protocols: Versions = 4...4
     /// The most bytes of one frame. A longer one closes the link.
     public static let maximumBytes = 16 << 20
 

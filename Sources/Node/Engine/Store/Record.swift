@@ -46,7 +46,7 @@ package enum Record {
         case sealed
     }
 
-    package static let version: UInt32 = 2
+    package static let version: UInt32 = 3
     static let preambleBytes = 16
     package static let headBytes = 12
     /// The size limit of a record. The largest item that is stored in one record is a peer's frame.
