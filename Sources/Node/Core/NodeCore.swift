@@ -411,8 +411,16 @@ package struct NodeCore: ~Copyable, Sendable {
         case .success(let endpoint):
             switch endpoint.target {
             case .service(let handler, _):
-                let parameters = request.parameters
-                try services.run(handler, parameters, .route(endpoint, parameters), call, body, &engine, &reaction)
+                var parameters = request.parameters
+                let caller = engine.currentRequest.caller
+                var changed: [UInt8]?
+                if let key = parameters.headers.removeValue(forKey: IdempotencyKey.header) {
+                    changed = try IdempotencyKey.body(body, withIDFrom: key, endpoint, parameters, caller)
+                    call.hasIdempotencyKey = true
+                }
+                let (source, bytes) = (Job.Source.route(endpoint, parameters), changed ?? [])
+                try services.run(
+                    handler, parameters, source, call, changed == nil ? body : bytes.span.bytes, &engine, &reaction)
             case .node(let handler):
                 services.due = nil
                 var decision = try Decision(handler(&self, request, body, &reaction))

@@ -33,6 +33,12 @@ package final class Endpoint: Sendable {
         queryParameters = (operation.parameters + common).filter { $0.place == .query }
     }
 
+    /// Adapters and the model gateway follow their own protocols' rules for the header.
+    var checksIdempotencyKey: Bool {
+        if case .exchange = target { return false }
+        return operation.tag.dialect.strictness == .strict && !operation.skipsAuthentication
+    }
+
     /// Adds the URL of the next page to the head of a list that continues.
     func linkNextPage(_ head: inout Reply, of parameters: RequestParameters) {
         guard let cursor = head.cursor else { return }
@@ -76,7 +82,8 @@ package final class Request: Sendable, CustomStringConvertible {
     ) {
         (self.route, self.parameters, self.description, self.attachment) = (route, parameters, description, attachment)
         endpoint = try? route.get()
-        if case .service(.direct(let handler), _)? = endpoint?.target {
+        if case .service(.direct(let handler), _)? = endpoint?.target, parameters.headers[IdempotencyKey.header] == nil
+        {
             directHandler = handler
         } else {
             directHandler = nil

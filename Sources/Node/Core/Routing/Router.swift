@@ -107,6 +107,10 @@ package final class Router: Sendable {
         if operation.body?.otherTypes.isEmpty == false { parameters.headers["Content-Type"] = header("Content-Type") }
         do throws(NodeError) {
             try Self.check(parameters.query.keys, repeated: repeated, endpoint)
+            if let key = header(IdempotencyKey.header), endpoint.checksIdempotencyKey {
+                try IdempotencyKey.check(key, for: operation)
+                if operation.idempotency == .byID { parameters.headers[IdempotencyKey.header] = key }
+            }
             if !operation.takesConditions, let name = ["If-Match", "If-None-Match"].first(where: { header($0) != nil })
             {
                 throw NodeError(

@@ -22,6 +22,8 @@ package struct Call: Sendable {
     package var isClosing = false
     /// False if the limit of waiting requests is reached. A handler that writes before it waits checks this first.
     package var hasRoomToWait = true
+    /// The `id` in the body comes from the header `Idempotency-Key`, and not from the client.
+    package var hasIdempotencyKey = false
     /// A value that accompanies the request: one that only the server has (`Operation.attachment`), or the `JSONValue`
     /// of a `Coordinator`.
     package var attachment: (any Sendable)? {

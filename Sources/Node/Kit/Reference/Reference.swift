@@ -72,6 +72,15 @@ package enum Reference {
                 name: "Hypha-Ack", place: .header, schema: ackLevel, about: "The same as `ack`, which goes before it.")
         ),
         (
+            "IdempotencyKey",
+            Operation.Parameter(
+                name: "Idempotency-Key", place: .header, schema: .text(length: 1...255),
+                about: """
+                    Makes it safe to repeat the request at any node: the same key from the same caller creates nothing \
+                    new. It replaces `id` in the body.
+                    """)
+        ),
+        (
             "Agent",
             Operation.Parameter(
                 name: "Hypha-Agent", place: .header,
@@ -117,6 +126,7 @@ extension Operation {
         var found: [String] = []
         if kind != .status { found.append("Clock") }
         if kind == .write { found += ["Ack", "AckHeader"] }
+        if method == .post, idempotency != .none { found.append("IdempotencyKey") }
         if isEndless, tag.dialect.streamsToBrowsers { found.append("Ticket") }
         if tag.readsAgent { found.append("Agent") }
         if tag.readsAgent, isEndless || tag.readsAgentQuery { found.append("AgentQuery") }

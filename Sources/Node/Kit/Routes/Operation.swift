@@ -77,6 +77,16 @@ package struct Operation: Sendable {
         }
     }
 
+    /// What makes it safe to repeat a request, and with that whether it takes the header `Idempotency-Key`.
+    package enum Idempotency: Sendable {
+        /// A repeated request takes effect again.
+        case none
+        /// A repeated request changes nothing more, as with `GET`, `PUT` and `DELETE` (RFC 9110, section 9.2.2).
+        case inherent
+        /// The request creates something, and the handler recognizes a repeated one by the `id` in its body.
+        case byID
+    }
+
     package let method: Method
     /// `{name}` matches one segment that is not empty, and `{name...}` one or more with the slashes between them.
     package internal(set) var path: String
@@ -89,6 +99,7 @@ package struct Operation: Sendable {
     package let parameters: [Parameter]
     package var body: Body?
     package var statuses: [Status]
+    package var idempotency: Idempotency
     /// The names of `Reference.headers` that its responses have besides those of all routes of its kind.
     package var headers: [String] = []
     /// The body size limit, if it is higher than the default.
@@ -113,6 +124,7 @@ package struct Operation: Sendable {
         output: Output.Type
     ) {
         (self.method, self.path, self.tag, self.summary, self.about) = (method, path, tag, summary, about)
+        idempotency = method == .post ? .none : .inherent
         parameters = input.parameters.map { place, field in
             Parameter(
                 name: field.name, place: place, schema: field.schema, isRequired: field.isRequired, about: field.about)

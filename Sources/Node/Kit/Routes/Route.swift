@@ -65,6 +65,9 @@ package struct Route<Owner: Service>: Sendable {
         return route
     }
 
+    /// Declares how a `POST` can be repeated safely.
+    package func idempotent(_ kind: Operation.Idempotency) -> Self { with { $0.idempotency = kind } }
+
     /// Declares a status whose body is neither the route's output nor an error. See `Response.other`.
     package func responding<Body: JSONRepresentable>(_ code: Int, _ about: String, _ body: Body.Type) -> Self {
         with { $0.respond(code, about, body) }

@@ -46,6 +46,7 @@ extension Router {
         let type = bytes.extracting(head.contentType.range)
         if head.method == .post, head.query.isEmpty, bytes.equals(head.path.range, "/api/events"),
             head.header("if-match", in: bytes) == nil, head.header("if-none-match", in: bytes) == nil,
+            head.header("idempotency-key", in: bytes) == nil,
             Self.isType(type, Self.json), let endpoint = Request.postEvent.endpoint
         {
             return (.postEvent, endpoint, nil)

@@ -27,14 +27,14 @@ extension Accounts {
             .post, "/api/accounts/{agent_id}/grants", "Give an agent new credits",
             about: "For operators. Credits are created in no other way.", tag: tag, needs: [.manage("accounts")],
             statuses: [200: "The updated account.", 403: "The caller is not an operator.", 404: "Unknown agent."]
-        ) { try $0.grant($1, &$2) },
+        ) { try $0.grant($1, &$2) }.idempotent(.byID),
         Route(
             .post, "/api/accounts/{agent_id}/transfers", "Pay another agent", tag: tag, needs: [.act(as: "{agent_id}")],
             statuses: [
                 200: "The updated account.", 403: "The request comes from another agent.", 404: "Unknown agent.",
                 409: "The account has too few credits, or unreachable nodes hold them.",
             ]
-        ) { try $0.transfer($1, &$2) },
+        ) { try $0.transfer($1, &$2) }.idempotent(.byID),
     ]
 
     // MARK: - Requests

@@ -114,7 +114,7 @@ extension Chats {
                 field: "participants", "a private chat is of just two agents, and its creator is one of them")
         }
         let id = type == .private ? Self.privateID(agents) : new.id ?? Name(tx.newID().text)
-        guard new.id == nil || new.id == id else {
+        guard new.id == nil || new.id == id || tx.call.hasIdempotencyKey else {
             throw .invalid(field: "id", "a private chat's id is made from its two participants; leave it out")
         }
         try tx.check(.write, .chat, id)

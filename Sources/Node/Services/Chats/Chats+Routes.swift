@@ -44,7 +44,8 @@ extension Chats {
                 201: "The new chat.", 200: "It exists already.", 403: "`created_by` is not the calling agent.",
                 404: "Unknown agent.", 409: "Another chat has this id, or an agent is in too many chats.",
                 413: "Too many participants at once.", 507: "There are too many chats.",
-            ], handler: served { try $0.create($1, &$2) }),
+            ], handler: served { try $0.create($1, &$2) }
+        ).idempotent(.byID),
         Route(
             .get, "/api/chats/{id}", "Get a chat", about: "For its members, and for all agents if the chat is open.",
             tag: tag, needs: [reads], statuses: [200: "The chat.", 403: forbidden, 404: unknown],
@@ -83,7 +84,8 @@ extension Chats {
                 201: "The message as stored.", 200: "The message as first stored under this id.", 403: forbidden,
                 404: unknown, 409: "The id is known with other content, or another agent has the turn.",
             ], rawBody: NewChatMessage.self
-        ) { (chats, path: ChatPath, body, tx) in try chats.serving(&tx) { try $0.post(path.id, body, &$1) } },
+        ) { (chats, path: ChatPath, body, tx) in try chats.serving(&tx) { try $0.post(path.id, body, &$1) } }
+        .idempotent(.byID),
         Route(
             .get, "/api/chats/{id}/messages", "List a chat's messages, the oldest first",
             about: "The newest `limit` messages, or those before or after a message. They count as delivered to the "

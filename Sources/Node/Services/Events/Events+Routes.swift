@@ -72,6 +72,7 @@ extension Events {
                 201: "The event as it was accepted.",
                 409: "The id is stored with another content, or `ack` asks for more nodes than there are.",
             ], input: RequestLayout<NoInput>(pathNames: [], hasBody: false), output: AnyEvent.self)
+        operation.idempotency = .byID
         operation.accept(Either<NewEvent, NewEvents>.self, otherTypes: ["application/x-ndjson"])
         operation.respond(
             200, "For a known id, the event as it was first stored. For several events, the result of each.",

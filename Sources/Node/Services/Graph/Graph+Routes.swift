@@ -23,7 +23,7 @@ extension Graph {
                 201: "The node.", 200: "The node exists already with this content.",
                 409: "It exists with another content, or `ack` asks for more nodes than there are.",
             ]
-        ) { try response(post($1, &$2), $2) },
+        ) { try response(post($1, &$2), $2) }.idempotent(.byID),
         Route(.get, "/api/graph/nodes/{id}", "Read a graph node", tag: reading, needs: [read], statuses: [404: unknown])
         {
             (_, node: NodeID, tx) in .ok(try Node(existing(node.id, tx), tx))
@@ -47,7 +47,8 @@ extension Graph {
             .post, "/api/graph/nodes/{id}/edges", "Add an edge",
             about: "An edge that exists already is not written again. Its target need not be known here.", tag: writing,
             needs: [write], statuses: [201: "The node with its edges.", 404: unknown]
-        ) { (_, request: EdgeRequest, tx) in try response(post(request.edge, from: request.node.id, &tx), tx) },
+        ) { (_, request: EdgeRequest, tx) in try response(post(request.edge, from: request.node.id, &tx), tx) }
+        .idempotent(.inherent),
         Route(
             .delete, "/api/graph/nodes/{id}/edges/{target}", "Remove edges",
             about: "Those of one type, or all that lead to the target.", tag: writing, needs: [write],

@@ -23,7 +23,7 @@ extension Mailboxes {
         ) { (mailboxes, _: NoInput, body, tx) in
             let (status, event) = try mailboxes.post(body, &tx)
             return .with(Reply(status: status), Encoded<Message>(bytes: event))
-        },
+        }.idempotent(.byID),
         Route(
             .post, "/api/bus/mailbox/{agent_id...}/take", "Take messages",
             about: """

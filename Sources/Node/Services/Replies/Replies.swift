@@ -74,8 +74,8 @@ package struct Replies: Service {
                 200: "The reply.",
                 409: "The id is stored with another content, or `ack` asks for more nodes than there are.",
             ], rawBody: NewBusEvent.self
-        ) { try $0.ask($2, $1, &$3) }
-        .responding(504, "No reply came in time; the request stays published.", Pending.self)
+        ) { try $0.ask($2, $1, &$3) }.idempotent(.byID)
+            .responding(504, "No reply came in time; the request stays published.", Pending.self)
     ]
 
     package static let commands: [Command<Self>] = [

@@ -22,7 +22,7 @@ extension Tasks {
                 201: "The task.", 200: "It was posted before under this id.", 404: "Unknown agent.",
                 409: "Another task has this id.", 507: "There are 1,000,000 tasks already.",
             ]
-        ) { try $0.post($1, &$2) },
+        ) { try $0.post($1, &$2) }.idempotent(.byID),
         Route(
             .get, "/api/tasks", "List tasks, the newest first", tag: tag, needs: [.read(.task)],
             statuses: [200: "Tasks, at most 8 MiB of them."]

@@ -66,7 +66,7 @@ extension Votes {
                 403: "Only members of a chat hold votes there.",
                 404: unknown, 409: "Another vote has this id.", 507: "There are too many votes.",
             ]
-        ) { try $0.open($1, &$2) },
+        ) { try $0.open($1, &$2) }.idempotent(.byID),
         Route(.get, "/api/votes", "List votes, the newest first", tag: tag, needs: []) { try $0.list($1, $2) },
         Route(
             .get, "/api/votes/{id}", "Get a vote, or wait for its end", tag: tag, needs: [],
