@@ -162,10 +162,14 @@ class Process:
 class Node(Process):
     """One peer: its process and a client to its HTTP port."""
 
+    # The `host:port` of all nodes, whose responses schemas.py checks.
+    addresses: set[str] = set()
+
     def __init__(self, name, host, http, gossip, join, profile, directory: Path, extra=(), wrap=(), gossip_host=None,
                  data: Path | None = None):
         self.host, self.http, self.gossip, self.data = host, http, gossip, data
         self.url = f"http://{host}:{http}"
+        Node.addresses.add(f"{host}:{http}")
         self.ws_url = f"ws://{host}:{http}/ws"
         self.gossip_address = f"{gossip_host or host}:{gossip}"
         command = [*wrap, hypha_binary(), "serve", "--name", name, "--http", f"{host}:{http}"]
@@ -199,18 +203,19 @@ class Node(Process):
         assert reply.status_code == expected, f"{self.name} answered {reply.status_code} {reply.text!r} to {event!r}"
         return reply.json()
 
-    def events(self, page: int = 1_000) -> list[dict]:
-        """Every stored event, newest first, page by page."""
-        found: list[dict] = []
-        before = ""
-        while True:
-            reply = self.get(f"/api/events?limit={page}{before}")
+    def pages(self, path: str, **options) -> list[list]:
+        """All pages of a list."""
+        found = []
+        while path:
+            reply = self.get(path, **options)
             assert reply.status_code == 200, f"{self.name} answered {reply.status_code} {reply.text!r}"
-            batch = reply.json()
-            if not batch:
-                return found
-            found += batch
-            before = f"&before={batch[-1]['id']}"
+            found.append(reply.json())
+            path = reply.links.get("next", {}).get("url")
+        return found
+
+    def events(self, page: int = 1_000) -> list[dict]:
+        """Every stored event, newest first."""
+        return [event for events in self.pages(f"/api/events?limit={page}") for event in events]
 
     def reachable(self) -> int:
         return self.get("/api/cluster", timeout=2).json()["reachable"]

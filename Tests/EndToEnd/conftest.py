@@ -5,6 +5,7 @@ import gc
 import pytest
 
 import netns
+import schemas
 from cluster import SOAK, Cluster
 
 # Tests hold many thousands of parsed events, and the garbage collector would go through them again and again.
@@ -31,6 +32,25 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if item.path.name not in SHARED:
             item.add_marker(pytest.mark.xdist_group(item.path.name))
+
+
+@pytest.fixture(scope="session")
+def openapi(tmp_path_factory) -> dict:
+    """The nodes' description of their API. All later responses are checked against it."""
+    cluster = Cluster(1, tmp_path_factory.mktemp("openapi"))
+    try:
+        document = cluster.start()[0].get("/openapi.json").json()
+    finally:
+        cluster.stop()
+    schemas.watch(document)
+    return document
+
+
+@pytest.fixture(autouse=True)
+def responses_match_their_schemas(openapi):
+    yield
+    found, schemas.violations[:] = schemas.violations[:], []
+    assert not found, "\n".join(found)
 
 
 @pytest.fixture(scope="module")

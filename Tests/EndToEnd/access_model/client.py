@@ -3,6 +3,7 @@
 import json
 from urllib.parse import urlencode
 
+import schemas
 from rawsocket import Answer
 
 from .connections import HTTP, NATS, Connection, Endpoint, WebSocket, bearer, http_request
@@ -46,6 +47,7 @@ class Client:
         self.attempt.sent += f"{request.method} {target} {request.headers or ''} {describe(request.body)}\n"
         headers = (request.headers or {}) | bearer(self.token if authorized else None)
         response = connection.exchange(http_request(request.method, target, request.body, headers=headers))
+        schemas.check(request.method, target, response.status, response.headers.get("content-type"), response.body)
         if connection.is_reusable:
             self.attempt.received += connection.received
             connection.received.clear()

@@ -14,6 +14,7 @@ from collections import Counter
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+import schemas
 import test_nats
 from cluster import Cluster, clean_environment, hypha_binary, poll
 from probes.inputs import GET, KIB, MINUTE, POST, bus, publish, semp
@@ -164,6 +165,8 @@ class Target:
     def exchange(self, request: bytes, wire: Wire | None = None) -> Answer:
         self.note(request)
         answer = (wire or self.connection).send(request).answer()
+        method, target = request.partition(b" HTTP/")[0].decode().split(" ", 1)
+        schemas.check(method, target, answer.status, answer.headers.get("content-type"), answer.body)
         if not wire and answer.headers.get("connection") == "close":
             self.connection = self.connect()
         return answer
