@@ -62,6 +62,17 @@ public struct NamedFields<Name: FieldName>: Sendable {
         do throws(JSONError) { try JSONText.checkDistinct(extras, bytes) } catch { throw .invalid(error, in: bytes) }
     }
 
+    /// Throws for an unknown field, and for one that the node sets.
+    package func refuseOthers(_ bytes: RawSpan) throws(NodeError) {
+        let first = Name.timestamp.rawValue
+        if let key = extras.first?.key {
+            throw .unknown(field: JSONText.text(key, bytes), known: Name.words[..<first].map { "\($0)" })
+        }
+        for index in first..<Name.words.count where known[index] != nil {
+            throw .invalid(field: Name.words[index], "is set by the node; leave it out")
+        }
+    }
+
     /// An optional field that must be a non-empty string. Null counts as missing.
     @inlinable public func optionalText(_ name: Name) throws(NodeError) -> JSONScanner.Value? {
         guard let value = self[name], value.kind != .null else { return nil }

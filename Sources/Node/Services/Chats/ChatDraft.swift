@@ -5,9 +5,9 @@ import Kit
 
 /// The JSON fields of a chat message.
 enum ChatField: Int, FieldName {
-    case id, chatID, from, to, messageType, content, isPrivate, token, langchainContext
-    // Nodes set these. `status` and `afterRemoval` are never stored: they are computed when a message is read.
-    case timestamp, origin, replica, seq, stamp, status, afterRemoval
+    case id, chatID, from, to, messageType, content, isPrivate, token, langchainContext, metadata
+    // Fields that the accepting node adds.
+    case timestamp, origin, replica, seq, stamp
 
     static let subject: StaticString = "a message"
 
@@ -24,13 +24,12 @@ enum ChatField: Int, FieldName {
         case .isPrivate: "is_private"
         case .token: "token"
         case .langchainContext: "langchain_context"
+        case .metadata: "metadata"
         case .timestamp: "timestamp"
         case .origin: "origin"
         case .replica: "replica"
         case .seq: "seq"
         case .stamp: "stamp"
-        case .status: "status"
-        case .afterRemoval: "after_removal"
         }
     }
 }
@@ -67,7 +66,11 @@ struct ChatDraft: EventDraft {
     /// Parses and validates a request body.
     init(_ bytes: RawSpan, chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
         fields = try ChatFields(bytes)
+        try fields.refuseOthers(bytes)
         self.chat = chat.canonical
+        if let kind = fields[.metadata]?.kind, kind != .null, kind != .object {
+            throw .invalid(field: "metadata", "expected an object, found \(kind.phrase)")
+        }
         if let named = fields[.chatID], named.kind != .null,
             JSONText.canonical(try JSONText.nonEmpty(named, "chat_id"), bytes) != self.chat
         {
@@ -122,7 +125,7 @@ struct ChatDraft: EventDraft {
         if let context = fields[.langchainContext], context.kind != .null {
             out.append(member: "langchain_context", context, bytes)
         }
-        out.append(extras: fields.extras, bytes)
+        if let metadata = fields[.metadata], metadata.kind != .null { out.append(member: "metadata", metadata, bytes) }
         let contentEnd = out.count + 1
         accepted.finish(.chat, into: &out)
         return EventView(
@@ -134,7 +137,7 @@ struct ChatDraft: EventDraft {
 /// The shape that `ChatDraft` enforces, for the API reference.
 struct NewChatMessage: JSONRecord {
     private var id: UUID?, from: Name?, to: Name?, type: Name = "text", content = JSONValue.null, isPrivate = false
-    private var token: Int?, context: JSONValue?, others: [(key: Name, value: JSONValue)] = []
+    private var token: Int?, context: JSONValue?, metadata: JSONValue?, chat: Name?
 
     static let fields: [JSONField<Self>] = [
         .field("id", \.id, .optional(.uuid)),
@@ -143,21 +146,26 @@ struct NewChatMessage: JSONRecord {
         .field("message_type", \.type, .name), .required("content", \.content, .json),
         .field("is_private", \.isPrivate, .bool, "Only `from` and `to` can read it."),
         .field("token", \.token, .optional(.integer(0...1 << 53 - 1)), "The token of the sender's turn."),
-        .field("langchain_context", \.context, .optional(.json)), .rest(\.others),
+        .field("langchain_context", \.context, .optional(.json)),
+        .field("metadata", \.metadata, .optional(.object), "Free-form data."),
+        .field("chat_id", \.chat, .optional(.name), "Must be the chat in the path."),
     ]
 }
 
 /// The shape of a stored message with its status. Responses copy it from the log.
 struct ChatMessage: JSONView {
     private let id: UUID, chat: Name, from: Name, to: Name, type: String, content: JSONValue, isPrivate: Bool
-    private let context: JSONValue?, accepted: AcceptedFields, status: ChatProgress.Status, isAfterRemoval: Bool
+    private let context: JSONValue?, metadata: JSONValue?, token: Int?
+    private let accepted: AcceptedFields, status: ChatProgress.Status, isAfterRemoval: Bool
 
     static let schemaName: String? = "ChatMessage"
     static let fields: [JSONField<Self>] = [
         .computed("id", \.id, .uuid), .computed("chat_id", \.chat, .anyName), .computed("from", \.from, .anyName),
         .computed("to", \.to, .anyName).omitting(json: "\"\""), .computed("message_type", \.type, .text),
         .computed("content", \.content, .json), .computed("is_private", \.isPrivate, .bool),
-        .computed("langchain_context", \.context, .optional(.json)), .inline(computed: \.accepted),
+        .computed("langchain_context", \.context, .optional(.json)),
+        .computed("metadata", \.metadata, .optional(.object)).omittingNull,
+        .computed("token", \.token, .optional(.count)).omittingNull, .inline(computed: \.accepted),
         .computed("status", \.status, .choice),
         .computed(
             "after_removal", \.isAfterRemoval, .bool,

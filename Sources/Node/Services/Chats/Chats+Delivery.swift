@@ -64,6 +64,7 @@ extension Chats {
             for (name, field) in [
                 ("from", .from), ("to", .to), ("chat_id", .chatID), ("content", .content),
                 ("message_type", .messageType), ("is_private", .isPrivate), ("langchain_context", .langchainContext),
+                ("metadata", .metadata),
             ] as [(StaticString, ChatField)] {
                 if let value = fields[field] { out.append(member: name, value, json) }
             }

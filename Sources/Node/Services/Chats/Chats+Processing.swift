@@ -99,7 +99,10 @@ extension Chats {
         if let request = tx.call.request { processing.remove(request) }
         if reply == nil { processing.silent += 1 }
         let body = try Self.changed(message, by: reply)
-        let draft = try ChatDraft(body.span.bytes, chat: message.chat, tx)
+        let draft: ChatDraft
+        do { draft = try ChatDraft(body.span.bytes, chat: message.chat, tx) } catch  where error.status == 400 {
+            throw .unavailable("the processor on \(message.processor.topic.shown) has a fault: \(error.problem)")
+        }
         // The chat and its turn may have changed meanwhile.
         refresh(tx)
         try checkMaySend(draft, message.chat, body.span.bytes, tx)

@@ -24,12 +24,7 @@ struct MessageDraft: EventDraft {
     /// Parses and validates a request body.
     init(_ bytes: RawSpan) throws(NodeError) {
         fields = try MessageFields(bytes)
-        if let unknown = fields.extras.first {
-            throw .unknown(field: JSONText.text(unknown.key, bytes), known: NewMessage.fieldNames)
-        }
-        for field in MessageField.allCases[MessageField.timestamp.rawValue...] where fields[field] != nil {
-            throw .invalid(field: field.word, "is set by the node; leave it out")
-        }
+        try fields.refuseOthers(bytes)
         id = try JSONText.id(fields[.id], bytes)
         sender = try JSONText.nonEmpty(fields[.sender], "sender")
         guard !JSONText.matches(sender, Self.everybody, bytes) else {
