@@ -96,14 +96,15 @@ struct InvocationTests {
         #expect(refusal("members --jsn")?.command == "members")
     }
 
-    @Test("An unknown variable is refused with the nearest known ones, unless Kubernetes has set it for a service")
+    @Test("A variable that resembles a setting is refused, and those of other programs are not")
     func variables() {
         for line in ["serve", "members"] {
             let message = refusal(line, ["HYPHA_JION": "a:1"])?.message
-            #expect(message?.hasPrefix("the variable HYPHA_JION is unknown; the nearest are HYPHA_JOIN, ") == true)
+            #expect(message?.hasPrefix("the variable HYPHA_JION is unknown; did you mean HYPHA_JOIN") == true)
         }
         #expect(refusal("serve", ["HYPHA_ACCEPT_LOSS": "true"]) != nil, "this flag has no variable")
-        #expect(refusal("serve", ["HYPHA_PORT": "5000"]) != nil)
+        #expect(refusal("serve", ["HYPHA_DATA_DIR": "/data"])?.message.hasSuffix("did you mean HYPHA_DATA?") == true)
+        #expect(refusal("serve", ["HYPHA_PROVIDER_KEY": "k", "HYPHA_PORTS": "6100"]) == nil)
         let links = ["SERVICE_HOST", "SERVICE_PORT_HTTP", "PORT", "PORT_5000_TCP_ADDR", "UI_SERVICE_HOST", "UI_PORT"]
         let others = ["JOIN", "KEY", "TOKEN", "BRIDGE_TOKEN", "GATEWAY_SECRET", "AGENT", "NODES", "TASK", "MODEL"]
         let accepted = Dictionary(uniqueKeysWithValues: (links + others).map { ("HYPHA_" + $0, "x") })
