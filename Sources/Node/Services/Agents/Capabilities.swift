@@ -101,7 +101,7 @@ extension Agents {
     }
 
     private func capability(_ name: Name, _ included: [Name], _ tx: borrowing Transaction) -> Capability {
-        let agents = find([], capability: name, atMost: Self.maximumShown, tx).filter { tx.may(.read, .agent, $0) }
+        let agents = find([], capability: name, atMost: Self.maximumShown, tx)
         // Use a description from one of the agents, if there is any.
         var about: String?
         let slice = tx.meter.slice()

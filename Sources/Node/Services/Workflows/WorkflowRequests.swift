@@ -65,22 +65,11 @@ extension Workflows {
 
         package static let fields: [JSONField<Self>] = [
             .field("input", \.input, .json, "The input of the steps."),
-            .ifSet("id", \.id, .name(bytes: 1...256), "With an id, the request can be repeated at any node."),
+            .newExecutionID(\.id),
             JSONField.waitMs(\.waitMs).inQuery,
         ]
 
         package init() {}
-
-        package mutating func validate() throws(NodeError) {
-            guard let id = id?.text else { return }
-            guard id.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && !":/".utf8.contains($0) }) else {
-                throw .invalid(field: "id", "expected characters without spaces, : and /")
-            }
-            guard UUID(id)?.isComputed != true else {
-                throw .invalid(
-                    field: "id", "UUIDs of version 8 are reserved for children and scheduled runs; choose another id")
-            }
-        }
     }
 
     struct Execute: JSONRecord {
@@ -156,5 +145,23 @@ extension Workflows {
             .field("data", \.data, .json, "Becomes part of the step's output."),
             .agent(\.agent),
         ]
+    }
+}
+
+extension JSONField {
+    /// The id that a client chooses for an execution.
+    static func newExecutionID(_ path: Path<Name?>) -> Self {
+        let type = JSONType<Name>.name(bytes: 1...256, pattern: "^[!-.0-9;-~]+$").converting(
+            read: { id in
+                guard id.text.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && !":/".utf8.contains($0) }) else {
+                    throw NodeError.invalid("expected characters without spaces, : and /")
+                }
+                guard UUID(id.text)?.isComputed != true else {
+                    throw NodeError.invalid(
+                        "UUIDs of version 8 are reserved for children and scheduled runs; choose another id")
+                }
+                return id
+            }, write: { $0 })
+        return ifSet("id", path, type, "With an id, the request can be repeated at any node.")
     }
 }

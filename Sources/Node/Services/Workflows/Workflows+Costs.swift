@@ -18,7 +18,7 @@ extension Workflows {
                 and tokens only returns its reservation.
                 """, tag: Spending.tag, needs: [.write(.cluster, "gateway")],
             statuses: [201: "The call is counted.", 200: "It was counted before."]
-        ) { try $0.count($1, &$2) }.with { $0.body?.isRequired = true },
+        ) { try $0.count($1, &$2) }.idempotent(.byID).with { $0.body?.isRequired = true },
         Route(
             .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution",
             about: """

@@ -9,6 +9,7 @@ extension Workflows {
     struct Fork: JSONRecord {
         var id: Name = ""
         var from = ""
+        var newID: Name?
         var input: JSONValue?
         var outputs: [(key: Name, value: JSONValue)] = []
 
@@ -16,6 +17,7 @@ extension Workflows {
             .execution(\.id), .required("from", \.from, .shortText, "The first step that runs again."),
             .ifSet("input", \.input, .json, "The input; by default the same."),
             .field("outputs", \.outputs, .entries(of: .json), "Outputs that steps count as having returned."),
+            .newExecutionID(\.newID),
         ]
     }
 
@@ -61,7 +63,13 @@ extension Workflows {
             let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
             results.append((step, PartResult(token: token, agent: terms.by, value: value)))
         }
-        let new = Name(tx.newID().text)
+        let new = request.newID ?? Name(tx.newID().text)
+        guard !tx.documents.exists(DocumentKind.execution.name(new)) else {
+            guard let known = try? execution(new, for: tx.caller, tx), known.terms.forkOf == id,
+                known.terms.input.means(terms.input)
+            else { throw .conflict("execution \(new.shown) exists, and is not this fork; choose another id") }
+            return .ok(view(of: known, tx))
+        }
         let fields = results.map { part, result in
             // The tokens were counted when they were used.
             var free = result

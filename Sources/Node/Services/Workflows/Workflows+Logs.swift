@@ -13,35 +13,47 @@ extension Workflows {
         Route(
             .post, "/api/logs", "Log a line", about: "Keys, tokens, passwords and email addresses are removed.",
             tag: traceTag, needs: [.write(.task, unnamed)],
-            statuses: [201: "The line is logged.", 404: "There is no such execution."]
+            statuses: [
+                201: "The line is logged.", 200: "It was logged before with this id.",
+                404: "There is no such execution.",
+            ]
         ) { (service: inout Self, new: NewLine, tx) -> Response<Confirmation> in
             let agent = try tx.caller.agent(or: new.agent, "agent_id")
             let known = try new.execution.map { try service.execution($0, for: tx.caller, tx) }
-            try service.log(new.line, known, by: agent, &tx)
+            if let id = new.id, let position = tx.events.position(of: id) {
+                let stored = tx.events.read(at: position, for: .node, tx.meter.parse)
+                guard stored?["topic"]?.string?.hasPrefix(logTopic) == true,
+                    stored?["data"]?["message"]?.string == LogScrubber.clean(new.line.message)
+                else { throw NodeError.conflict("another event has the id \(id.text); choose another id") }
+                return .ok(Confirmation(message: "It was logged before"))
+            }
+            try service.log(new.line, known, id: new.id, by: agent, &tx)
             return .created(Confirmation(message: "Logged"))
-        },
+        }.idempotent(.byID),
     ]
 
     /// Publishes a line without the secrets in it.
     func log(
-        _ line: LogLine, _ execution: Execution?, postedTask: Name? = nil, by agent: Name?, _ tx: inout Transaction
+        _ line: LogLine, _ execution: Execution?, postedTask: Name? = nil, id: UUID? = nil, by agent: Name?,
+        _ tx: inout Transaction
     ) throws(NodeError) {
         if let execution { try tx.check(.write, .task, execution.terms.workflow) }
         var fields: [(key: String, value: JSONValue)] = [("message", .string(LogScrubber.clean(line.message)))]
         if let more = line.metadata { fields.append(("metadata", LogScrubber.clean(more))) }
         try tx.publish(
             topic: Self.logTopic + (execution?.terms.workflow ?? Self.unnamed).text, line.level.rawValue,
-            source: agent ?? Name(tx.settings.name), correlation: execution?.id, subject: postedTask,
+            source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id, subject: postedTask,
             JSONValue.object(fields))
     }
 }
 
 private struct NewLine: JSONRecord {
     var line = LogLine()
-    var agent: Name?, execution: Name?
+    var agent: Name?, execution: Name?, id: UUID?
 
     static let fields: [JSONField<Self>] = [
-        .inline(\.line), .agent(\.agent), .ifSet("execution_id", \.execution, .name),
+        .ifSet("id", \.id, .uuid, "With an id, the request can be repeated at any node."), .inline(\.line),
+        .agent(\.agent), .ifSet("execution_id", \.execution, .name),
     ]
 }
 

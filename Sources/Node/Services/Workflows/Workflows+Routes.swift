@@ -31,7 +31,7 @@ extension Workflows {
             statuses: defined
         ) { (service: inout Self, request: NamedDefinition, tx) in
             try service.define(request.name, request.definition, &tx)
-        },
+        }.idempotent(.inherent),
         Route(
             .put, "/api/workflows/{name}", "The same, with the name in the path", tag: tag, needs: [.write(.task)],
             statuses: defined
@@ -58,7 +58,8 @@ extension Workflows {
         Route(
             .post, "/api/workflows/{name}/execute", "Run a workflow", tag: tag, needs: [.write(.task, "{name}")],
             traits: writesThenWaits, statuses: started
-        ) { (service: inout Self, request: Execute, tx) in try service.start(request.name, request.start, &tx) },
+        ) { (service: inout Self, request: Execute, tx) in try service.start(request.name, request.start, &tx) }
+        .idempotent(.byID),
         Route(
             .post, "/api/executions", "Run the workflow in the request",
             tag: tag, needs: [.write(.task)],
@@ -67,11 +68,11 @@ extension Workflows {
             try check(name: request.name)
             try tx.check(.write, .task, request.name)
             return try service.start(request.name, bringing: request.definition, request.start, &tx)
-        }.with { $0.body?.isRequired = true },
+        }.idempotent(.byID).with { $0.body?.isRequired = true },
         Route(
             .post, "/api/agents/{agent_id}/execute", "Run one agent", tag: tag, needs: [.write(.task, unnamed)],
             traits: writesThenWaits, statuses: started
-        ) { (service: inout Self, request: RunAgent, tx) in try service.run(request, &tx) },
+        ) { (service: inout Self, request: RunAgent, tx) in try service.run(request, &tx) }.idempotent(.byID),
         Route(
             .get, "/api/executions", "List executions, the newest first", about: "Without their steps.", tag: tag,
             needs: [.read(.task)]
@@ -90,8 +91,9 @@ extension Workflows {
         Route(
             .post, "/api/executions/{id}/fork", "Start again from a step",
             about: "The new execution takes over the results that do not depend on that step.", tag: tag,
-            needs: [.write(.task)], statuses: [201: "The new execution.", 404: unknown]
-        ) { (service: inout Self, fork: Fork, tx) in try service.fork(fork, &tx) },
+            needs: [.write(.task)],
+            statuses: [201: "The new execution.", 200: "It was started before with this id.", 404: unknown]
+        ) { (service: inout Self, fork: Fork, tx) in try service.fork(fork, &tx) }.idempotent(.byID),
         Route(
             .post, "/api/executions/{id}/steps/{step}/answer", "Answer a question", tag: tag, needs: [.write(.task)],
             statuses: [403: "The step asks others.", 404: unknown, 409: "It has another answer already."]
