@@ -89,11 +89,47 @@ struct AdapterTests {
         var call = AdapterCall()
         func mcp(_ body: String, _ headers: [String: String] = [:]) -> String {
             (call.body, call.headers) = (Array(body.utf8), headers)
-            return run(MCP.begin(call, version: "1")) { _ in (200, .null) }.last!
+            return run(MCP.begin(call)) { _ in (200, .null) }.last!
         }
         #expect(mcp("{").hasPrefix("400 ") && mcp("{").contains("-32700"))
         #expect(mcp("[]").contains("-32600"))
         #expect(mcp(#"{"jsonrpc":"2.0","id":1,"method":"dance"}"#).contains("-32601"))
         #expect(mcp(#"{"jsonrpc":"2.0","method":"notifications/initialized"}"#).hasPrefix("202"))
+    }
+
+    private func callTool(_ name: String, _ arguments: JSONValue) -> [String] {
+        let params: JSONValue = ["name": .string(name), "arguments": arguments]
+        let request: JSONValue = ["jsonrpc": "2.0", "id": .number(1), "method": "tools/call", "params": params]
+        var call = AdapterCall()
+        call.body = request.encoded()
+        return run(MCP.begin(call)) { _ in (200, .null) }
+    }
+
+    @Test("An unknown argument of an MCP tool gets a tool error that names it and the known ones")
+    func unknownArgument() {
+        let seen = callTool("remember", ["key": "k", "value": "v", "namespace": "team"])
+        #expect(seen.count == 1 && seen[0].hasPrefix("200 ") && seen[0].contains(#""isError":true"#))
+        #expect(seen[0].contains("namespace: unknown field; the known ones are key, value, space"))
+    }
+
+    @Test("An MCP tool treats null and empty strings as missing, and accepts numbers in quotes")
+    func lenientArguments() {
+        let stored = callTool("remember", ["key": "k", "value": [""], "space": ""])
+        #expect(stored[0] == #"PUT /api/context/global/k {"value":[""]}"#)
+        #expect(callTool("remember", ["key": "k", "value": .null])[0].contains("value: required"))
+        #expect(callTool("check_inbox", ["wait_s": "1.5"])[0] == "POST /api/bus/mailbox/mcp/take?wait_ms=1500 ")
+        #expect(callTool("check_inbox", .null)[0] == "POST /api/bus/mailbox/mcp/take?wait_ms=0 ")
+    }
+
+    @Test("The input schema of an MCP tool lists its arguments with plain types")
+    func inputSchemas() {
+        func schema(_ name: JSONValue) -> JSONValue? {
+            MCP.tools.elements?.first { $0["name"] == name }?["inputSchema"]
+        }
+        #expect(schema("remember")?["required"] == JSONValue.texts(["key", "value"]))
+        #expect(schema("remember")?["properties"]?["value"]?["type"]?.string == "string")
+        #expect(schema("delegate")?["properties"]?["to"]?["anyOf"] == nil)
+        #expect(schema("emit_signal")?["properties"]?["value"]?["type"]?.string == "number")
+        #expect(schema("emit_signal")?["properties"]?["value"]?["minimum"]?.double == -1)
     }
 }

@@ -93,27 +93,11 @@ extension MCP.Client {
     // MARK: - Prompts
 
     func prompt(_ name: String, _ arguments: JSONValue) -> ExchangeStep {
-        let text: String
-        switch name {
-        case "join_team":
-            guard let skills = arguments["skills"]?.string else {
-                return refuse(-32_602, "arguments.skills: required, a text")
-            }
-            text = """
-                Work for the team. You can do: \(skills). Call take_task once with each of these as `skill`, then again and again \
-                without one. Do each task that you get with care, and hand in its result with finish_task. If you lack something, \
-                look for it with recall, or ask another agent with delegate. After each task call check_inbox. Stop when there was \
-                nothing to do three times in a row, and sum up what you did.
-                """
-        case "review_trace":
-            guard let trace = arguments["trace_id"]?.string else {
-                return refuse(-32_602, "arguments.trace_id: required, a text")
-            }
-            text = """
-                Read the resource trace://\(trace.percentEncoded). Say in a few sentences what happened, what failed or took long, and \
-                why. Then propose what to do differently, and tell the others with emit_signal.
-                """
-        default: return refuse(-32_602, "\(name.prefix(64)): there is no such prompt; prompts/list has them all")
+        guard let prompt = MCP.prompts.first(where: { $0.name == name }) else {
+            return refuse(-32_602, "\(name.prefix(64)): there is no such prompt; prompts/list has them all")
+        }
+        guard let text = (arguments[prompt.argument.name]?.string).map(prompt.text) else {
+            return refuse(-32_602, "arguments.\(prompt.argument.name): required, a text")
         }
         return result(["messages": .array([["role": "user", "content": ["type": "text", "text": .string(text)]]])])
     }

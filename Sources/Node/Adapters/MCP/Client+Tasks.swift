@@ -21,9 +21,7 @@ extension MCP.Client {
         let isError = status == "completed" && task["status"]?.string != "completed"
         let text = isError ? task["reason"]?.string ?? "it was not done in time" : result(of: task)
         let result: JSONValue = ["content": [["type": "text", "text": .string(text)]], "isError": .bool(isError)]
-        let form = question.map { question in
-            JSONValue.object([(asked ?? "question", Self.form(question.plain))])
-        }
+        let form = question.map { JSONValue.object([(asked ?? "question", Self.form($0.plain))]) }
         return .members([
             "taskId": task["id"], "status": .string(status), "createdAt": task["created_at"],
             "lastUpdatedAt": task["updated_at"], "ttlMs": .number(keptMs), "pollIntervalMs": .number(pollMs),

@@ -1,67 +1,40 @@
 import JSON
 import Kit
 
-/// A tool was called without what it needs.
-private struct BadArgument: Error {
-    let message: String
-}
-
-/// The arguments of a tool.
-private struct Arguments {
-    let value: JSONValue
-
-    subscript(_ name: String) -> JSONValue? { value[name].flatMap { $0 == .null ? nil : $0 } }
-
-    /// A text; nil if there is none.
-    func text(_ name: String) throws(BadArgument) -> String? {
-        guard let found = self[name] else { return nil }
-        guard let text = found.string else { throw BadArgument(message: "\(name): expected a text") }
-        return text.isEmpty ? nil : text
-    }
-
-    func required(_ name: String) throws(BadArgument) -> String {
-        guard let text = try text(name) else { throw BadArgument(message: "\(name): required, a text") }
-        return text
-    }
-
-    func number(_ name: String, _ range: ClosedRange<Double>) throws(BadArgument) -> Double? {
-        guard let found = self[name] else { return nil }
-        guard let number = found.double ?? found.string.flatMap({ Double($0) }), range.contains(number) else {
-            throw BadArgument(message: "\(name): expected a number from \(range.lowerBound) to \(range.upperBound)")
-        }
-        return number
-    }
-
-    /// How long to wait, in milliseconds. Many clients give up after 30 seconds, so that is not reached unless asked for.
-    func waitMs(_ standard: Double) throws(BadArgument) -> UInt64 {
-        UInt64((try number("wait_s", 0...600) ?? standard) * 1_000)
-    }
-}
-
 extension MCP.Client {
+    static let tools = [
+        Tool(
+            "overview",
+            "Who you are, which agents are there and what they can do, open tasks, what waits for you, and what works well.",
+            isReadOnly: true
+        ) { $0.overview($1) },
+        Tool(
+            "delegate",
+            "Have another agent do something, and wait for its result. If it takes longer, you get a task_id: call again with that."
+        ) { try $0.delegate($1) },
+        Tool("take_task", "Take the oldest task that you may do. Do it, then call finish_task.") { $0.takeTask($1) },
+        Tool("finish_task", "Hand in the result of a task that you have taken, or say why you cannot do it.") {
+            try $0.finishTask($1)
+        },
+        Tool("send_message", "Send a message that nobody has to answer.") { $0.send($1) },
+        Tool("check_inbox", "Take the messages that wait for you, and see which chats have something new.") {
+            $0.checkInbox($1)
+        },
+        Tool("remember", "Keep something where all agents find it.") { $0.remember($1) },
+        Tool("recall", "Find what was remembered: by its key, else by words.", isReadOnly: true) { $0.recall($1) },
+        Tool(
+            "emit_signal", "Tell everybody that something works well or badly. Signals fade unless others confirm them."
+        ) { $0.emit($1) },
+    ]
+
+    /// A bad argument is an error of the tool and not of the protocol, so that the model sees it and can correct it.
     func callTool() -> ExchangeStep {
         let name = request.params["name"]?.string ?? ""
-        let arguments = Arguments(value: request.params["arguments"] ?? .null)
-        do throws(BadArgument) {
-            switch name {
-            case "overview": return overview(about: try arguments.text("about")?.lowercased())
-            case "delegate": return try delegate(arguments)
-            case "take_task":
-                return takeTask(skill: try arguments.text("skill"), waitMs: try arguments.waitMs(25))
-            case "finish_task": return try finishTask(arguments)
-            case "send_message": return send(try arguments.required("text"), to: try arguments.required("to"))
-            case "check_inbox": return checkInbox(waitMs: try arguments.waitMs(0))
-            case "remember":
-                guard let value = arguments["value"] else { throw BadArgument(message: "value: required") }
-                return remember(
-                    value, as: try arguments.required("key"), in: try arguments.text("space") ?? "global")
-            case "recall":
-                return recall(try arguments.required("query"), in: try arguments.text("space") ?? "global")
-            case "emit_signal": return try emit(arguments)
-            default: return refuse(-32_602, "\(name.prefix(64)): there is no such tool; tools/list has them all")
-            }
-        } catch {
-            return text(error.message, isError: true)
+        guard let tool = Self.tools.first(where: { $0.name == name }) else {
+            return refuse(-32_602, "\(name.prefix(64)): there is no such tool; tools/list has them all")
+        }
+        do { return try tool.call(self, request.params["arguments"] ?? .null) } catch {
+            return text(NodeError(error).problem, isError: true)
         }
     }
 
@@ -75,7 +48,7 @@ extension MCP.Client {
     /// How much of each agent, task and signal `about` is looked for in.
     private static let searchedBytes = 16 << 10
 
-    private func overview(about: String?) -> ExchangeStep {
+    private func overview(_ arguments: Overview) -> ExchangeStep {
         let requests: [APIRequest] = [
             .get("/api/cluster"), .get("/api/agents?limit=200"), .get("/api/tasks?status=open&limit=200"),
             .get("/api/tasks?for=\(agent)&limit=50"), .get("/api/bus/count?agent_id=\(agent)"),
@@ -83,7 +56,7 @@ extension MCP.Client {
         ]
         return .ask(requests) { answers in
             func list(_ index: Int) -> [JSONValue] { answers[index].body.elements ?? [] }
-            let search = about.map { ByteSearch(Array($0.utf8)) }
+            let search = arguments.word.map { ByteSearch(Array($0.lowercased().utf8)) }
             func isWanted(_ value: JSONValue) -> Bool {
                 guard let search else { return true }
                 let text = String(decoding: value.encoded().prefix(Self.searchedBytes), as: UTF8.self)
@@ -108,9 +81,7 @@ extension MCP.Client {
             add(
                 "Agents:",
                 list(1).filter { isWanted($0) }.map { agent in
-                    let skills =
-                        (agent["capabilities"]?.elements ?? []) + (agent["available_resources"]?.elements ?? [])
-                    let names = skills.map(\.skillName).joined(separator: ", ")
+                    let names = Self.skills(of: agent).joined(separator: ", ")
                     let name = agent["agent_id"]?.plain ?? ""
                     return "\(name) (\(working.contains(name) ? "working" : agent["online_status"]?.plain ?? ""))"
                         + (names.isEmpty ? "" : ": \(names)")
@@ -131,6 +102,10 @@ extension MCP.Client {
         }
     }
 
+    private static func skills(of agent: JSONValue) -> [String] {
+        ["capabilities", "available_resources"].flatMap { agent[$0]?.elements ?? [] }.map(\.skillName)
+    }
+
     private static func line(_ task: JSONValue) -> String {
         let needs = task["skills_required"]?.elements?.map(\.plain).joined(separator: ", ") ?? ""
         return "\(task["id"]?.plain ?? "") (\(task["status"]?.plain ?? ""), from \(task["created_by"]?.plain ?? "")): "
@@ -139,24 +114,23 @@ extension MCP.Client {
 
     // MARK: - Asking others
 
-    private func delegate(_ arguments: Arguments) throws(BadArgument) -> ExchangeStep {
-        let until = atMs + (try arguments.waitMs(25))
+    private func delegate(_ arguments: Delegate) throws(NodeError) -> ExchangeStep {
+        let until = atMs + UInt64(arguments.waitMs)
         // A client that was asked for an answer sends the whole request again, with that.
         let state = request.params["requestState"]?.string
-        let known = try arguments.text("task_id")
-        if let id = state ?? known {
-            var answer = try arguments.text("answer")
+        if let id = state ?? arguments.taskID {
+            var answer = arguments.answer
             if state != nil, let given = request.params["inputResponses"]?["answer"] {
                 answer = given["content"]?["answer"]?.plain ?? "(nobody wants to answer that)"
             }
             guard let answer else { return follow(id, until: until) }
             return ask(.post("/api/tasks/\(id)/input", ["text": .string(answer)])) { _ in follow(id, until: until) }
         }
-        let task = try arguments.required("task")
-        let (to, skill) = (try arguments.text("to"), try arguments.text("skill"))
+        guard let task = arguments.task else { throw .invalid(field: "task", "required, a string") }
         let body = JSONValue.members([
             "id": key.map { .string("mcp-\($0)") }, "created_by": .string(agent), "description": .string(task),
-            "assigned_to": to.map { .texts([$0]) }, "skills_required": skill.map { .texts([$0]) },
+            "assigned_to": arguments.agent.map { .texts([$0]) },
+            "skills_required": arguments.skill.map { .texts([$0]) },
         ])
         return ask(.post("/api/tasks", body)) { answer in follow(answer.body["id"]?.string ?? "", until: until) }
     }
@@ -189,8 +163,7 @@ extension MCP.Client {
             }
             let message = said.isEmpty ? by.map { "\($0) works on it" } ?? "waiting for an agent" : said.joined()
             return progress(count, message) {
-                follow(
-                    id, until: until, after: answer.body["cursor"]?.string, nowMs: answer.atMs, count: count + 1)
+                follow(id, until: until, after: answer.body["cursor"]?.string, nowMs: answer.atMs, count: count + 1)
             }
         }
     }
@@ -230,24 +203,20 @@ extension MCP.Client {
 
     // MARK: - Working
 
-    private func takeTask(skill: String?, waitMs: UInt64) -> ExchangeStep {
-        .ask(.get("/api/agents/\(agent)")) { answer in
-            let known =
-                (answer.body["capabilities"]?.elements ?? []) + (answer.body["available_resources"]?.elements ?? [])
-            guard answer.isGood, skill.map({ known.map(\.skillName).contains($0) }) ?? true else {
-                // Others have to know what this agent can do.
-                let capabilities = (answer.body["capabilities"]?.elements ?? []) + (skill.map { [.string($0)] } ?? [])
-                let draft: JSONValue = ["capabilities": .array(capabilities)]
-                let request: APIRequest =
-                    answer.isGood ? .patch("/api/agents/\(agent)", draft) : .put("/api/agents/\(agent)", draft)
-                return ask(request) { _ in claim(waitMs: waitMs) }
-            }
-            return claim(waitMs: waitMs)
+    private func takeTask(_ arguments: TakeTask) -> ExchangeStep {
+        let (skill, waitMs) = (arguments.skill, arguments.waitMs)
+        return .ask(.get("/api/agents/\(agent)")) { answer in
+            if answer.isGood, skill.map(Self.skills(of: answer.body).contains) ?? true { return claim(waitMs: waitMs) }
+            // Others have to know what this agent can do.
+            let capabilities = (answer.body["capabilities"]?.elements ?? []) + (skill.map { [.string($0)] } ?? [])
+            let draft: JSONValue = ["capabilities": .array(capabilities)]
+            let request = APIRequest(answer.isGood ? .patch : .put, "/api/agents/\(agent)", draft)
+            return ask(request) { _ in claim(waitMs: waitMs) }
         }
     }
 
-    private func claim(waitMs: UInt64) -> ExchangeStep {
-        let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(Int(waitMs))]
+    private func claim(waitMs: Int) -> ExchangeStep {
+        let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(waitMs)]
         return ask(.post("/api/tasks/claim", body)) { answer in
             guard let task = answer.body.elements?.first else {
                 return text("There is nothing for you to do now. Call take_task again to wait for more.")
@@ -263,36 +232,31 @@ extension MCP.Client {
         }
     }
 
-    private func finishTask(_ arguments: Arguments) throws(BadArgument) -> ExchangeStep {
-        let given = try arguments.required("task_id")
+    private func finishTask(_ arguments: FinishTask) throws(NodeError) -> ExchangeStep {
+        let given = arguments.taskID
         guard let mark = given.lastIndex(of: "#"), let token = Int(given[given.index(after: mark)...]) else {
-            throw BadArgument(
-                message: "task_id: expected the whole text that take_task gave, with # and a number at its end")
+            throw .invalid(
+                field: "task_id", "expected the whole text that take_task gave, with # and a number at its end")
         }
         let id = String(given[..<mark])
-        if let error = try arguments.text("error") {
+        if let error = arguments.error {
             let body: JSONValue = [
                 "agent_id": .string(agent), "token": .number(token), "reason": .string(String(error.prefix(1_000))),
             ]
             return ask(.post("/api/tasks/\(id)/fail", body)) { _ in text("It is given back. Somebody may try again.") }
         }
-        guard let result = arguments["result"] else { throw BadArgument(message: "result: required, or error") }
+        guard let result = arguments.result else { throw .invalid(field: "result", "required, or error") }
         let body: JSONValue = ["agent_id": .string(agent), "token": .number(token), "result": result]
         return ask(.post("/api/tasks/\(id)/complete", body)) { _ in text("Done. Call take_task for the next one.") }
     }
 
     // MARK: - Talking
 
-    private func send(_ message: String, to receiver: String) -> ExchangeStep {
+    private func send(_ arguments: SendMessage) -> ExchangeStep {
+        let (message, receiver) = (arguments.text, arguments.receiver)
         if receiver.hasPrefix("chat:") {
-            let chat = String(receiver.dropFirst(5))
-            return ask(
-                .post(
-                    "/api/chats/\(chat)/messages",
-                    .members(["id": key.map { .string($0) }, "content": .string(message)]))
-            ) {
-                _ in text("Sent.")
-            }
+            let body = JSONValue.members(["id": key.map { .string($0) }, "content": .string(message)])
+            return ask(.post("/api/chats/\(String(receiver.dropFirst(5)))/messages", body)) { _ in text("Sent.") }
         }
         let body = JSONValue.members([
             "id": key.map { .string($0) }, "sender": .string(agent),
@@ -302,8 +266,8 @@ extension MCP.Client {
         return ask(.post("/api/bus/messages", body)) { _ in text("Sent.") }
     }
 
-    private func checkInbox(waitMs: UInt64) -> ExchangeStep {
-        ask(.post("/api/bus/mailbox/\(agent)/take?wait_ms=\(Int(waitMs))")) { taken in
+    private func checkInbox(_ arguments: CheckInbox) -> ExchangeStep {
+        ask(.post("/api/bus/mailbox/\(agent)/take?wait_ms=\(arguments.waitMs)")) { taken in
             .ask(.get("/api/agents/\(agent)/unread")) { unread in
                 var lines = (taken.body.elements ?? []).map { message in
                     let content = message["content"] ?? .null
@@ -323,12 +287,16 @@ extension MCP.Client {
 
     // MARK: - Knowing
 
-    private func remember(_ value: JSONValue, as key: String, in space: String) -> ExchangeStep {
-        ask(.put("/api/context/\(space)/\(key)", ["value": value])) { _ in text("Kept as \(key) in \(space).") }
+    private func remember(_ arguments: Remember) -> ExchangeStep {
+        ask(.put("/api/context/\(arguments.space)/\(arguments.key)", ["value": arguments.value])) { _ in
+            text("Kept as \(arguments.key) in \(arguments.space).")
+        }
     }
 
-    private func recall(_ query: String, in space: String) -> ExchangeStep {
-        .ask([.get("/api/context/\(space)/\(query)"), .get("/api/context/\(space)?q=\(query)&limit=10")]) { answers in
+    private func recall(_ arguments: Recall) -> ExchangeStep {
+        let (query, space) = (arguments.query, arguments.space)
+        return .ask([.get("/api/context/\(space)/\(query)"), .get("/api/context/\(space)?q=\(query)&limit=10")]) {
+            answers in
             func line(_ entry: JSONValue) -> String {
                 "\(entry["key"]?.plain ?? ""): \(entry["value"]?.plain ?? "")"
                     + (entry["agent_id"]?.string.map { " (from \($0))" } ?? "")
@@ -340,17 +308,15 @@ extension MCP.Client {
         }
     }
 
-    private func emit(_ arguments: Arguments) throws(BadArgument) -> ExchangeStep {
-        let (scope, pattern) = (try arguments.required("scope"), try arguments.required("pattern"))
-        let (value, why) = (try arguments.number("value", -1...1), try arguments.text("why"))
+    private func emit(_ arguments: EmitSignal) -> ExchangeStep {
+        let (scope, pattern, value, why) = (arguments.scope, arguments.pattern, arguments.value, arguments.reason)
         let payload = JSONValue.members([
             "pattern": .string(pattern), "value": value.map { .number("\($0)") }, "why": why.map { .string($0) },
         ])
         let type = value.map { $0 < 0 ? "penalty" : "reward" } ?? "proposal"
         let event = JSONValue.members([
             "id": key.map { .string($0) }, "type": .string(type), "scope": .string(scope),
-            "trace_id": .string("mcp:\(agent)"),
-            "agent_id": .string(agent), "payload": payload,
+            "trace_id": .string("mcp:\(agent)"), "agent_id": .string(agent), "payload": payload,
         ])
         return ask(.post("/api/events", event)) { _ in
             .ask(.get("/api/signals/\(scope)/\(pattern)")) { signal in

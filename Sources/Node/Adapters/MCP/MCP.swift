@@ -15,7 +15,6 @@ package struct MCP: Service {
     /// Revisions that begin with a handshake, the newest first.
     static let withHandshake = ["2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05"]
     static let tasksExtension = "io.modelcontextprotocol/tasks"
-    /// The headers of its clients.
     static let headers: [StaticString] = [
         "mcp-protocol-version", "mcp-method", "mcp-name", "mcp-session-id", "idempotency-key",
     ]
@@ -26,7 +25,6 @@ package struct MCP: Service {
         something done, and `take_task` in a loop to do what others need. Keep what others should know with `remember`.
         """
 
-    /// Answers `DELETE /mcp`.
     package static let exchanges = [
         ExchangeRoute(
             RemoteCall.operation(
@@ -34,18 +32,16 @@ package struct MCP: Service {
                 about:
                     "For clients of all revisions up to 2026-07-28, without sessions: each request may go to another node.",
                 tag: tag, input: NoInput.self), headers: headers
-        ) { call, _ in begin(call, version: call.version) },
+        ) { call, _ in begin(call) },
         ExchangeRoute(
             Operation(.delete, "/mcp", "End a session, which nothing depends on", tag: tag, output: NoContent.self)
-        ) {
-            _, _ in Exchange(nil, .end(nil, status: 204))
-        },
+        ) { _, _ in Exchange(nil, .end(nil, status: 204)) },
     ]
 
     package static let tag = Tag("Other protocols", label: "mcp", readsAgentQuery: true)
 
     /// Answers `POST /mcp`.
-    static func begin(_ call: AdapterCall, version: String) -> Exchange {
+    static func begin(_ call: AdapterCall) -> Exchange {
         let request: RemoteCall
         do throws(RemoteCall.Fault) { request = try RemoteCall(call.body) } catch {
             return Exchange(nil, .end(RemoteCall.refusal(error), status: 400))
@@ -56,7 +52,7 @@ package struct MCP: Service {
         if isModern, let refusal = check(request, meta, call.headers) { return Exchange(nil, refusal) }
         guard request.id != nil else { return Exchange(nil, .end(nil, status: 202)) }
 
-        var client = Client(request: request, isModern: isModern, version: version, atMs: call.atMs)
+        var client = Client(request: request, isModern: isModern, version: call.version, atMs: call.atMs)
         let capabilities = meta?[prefix + "clientCapabilities"]
         client.hasTasks = capabilities?["extensions"]?[tasksExtension] != nil
         client.hasForms = capabilities?["elicitation"] != nil
@@ -171,7 +167,7 @@ extension MCP {
             case "resources/list": return result(["resources": MCP.resources], isCacheable: true)
             case "resources/templates/list": return result(["resourceTemplates": MCP.templates], isCacheable: true)
             case "resources/read": return read(params["uri"]?.string ?? "")
-            case "prompts/list": return result(["prompts": MCP.prompts], isCacheable: true)
+            case "prompts/list": return result(["prompts": .array(MCP.prompts.map(\.json))], isCacheable: true)
             case "prompts/get": return prompt(params["name"]?.string ?? "", params["arguments"] ?? .null)
             case "subscriptions/listen" where isModern: return listen()
             case "tasks/get" where isModern: return showTask()
@@ -199,9 +195,8 @@ extension MCP {
                 "protocolVersion": .string(chosen), "capabilities": capabilities, "serverInfo": server,
                 "instructions": .string(MCP.instructions),
             ])
-            return .end(
-                ExchangeStep.Ending(
-                    body: body, session: issuesSession ? "agent-" + Base64URL.encode(Array(agent.utf8)) : nil))
+            let session = issuesSession ? "agent-" + Base64URL.encode(Array(agent.utf8)) : nil
+            return .end(ExchangeStep.Ending(body: body, session: session))
         }
 
         /// Tells the client how far a long call has come. Clients wait longer then.
