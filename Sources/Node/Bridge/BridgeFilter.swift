@@ -10,10 +10,7 @@ package struct BridgeFilter: Sendable {
 
     /// The value of `filters` in a subscription.
     var json: JSONValue {
-        var filters: [JSONValue] = []
-        for topic in topics { filters.append(["topic": .string(topic)]) }
-        for scope in scopes { filters.append(["scope": .string(scope)]) }
-        return .array(filters)
+        .array(topics.map { ["topic": .string($0)] } + scopes.map { ["scope": .string($0)] })
     }
 
     /// Whether a node would publish the event under a shared topic or scope. For a node, an event with a `scope` field
@@ -21,20 +18,7 @@ package struct BridgeFilter: Sendable {
     func includes(_ event: JSONValue) -> Bool {
         let isSEMP = event["scope"] != nil
         guard let address = event[isSEMP ? "scope" : "topic"]?.string else { return false }
-        return (isSEMP ? scopes : topics).contains { Self.matches($0, address) }
-    }
-
-    /// Compares bytes, as nodes do: `*` matches one segment, and `>` at the end one or more.
-    private static func matches(_ pattern: String, _ address: String) -> Bool {
-        func segments(_ text: String) -> [[UInt8]] {
-            text.utf8.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false).map { Array($0) }
-        }
-        var wanted = segments(pattern)
-        let given = segments(address)
-        let hasTail = wanted.last == [UInt8(ascii: ">")]
-        guard hasTail ? given.count >= wanted.count : given.count == wanted.count else { return false }
-        if hasTail { wanted.removeLast() }
-        let star = [UInt8(ascii: "*")]
-        return zip(wanted, given).allSatisfy { $0.0 == star || $0.0 == $0.1 }
+        let bytes = Array(address.utf8)
+        return (isSEMP ? scopes : topics).contains { AddressPattern(Array($0.utf8))?.matches(bytes.span.bytes) == true }
     }
 }

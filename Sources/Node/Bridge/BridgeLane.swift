@@ -1,7 +1,6 @@
 import Client
 import Glibc
 import JSON
-import Synchronization
 import Transport
 
 /// One direction of a bridge: republishes the events of one cluster in the other.
@@ -24,10 +23,8 @@ package final class BridgeLane: Sendable {
     private let isFromStart: Bool
 
     package init(from source: BridgeEnd, to target: BridgeEnd, _ filter: BridgeFilter, isFromStart: Bool) {
-        (self.source, self.target, self.isFromStart) = (source, target, isFromStart)
-        self.filter = filter
-        let patterns = filter.topics + filter.scopes
-        key = ([source.name] + patterns.sorted()).joined(separator: " ")
+        (self.source, self.target, self.filter, self.isFromStart) = (source, target, filter, isFromStart)
+        key = ([source.name] + (filter.topics + filter.scopes).sorted()).joined(separator: " ")
     }
 
     private func log(_ text: String) { complain(printable("\(source.name) → \(target.name): \(text)")) }
@@ -91,10 +88,8 @@ package final class BridgeLane: Sendable {
     }
 
     private func storedCursor() throws(ClientError) -> String? {
-        do throws(ClientError) {
-            return try target.cluster.ask("GET", "/api/context/\(Self.namespace)/\(part(key))")["value"]?["cursor"]?
-                .string
-        } catch {
+        let path = "/api/context/\(Self.namespace)/\(part(key))"
+        do throws(ClientError) { return try target.cluster.ask("GET", path)["value"]?["cursor"]?.string } catch {
             if case .refused(404, _) = error { return nil }
             throw error
         }
@@ -105,8 +100,7 @@ package final class BridgeLane: Sendable {
         var writes = events.map { JSONValue.members(["event": $0]) }
         if let cursor {
             let value: JSONValue = ["cursor": .string(cursor)]
-            writes.append(
-                ["context": ["namespace": .string(Self.namespace), "key": .string(key), "value": value]])
+            writes.append(["context": ["namespace": .string(Self.namespace), "key": .string(key), "value": value]])
         }
         guard !writes.isEmpty else { return }
         do throws(ClientError) {

@@ -71,9 +71,7 @@ enum Anthropic {
     }
 
     private static func blocks(_ content: JSONValue) -> [JSONValue] {
-        if let text = content.string {
-            return text.isEmpty ? [] : [["type": "text", "text": .string(text)]]
-        }
+        if let text = content.string { return text.isEmpty ? [] : [["type": "text", "text": .string(text)]] }
         return (content.elements ?? []).compactMap { part in
             guard let url = part["image_url"]?["url"]?.string else {
                 return part["text"].map { ["type": "text", "text": $0] }
@@ -104,10 +102,8 @@ enum Anthropic {
     }
 
     private static func usage(_ input: JSONValue?, _ output: JSONValue?) -> JSONValue {
-        let (prompt, completion) = (
-            (input?.double ?? 0).whole(in: ModelCall.Usage.range),
-            (output?.double ?? 0).whole(in: ModelCall.Usage.range)
-        )
+        let prompt = (input?.double ?? 0).whole(in: ModelCall.Usage.range)
+        let completion = (output?.double ?? 0).whole(in: ModelCall.Usage.range)
         return [
             "prompt_tokens": .number(prompt), "completion_tokens": .number(completion),
             "total_tokens": .number(prompt + completion),

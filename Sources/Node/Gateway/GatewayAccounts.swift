@@ -5,12 +5,6 @@ import Transport
 
 /// What models were asked, told to the cluster; and what may still be spent, asked there.
 final class GatewayAccounts: Sendable {
-    /// What was put aside for a question.
-    struct Reservation: Sendable {
-        /// Nil where there is no budget.
-        let id: String?
-    }
-
     private let cluster: AnyNode
     private let reports = Mutex<[JSONValue]>([])
     private let hasWork = Semaphore()
@@ -24,55 +18,44 @@ final class GatewayAccounts: Sendable {
         BackgroundThread.start { self.report() }
     }
 
-    /// Puts aside what a question may cost, if the agent has a budget. Fails with the reason if that is not there.
-    func reserve(_ asker: ModelCall.Asker, model: String, _ expected: ModelCall.Usage) -> Result<Reservation, Problem> {
+    /// Reserves the expected cost of a request. Returns the reservation's id, or nil if the agent has no budget.
+    func reserve(_ asker: ModelCall.Asker, model: String, _ expected: ModelCall.Usage) throws(Problem) -> String? {
         let now = WallClock.milliseconds()
-        guard !asker.agent.isEmpty, free.withLock({ $0[asker.agent] ?? 0 }) <= now else {
-            return .success(Reservation(id: nil))
-        }
+        guard !asker.agent.isEmpty, free.withLock({ $0[asker.agent] ?? 0 }) <= now else { return nil }
+        let body: JSONValue = [
+            "model": .string(model), "prompt_tokens": .number(expected.promptTokens),
+            "completion_tokens": .number(expected.completionTokens),
+        ]
         do throws(ClientError) {
-            let made = try cluster.ask(
-                "POST", "/api/budgets/\(part(asker.agent))/reserve",
-                .object([
-                    ("model", .string(model)), ("prompt_tokens", .number(expected.promptTokens)),
-                    ("completion_tokens", .number(expected.completionTokens)),
-                ]))
-            guard let id = made["id"]?.string else {
-                free.withLock { free in
-                    if free.count > 10_000 { free = [:] }
-                    free[asker.agent] = now + Self.freeMs
-                }
-                return .success(Reservation(id: nil))
-            }
-            return .success(Reservation(id: id))
+            let made = try cluster.ask("POST", "/api/budgets/\(part(asker.agent))/reserve", body)
+            if let id = made["id"]?.string { return id }
         } catch {
-            if case .refused(_, let message) = error { return .failure(Problem(message)) }
-            return .failure(Problem("nobody can say what \(asker.agent) may still spend: \(error)"))
+            if case .refused(_, let message) = error { throw Problem(message) }
+            throw Problem("nobody can say what \(asker.agent) may still spend: \(error)")
         }
+        free.withLock { free in
+            if free.count > 10_000 { free = [:] }
+            free[asker.agent] = now + Self.freeMs
+        }
+        return nil
     }
 
-    /// Gives back what was not needed, and has the rest counted.
-    func settle(
-        _ reservation: Reservation, _ asker: ModelCall.Asker, _ used: (model: String, usage: ModelCall.Usage)?
-    ) {
-        guard used != nil || reservation.id != nil else { return }
-        let usage = used?.usage ?? ModelCall.Usage(promptTokens: 0, completionTokens: 0)
-        let report = JSONValue.object([
-            ("id", .string(UUID(random: Entropy.next(), Entropy.next()).text)), ("agent_id", .string(asker.agent)),
-            ("task_id", .optional(asker.task)), ("model", .optional(used?.model)),
-            ("prompt_tokens", .number(usage.promptTokens)), ("completion_tokens", .number(usage.completionTokens)),
-            ("reservation", .optional(reservation.id)),
-        ])
+    /// Reports the usage, which also releases the reservation.
+    func settle(_ reservation: String?, _ asker: ModelCall.Asker, _ used: (model: String, usage: ModelCall.Usage)?) {
+        guard used != nil || reservation != nil else { return }
+        let report: JSONValue = [
+            "id": .string(UUID(random: Entropy.next(), Entropy.next()).text), "agent_id": .string(asker.agent),
+            "task_id": .optional(asker.task), "model": .optional(used?.model),
+            "prompt_tokens": .number(used?.usage.promptTokens ?? 0),
+            "completion_tokens": .number(used?.usage.completionTokens ?? 0), "reservation": .optional(reservation),
+        ]
         let isKept = reports.withLock { reports in
             guard reports.count < Self.maximumReports else { return false }
             reports.append(report)
             return true
         }
-        if isKept {
-            hasWork.signal()
-        } else {
-            complain("what \(asker.agent) has asked is not counted: no node answers")
-        }
+        guard isKept else { return complain("what \(asker.agent) has asked is not counted: no node answers") }
+        hasWork.signal()
     }
 
     /// Tells the cluster, however long that takes.

@@ -96,9 +96,7 @@ final class GatewayServer: ClientHandler {
         let cache = head.header("hypha-cache", in: bytes).flatMap { Int(bytes.text($0)) } ?? 0
         if head.method == .get, path == "/v1/models" {
             let names = gateway.configuration.models.keys.sorted().filter { $0 != "*" }
-            let models = names.map {
-                JSONValue.members(["id": .string($0), "object": "model", "owned_by": "hypha"])
-            }
+            let models = names.map { JSONValue.members(["id": .string($0), "object": "model", "owned_by": "hypha"]) }
             return answer(200, JSONValue.members(["object": "list", "data": .array(models)]).encoded())
         }
         guard head.method == .post else { return refuse(405, "send a POST") }

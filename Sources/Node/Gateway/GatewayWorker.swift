@@ -62,16 +62,12 @@ final class GatewayWorker: Sendable {
         try socket.send(JSONValue.members(["type": "work", "max": .number(Self.room)]).encoded())
         while true {
             guard case .text(let bytes) = try socket.next(milliseconds: 10_000), let message = try? JSONValue(bytes)
-            else {
-                continue
-            }
+            else { continue }
             connected()
             switch message["type"]?.string {
             case "task":
                 if let task = message["data"] { BackgroundThread.start { self.perform(task) } }
-            case "embed":
-                let answer = embed(message)
-                try socket.send(answer.encoded())
+            case "embed": try socket.send(embed(message).encoded())
             case "drain": throw .brokenOff(node, reason: "the node leaves")
             default: break
             }
@@ -80,12 +76,11 @@ final class GatewayWorker: Sendable {
 
     /// Asks a model and waits for the whole answer.
     private func ask(_ path: String, _ body: JSONValue, _ asker: ModelCall.Asker) -> (status: Int, JSONValue) {
-        let found = Mutex<(Int, JSONValue)>((502, .null))
+        var found = (502, JSONValue.null)
         let sink = AnswerSink(
-            answer: { status, body in found.withLock { $0 = (status, (try? JSONValue(body)) ?? .null) } }, begin: {},
-            piece: { _ in }, end: { _ in })
+            answer: { found = ($0, (try? JSONValue($1)) ?? .null) }, begin: {}, piece: { _ in }, end: { _ in })
         ModelCall(gateway: gateway, path: path, body: body, asker: asker, sink: sink).perform()
-        return found.withLock { $0 }
+        return found
     }
 
     /// Does the task of an agent that is a model and a prompt.
@@ -101,15 +96,13 @@ final class GatewayWorker: Sendable {
             messages.append(["role": "system", "content": system])
         }
         messages.append(["role": "user", "content": .string(input.plain)])
-        var body: [(key: String, value: JSONValue)] = [
-            ("model", prompt["model"] ?? .null), ("messages", .array(messages)),
-        ]
-        if let temperature = prompt["temperature"] { body.append(("temperature", temperature)) }
-        if let most = prompt["max_tokens"] { body.append(("max_tokens", most)) }
+        let body = JSONValue.members([
+            "model": prompt["model"] ?? .null, "messages": .array(messages), "temperature": prompt["temperature"],
+            "max_tokens": prompt["max_tokens"],
+        ])
         let agent = task["agent_id"]?.string ?? name
-        let (status, answer) = ask(
-            "/chat/completions", .object(body),
-            ModelCall.Asker(agent: agent, task: id, attempt: task["attempt"]?.plain ?? ""))
+        let asker = ModelCall.Asker(agent: agent, task: id, attempt: task["attempt"]?.plain ?? "")
+        let (status, answer) = ask("/chat/completions", body, asker)
         if status == 200, let text = answer["choices"]?.elements?.first?["message"]?["content"] {
             return report("complete", task, [("result", text)])
         }
@@ -127,19 +120,21 @@ final class GatewayWorker: Sendable {
         }
     }
 
-    /// What texts mean, as vectors. The model is the one that the configuration calls `embeddings`.
+    /// The response to a node's request for vectors.
     private func embed(_ message: JSONValue) -> JSONValue {
-        var answer: [(key: String, value: JSONValue)] = [("type", "embedded"), ("id", message["id"] ?? .null)]
-        guard gateway.configuration.models["embeddings"] != nil else { return .object(answer) }
-        let body: JSONValue = [
-            "model": "embeddings", "input": message["texts"] ?? .array([]), "encoding_format": "float",
-        ]
+        let vectors = embeddings(of: message["texts"] ?? [])
+        return .members([
+            "type": "embedded", "id": message["id"] ?? .null, "vectors": vectors.map { .array($0) },
+            "unrelated": vectors == nil ? nil : .number("\(unrelated())"),
+        ])
+    }
+
+    /// The vectors from the model that the configuration calls `embeddings`; nil if there is none, or if it fails.
+    private func embeddings(of texts: JSONValue) -> [JSONValue]? {
+        guard gateway.configuration.models["embeddings"] != nil else { return nil }
+        let body: JSONValue = ["model": "embeddings", "input": texts, "encoding_format": "float"]
         let (status, found) = ask("/embeddings", body, ModelCall.Asker(agent: name))
-        if status == 200, let data = found["data"]?.elements {
-            answer.append(("vectors", .array(data.map { $0["embedding"] ?? .array([]) })))
-            answer.append(("unrelated", .number("\(unrelated())")))
-        }
-        return .object(answer)
+        return status == 200 ? found["data"]?.elements?.map { $0["embedding"] ?? [] } : nil
     }
 
     private static let strangers = [
@@ -152,12 +147,8 @@ final class GatewayWorker: Sendable {
     /// that, so scores are counted from there.
     private func unrelated() -> Double {
         if let known = alikeness.withLock({ $0 }) { return known }
-        let body: JSONValue = [
-            "model": "embeddings", "input": .array(Self.strangers.map { .string($0) }), "encoding_format": "float",
-        ]
-        let (status, found) = ask("/embeddings", body, ModelCall.Asker(agent: name))
-        let vectors = (found["data"]?.elements ?? []).map { ($0["embedding"]?.elements ?? []).compactMap(\.double) }
-        guard status == 200, vectors.count == Self.strangers.count else { return 0 }
+        let vectors = (embeddings(of: .texts(Self.strangers)) ?? []).map { ($0.elements ?? []).compactMap(\.double) }
+        guard vectors.count == Self.strangers.count else { return 0 }
         func product(_ a: [Double], _ b: [Double]) -> Double { zip(a, b).reduce(0) { $0 + $1.0 * $1.1 } }
         var cosines: [Double] = []
         for (at, one) in vectors.enumerated() {

@@ -73,7 +73,6 @@ final class KeptAnswers: Sendable {
         let value: JSONValue = [
             "stream": .bool(answer.isStream), "body": .string(String(decoding: answer.body, as: UTF8.self)),
         ]
-        _ = try? cluster.ask(
-            "PUT", address, ["value": value, "ttl_ms": .number(Self.taskMs)])
+        _ = try? cluster.ask("PUT", address, ["value": value, "ttl_ms": .number(Self.taskMs)])
     }
 }

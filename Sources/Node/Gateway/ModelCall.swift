@@ -72,9 +72,9 @@ struct ModelCall {
             sink.piece(known.body)
             return sink.end(true)
         }
-        let kept = Mutex<[UInt8]>([])
-        func keep(isStream: Bool) {
-            let answer = KeptAnswers.Answer(isStream: isStream, body: kept.withLock { $0 })
+        var pieces: [UInt8] = []
+        func keep(_ body: [UInt8], isStream: Bool) {
+            let answer = KeptAnswers.Answer(isStream: isStream, body: body)
             if asker.cacheSeconds > 0 { gateway.answers.keep(answer, to: question, forSeconds: asker.cacheSeconds) }
             gateway.answers.keepForTask(answer, to: question)
         }
@@ -82,16 +82,15 @@ struct ModelCall {
         call.sink = AnswerSink(
             answer: { status, body in
                 sink.answer(status, body)
-                kept.withLock { $0 = body }
-                if status == 200 { keep(isStream: false) }
+                if status == 200 { keep(body, isStream: false) }
             }, begin: sink.begin,
             piece: { piece in
                 sink.piece(piece)
-                kept.withLock { $0 += piece }
+                pieces += piece
             },
             end: { isWhole in
                 sink.end(isWhole)
-                if isWhole { keep(isStream: true) }
+                if isWhole { keep(pieces, isStream: true) }
             }, isCancelled: sink.isCancelled)
         call.ask()
     }
@@ -101,22 +100,17 @@ struct ModelCall {
         let routes = gateway.router.withLock { $0.routes(model, nowMs: WallClock.milliseconds()) }
         guard !routes.isEmpty else {
             let known = gateway.configuration.models.keys.sorted().joined(separator: ", ")
-            return sink.answer(
-                404,
-                Self.error(
-                    "there is no model \(model); this gateway has \(known)", type: "invalid_request_error",
-                    code: "model_not_found"))
+            let message = "there is no model \(model); this gateway has \(known)"
+            return sink.answer(404, Self.error(message, type: "invalid_request_error", code: "model_not_found"))
         }
         let expected = Usage(
             promptTokens: body.encoded().count / 4,
             completionTokens: (body["max_completion_tokens"]?.double ?? body["max_tokens"]?.double ?? 1_000)
                 .whole(in: Usage.range))
-        let reservation: GatewayAccounts.Reservation
-        switch gateway.accounts.reserve(asker, model: routes[0].model, expected) {
-        case .success(let made): reservation = made
-        case .failure(let refusal):
+        let reservation: String?
+        do { reservation = try gateway.accounts.reserve(asker, model: routes[0].model, expected) } catch {
             gateway.count("over_budget")
-            return sink.answer(429, Self.error(refusal.reason, type: "insufficient_quota", code: "insufficient_quota"))
+            return sink.answer(429, Self.error(error.reason, type: "insufficient_quota", code: "insufficient_quota"))
         }
         var used: (model: String, usage: Usage)?
         defer { gateway.accounts.settle(reservation, asker, used) }
@@ -169,10 +163,7 @@ struct ModelCall {
         _ provider: GatewayConfiguration.Provider, _ model: String, _ count: (Usage) -> Void
     ) -> Attempt {
         let isTranslated = provider.kind == .anthropic
-        guard !isTranslated || path == "/chat/completions" else {
-            return .next(status: 404, "has no \(path)")
-        }
-        let timeoutMs = gateway.configuration.timeoutMs
+        guard !isTranslated || path == "/chat/completions" else { return .next(status: 404, "has no \(path)") }
         var answer = Answer(
             isTranslated: isTranslated, isStream: isStream,
             wantsUsage: body["stream_options"]?["include_usage"] == .bool(true), sink: sink)
@@ -182,20 +173,18 @@ struct ModelCall {
                 ? "x-api-key: \(provider.key)\r\nanthropic-version: \(Anthropic.version)\r\n"
                 : provider.key.isEmpty ? "" : "Authorization: Bearer \(provider.key)\r\n",
             body: (isTranslated ? Anthropic.request(body, model: model) : Self.request(body, model: model)).encoded(),
-            timeoutMs: timeoutMs, isCancelled: sink.isCancelled)
+            timeoutMs: gateway.configuration.timeoutMs, isCancelled: sink.isCancelled)
         do throws(UpstreamFailure) {
             try request.send(begin: { answer.begin($0, $1) }, take: { answer.take($0) })
             try answer.finish()
         } catch {
-            if answer.hasBegun || error == .cancelled {
-                // What was said counts, whoever went away.
-                count(answer.usage ?? estimate(answer.bytes))
-                guard error != .cancelled else { return .done }
-                gateway.count("broken_streams")
-                answer.breakOff("\(provider.name) \(error.text)")
-                return .done
-            }
-            return .retry(status: 502, error.text, afterMs: nil)
+            guard answer.hasBegun || error == .cancelled else { return .retry(status: 502, error.text, afterMs: nil) }
+            // The tokens so far count, whichever side has disconnected.
+            count(answer.usage ?? estimate(answer.bytes))
+            guard error != .cancelled else { return .done }
+            gateway.count("broken_streams")
+            answer.breakOff("\(provider.name) \(error.text)")
+            return .done
         }
         switch answer.status {
         case 200..<300:
@@ -242,13 +231,9 @@ struct ModelCall {
         var hasBegun = false
         /// Bytes that came of a stream.
         var bytes = 0
-        private var events = ServerEvents()
-        private var isWhole = false
-        private var translation = Anthropic.Stream(createdS: Int(WallClock.milliseconds() / 1_000))
-
-        init(isTranslated: Bool, isStream: Bool, wantsUsage: Bool, sink: AnswerSink) {
-            (self.isTranslated, self.isStream, self.wantsUsage, self.sink) = (isTranslated, isStream, wantsUsage, sink)
-        }
+        var events = ServerEvents()
+        var isWhole = false
+        var translation = Anthropic.Stream(createdS: Int(WallClock.milliseconds() / 1_000))
 
         private var isPassedOn: Bool { isStream && status == 200 }
 
@@ -309,19 +294,15 @@ struct ModelCall {
         mutating func finish() throws(UpstreamFailure) {
             if isPassedOn {
                 guard isWhole else { throw .brokenOff("the stream has no end") }
-                if !hasBegun { sink.begin() }
-                hasBegun = true
-                sink.piece(Array("data: [DONE]\n\n".utf8))
+                send(ArraySlice("[DONE]".utf8))
                 return sink.end(true)
             }
             guard status == 200 else { return }
-            let value = try? JSONValue(body)
-            guard let value else { throw .brokenOff("the answer is no JSON") }
+            guard let value = try? JSONValue(body) else { throw .brokenOff("the answer is no JSON") }
             if isTranslated {
                 body = Anthropic.answer(value, createdS: Int(WallClock.milliseconds() / 1_000)).encoded()
             }
-            let found = value["usage"]
-            usage = ModelCall.usage(found)
+            usage = ModelCall.usage(value["usage"])
             hasBegun = true
             sink.answer(200, body)
         }

@@ -18,7 +18,7 @@ package final class ModelGateway: Sendable {
         router = Mutex(ModelRouter(configuration))
     }
 
-    func count(_ name: String, _ by: Int = 1) { counters.withLock { $0[name, default: 0] += by } }
+    func count(_ name: String) { counters.withLock { $0[name, default: 0] += 1 } }
 
     /// Serves clients and the cluster until the process ends. An empty `name` selects the default.
     package static func serve(

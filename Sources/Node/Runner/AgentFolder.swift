@@ -8,12 +8,6 @@ struct AgentFolder {
         case agent(AgentProgram)
         case workflow(name: String, definition: [UInt8])
         case problem(String)
-    }
-
-    enum Change: Equatable {
-        case added(Entry)
-        /// Another version of the file.
-        case replaced(Entry)
         case removed
     }
 
@@ -31,8 +25,8 @@ struct AgentFolder {
 
     init(_ path: String) { self.path = path.hasSuffix("/") && path.count > 1 ? String(path.dropLast()) : path }
 
-    /// Looks at the folder. Files whose names begin with a dot or an underscore are no agents.
-    mutating func look() throws(Problem) -> [(file: String, change: Change)] {
+    /// Returns the files that have changed. Files whose names begin with a dot or an underscore are no agents.
+    mutating func look() throws(Problem) -> [(file: String, entry: Entry)] {
         guard let directory = opendir(path) else { throw Problem("\(path): \(systemMessage(errno))") }
         defer { closedir(directory) }
         var found: [String: Version] = [:]
@@ -48,11 +42,9 @@ struct AgentFolder {
                 seconds: status.st_mtim.tv_sec, nanoseconds: status.st_mtim.tv_nsec, size: Int(status.st_size),
                 inode: UInt64(status.st_ino), mode: status.st_mode)
         }
-        var changes: [(file: String, change: Change)] = []
-        for name in known.keys.sorted() where found[name] == nil { changes.append((name, .removed)) }
+        var changes = known.keys.sorted().filter { found[$0] == nil }.map { (file: $0, entry: Entry.removed) }
         for (name, version) in found.sorted(by: { $0.key < $1.key }) where known[name] != version {
-            let entry = read(name, isExecutable: version.mode & 0o111 != 0)
-            changes.append((name, known[name] == nil ? .added(entry) : .replaced(entry)))
+            changes.append((name, read(name, isExecutable: version.mode & 0o111 != 0)))
         }
         known = found
         return changes
@@ -80,5 +72,4 @@ struct AgentFolder {
             return .problem("\(path): \(error)")
         }
     }
-
 }

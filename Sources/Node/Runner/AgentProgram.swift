@@ -84,7 +84,6 @@ enum TaskOutcome: Equatable, Sendable {
     static func value(_ output: [UInt8]) -> JSONValue {
         var text = output[...]
         while let last = text.last, [10, 13, 32].contains(last) { text.removeLast() }
-        if let value = try? JSONValue(Array(text)) { return value }
-        return .string(String(decoding: text, as: UTF8.self))
+        return (try? JSONValue(Array(text))) ?? .string(String(decoding: text, as: UTF8.self))
     }
 }

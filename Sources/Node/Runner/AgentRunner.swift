@@ -31,7 +31,6 @@ final class AgentRunner: Sendable {
         var description = ""
         /// The program is there.
         var isReady = false
-        var starts = 0
         var token: (text: String, until: UInt64)?
     }
 
@@ -125,9 +124,7 @@ final class AgentRunner: Sendable {
             }
             // Short, so that a change is told soon; the pings cost nothing.
             guard case .text(let bytes) = try socket.next(milliseconds: 1_000), let message = try? JSONValue(bytes)
-            else {
-                continue
-            }
+            else { continue }
             connected()
             switch message["type"]?.string {
             case "task": if let task = message["data"] { begin(task) }
@@ -179,8 +176,7 @@ final class AgentRunner: Sendable {
             defer { lines.flush() }
             return TaskProcess.run(
                 command, in: around.directory, environment: environment(id, attempt: task["attempt"]?.plain ?? ""),
-                task: task,
-                timeoutMs: program.timeoutMs, started: { pid in state.withLock { $0.tasks[id] = pid } },
+                task: task, timeoutMs: program.timeoutMs, started: { pid in state.withLock { $0.tasks[id] = pid } },
                 log: { lines.add($0) })
         case .serve, .python: return ask("execute", task)
         case .mcp:
@@ -196,7 +192,7 @@ final class AgentRunner: Sendable {
             let arguments: JSONValue = if case .object = input { input } else { ["input": input] }
             let name = String(tool.dropFirst(program.name.count + 1))
             return ask("tools/call", ["name": .string(name), "arguments": arguments])
-        case .remote(let url): return RemoteAgent(url).perform(task, timeoutMs: program.timeoutMs)
+        case .remote(let url): return RemoteAgent(url: url).perform(task, timeoutMs: program.timeoutMs)
         }
     }
 
@@ -222,9 +218,10 @@ final class AgentRunner: Sendable {
 
     /// Answers at whichever node takes the answer.
     private func answer(_ id: String, _ task: JSONValue, _ outcome: TaskOutcome) {
+        let token = task["token"] ?? .null
         switch outcome {
         case .result(let value):
-            let error = say(id, "complete", [("token", task["token"] ?? .null), ("result", value)])
+            let error = say(id, "complete", [("token", token), ("result", value)])
             // Without a report the task would wait for its timeout.
             if case .refused(let status, let message)? = error, [400, 413, 422].contains(status) {
                 answer(id, task, .failure("the node refuses the result: \(message)", retry: false))
@@ -232,14 +229,13 @@ final class AgentRunner: Sendable {
         case .failure(let reason, let retry, let afterMs):
             log("\(id): \(reason)")
             var members: [(key: String, value: JSONValue)] = [
-                ("token", task["token"] ?? .null), ("reason", .string(String(reason.prefix(1_000)))),
-                ("retry", .bool(retry)),
+                ("token", token), ("reason", .string(String(reason.prefix(1_000)))), ("retry", .bool(retry)),
             ]
             if let afterMs { members.append(("retry_after_ms", .number(afterMs))) }
             say(id, "fail", members)
         case .lost(let reason):
             log("\(id): \(reason); somebody else does it")
-            say(id, "fail", [("token", task["token"] ?? .null), ("reason", .string(reason)), ("lost", .bool(true))])
+            say(id, "fail", [("token", token), ("reason", .string(reason)), ("lost", .bool(true))])
         }
     }
 
@@ -248,12 +244,10 @@ final class AgentRunner: Sendable {
     private func say(_ task: String, _ verb: String, _ members: [(key: String, value: JSONValue)]) -> ClientError? {
         // The node that is asked may not have read yet that this agent was given the task.
         var pausesMs: ArraySlice<Int32> = [100, 400, 1_500]
+        let body = JSONValue.object([("agent_id", .string(program.name))] + members)
         while true {
             do throws(ClientError) {
-                try around.cluster.ask(
-                    "POST", "/api/tasks/\(part(task))/\(verb)",
-                    .object([("agent_id", .string(program.name))] + members),
-                    as: program.name)
+                try around.cluster.ask("POST", "/api/tasks/\(part(task))/\(verb)", body, as: program.name)
                 return nil
             } catch {
                 guard case .refused(409, _) = error, let pauseMs = pausesMs.popFirst() else {
@@ -314,6 +308,7 @@ final class AgentRunner: Sendable {
 
     /// Starts the program, and again when it has ended, after a pause that doubles.
     private func keepRunning() {
+        var starts = 0
         while !isDone {
             let began = MonotonicClock.now()
             let ended = Semaphore()
@@ -332,11 +327,8 @@ final class AgentRunner: Sendable {
                 try? introduce(problem: "\(error)")
                 state.withLock { $0.process }?.stop()
             }
-            let starts = state.withLock { state in
-                (state.isReady, state.process) = (false, nil)
-                state.starts = MonotonicClock.now() - began > 60_000_000 ? 1 : state.starts + 1
-                return state.starts
-            }
+            state.withLock { ($0.isReady, $0.process) = (false, nil) }
+            starts = MonotonicClock.now() - began > 60_000_000 ? 1 : starts + 1
             let pause = Deadline(milliseconds: min(1_000 << min(starts - 1, 5), Self.longestPauseMs))
             while pause.remainingMs > 0, !isDone { poll(nil, 0, 50) }
         }
@@ -367,10 +359,8 @@ final class AgentRunner: Sendable {
     /// The first words with an MCP server (specification 2025-06-18, "Lifecycle"), and its tools.
     private func greet(_ process: ServingProcess) throws(Problem) {
         let me: JSONValue = ["name": "hypha", "version": "1"]
-        _ = try process.ask(
-            "initialize",
-            ["protocolVersion": "2025-06-18", "capabilities": [:], "clientInfo": me],
-            timeoutMs: 30_000)
+        let hello: JSONValue = ["protocolVersion": "2025-06-18", "capabilities": [:], "clientInfo": me]
+        _ = try process.ask("initialize", hello, timeoutMs: 30_000)
         process.tell("notifications/initialized", .object([]))
         let tools = try process.ask("tools/list", .object([]), timeoutMs: 30_000)["result"]?["tools"]?.elements ?? []
         state.withLock { state in

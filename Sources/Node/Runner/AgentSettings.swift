@@ -133,8 +133,7 @@ struct AgentCardFile: JSONRecord {
     private static let descriptiveFields: Set = [
         "name", "version", "provider", "iconUrl", "documentationUrl", "protocolVersion", "preferredTransport",
         "additionalInterfaces", "capabilities", "defaultInputModes", "defaultOutputModes", "security",
-        "securitySchemes",
-        "securityRequirements", "signatures", "supportsAuthenticatedExtendedCard",
+        "securitySchemes", "securityRequirements", "signatures", "supportsAuthenticatedExtendedCard",
     ]
 
     private static func partOfCard<Part: JSONRecord>() -> JSONType<Part> {

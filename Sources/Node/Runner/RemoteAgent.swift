@@ -5,9 +5,7 @@ import Transport
 /// An agent elsewhere that speaks A2A: each task is one message, and its answer the result (A2A specification 0.3 and 1.0, section
 /// "SendMessage").
 struct RemoteAgent {
-    private let url: String
-
-    init(_ url: String) { self.url = url }
+    let url: String
 
     func perform(_ task: JSONValue, timeoutMs: Int) -> TaskOutcome {
         guard let (node, path) = NodeURL.split(url) else {

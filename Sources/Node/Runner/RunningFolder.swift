@@ -8,19 +8,16 @@ package struct RunningFolder {
     private var folder: AgentFolder
     private let around: AgentRunner.Surroundings
     private var runners: [String: AgentRunner] = [:]
-    private let library: String
     /// The gateway to models that the folder asks for.
     private var gateway: ChildProcess?
 
     /// `gatewayURL` is empty if the agents use no gateway, or the one that the folder configures.
     package init(_ path: String, nodes: [NodeURL], gatewayURL: String) throws(Problem) {
         // Agents have it as their working directory, and programs are found by it.
-        guard let absolute = realpath(path, nil) else {
-            throw Problem("\(path): \(systemMessage(errno))")
-        }
+        guard let absolute = realpath(path, nil) else { throw Problem("\(path): \(systemMessage(errno))") }
         defer { free(absolute) }
         folder = AgentFolder(String(cString: absolute))
-        library = try Self.unpackLibrary()
+        let library = try Self.unpackLibrary()
         var (url, secret) = (gatewayURL, nil as String?)
         if url.isEmpty, access("\(folder.path)/llm.json", R_OK) == 0 {
             let (address, drawn) = ("127.0.0.1:4000", UUID(random: Entropy.next(), Entropy.next()).text)
@@ -55,11 +52,11 @@ package struct RunningFolder {
     package mutating func run() throws(Problem) -> Int32 {
         let stop = StopSignals()
         defer {
-            unlink("\(library)/hypha.py")
-            rmdir(library)
+            unlink("\(around.library)/hypha.py")
+            rmdir(around.library)
         }
         while true {
-            for (file, change) in try folder.look() { follow(file, change) }
+            for (file, entry) in try folder.look() { follow(file, entry) }
             gateway?.readLines { around.log("llm", String(decoding: $0, as: UTF8.self)) }
             if gateway?.reap() ?? false { around.log("llm", gateway?.end?.description ?? "") }
             if stop.wait(milliseconds: 300) { break }
@@ -70,24 +67,20 @@ package struct RunningFolder {
         return 0
     }
 
-    private mutating func follow(_ file: String, _ change: AgentFolder.Change) {
+    private mutating func follow(_ file: String, _ entry: AgentFolder.Entry) {
         // The new version takes new tasks; the old one ends with those that it has.
         runners.removeValue(forKey: file)?.retire()
-        switch change {
+        switch entry {
         case .removed: around.log(file, "is gone")
-        case .added(let entry), .replaced(let entry):
-            switch entry {
-            case .problem(let text): around.log(file, text)
-            case .workflow(let name, let definition): put(name, definition)
-            case .agent(let program):
-                if let other = runners.values.first(where: { $0.program.name == program.name }) {
-                    return around.log(
-                        file, "\(other.program.path) is an agent of this name already; rename one of them")
-                }
-                let runner = AgentRunner(program, around)
-                runners[file] = runner
-                runner.start()
+        case .problem(let text): around.log(file, text)
+        case .workflow(let name, let definition): put(name, definition)
+        case .agent(let program):
+            if let other = runners.values.first(where: { $0.program.name == program.name }) {
+                return around.log(file, "\(other.program.path) is an agent of this name already; rename one of them")
             }
+            let runner = AgentRunner(program, around)
+            runners[file] = runner
+            runner.start()
         }
     }
 

@@ -29,7 +29,6 @@ final class ServingProcess: Sendable {
         var end: String?
     }
 
-    /// The longest line.
     private static let maximumLine = 16 << 20
 
     let pid: pid_t

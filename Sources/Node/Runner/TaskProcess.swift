@@ -60,5 +60,4 @@ enum TaskProcess {
         case let end: return .failure("it \(end.description)")
         }
     }
-
 }

@@ -26,7 +26,7 @@ extension A2A {
 
     package static let exchanges = [
         ExchangeRoute(Operation(.get, "/a2a", "The cards of all agents", tag: tag, output: Cards.self)) { call, _ in
-            cards(call, version: call.version)
+            Exchange(call.agent, cards(call))
         },
         ExchangeRoute(
             RemoteCall.operation(
@@ -48,6 +48,6 @@ extension A2A {
         _ path: String, _ summary: String, _ input: (some JSONRecord).Type, _ statuses: KeyValuePairs<Int, String> = [:]
     ) -> ExchangeRoute {
         let operation = Operation(.get, path, summary, tag: tag, statuses: statuses, input: input, output: Card.self)
-        return ExchangeRoute(operation, headers: headers) { card(of: $1.path["agent_id"], $0, version: $0.version) }
+        return ExchangeRoute(operation, headers: headers) { Exchange($0.agent, card(of: $1.path["agent_id"], $0)) }
     }
 }

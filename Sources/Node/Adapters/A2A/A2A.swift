@@ -35,53 +35,44 @@ package struct A2A: Service {
     // MARK: - Cards
 
     /// Answers `GET /a2a` with the cards of all agents.
-    static func cards(_ call: AdapterCall, version: String) -> Exchange {
-        Exchange(
-            call.agent,
-            .ask(.get("/api/agents?limit=1000")) { answer in
-                guard answer.isGood else { return .end(answer.body, status: answer.status) }
-                let agents = answer.body.elements ?? []
-                return .ask(.get("/api/capabilities?limit=1000")) { answer in
-                    let cluster = card(of: answer.body.elements ?? [], call, version)
-                    return .end(["agents": .array([cluster] + agents.map { card($0, call, version) })])
-                }
-            })
+    static func cards(_ call: AdapterCall) -> ExchangeStep {
+        .ask(.get("/api/agents?limit=1000")) { answer in
+            guard answer.isGood else { return .end(answer.body, status: answer.status) }
+            let agents = answer.body.elements ?? []
+            return clusterCard(call) { .end(["agents": .array([$0] + agents.map { card($0, call) })]) }
+        }
     }
 
     /// Answers `GET …/.well-known/agent-card.json`, of an agent or of the cluster.
-    static func card(of agent: String?, _ call: AdapterCall, version: String) -> Exchange {
-        guard let agent else {
-            return Exchange(
-                call.agent,
-                .ask(.get("/api/capabilities?limit=1000")) { answer in
-                    .end(card(of: answer.body.elements ?? [], call, version))
-                })
+    static func card(of agent: String?, _ call: AdapterCall) -> ExchangeStep {
+        guard let agent else { return clusterCard(call) { .end($0) } }
+        return .ask(.get("/api/agents/\(agent)")) { answer in
+            answer.isGood ? .end(card(answer.body, call)) : .end(answer.body, status: answer.status)
         }
-        return Exchange(
-            call.agent,
-            .ask(.get("/api/agents/\(agent)")) { answer in
-                answer.isGood ? .end(card(answer.body, call, version)) : .end(answer.body, status: answer.status)
-            })
     }
 
-    /// The card of the cluster, which can do what its agents can.
-    private static func card(of capabilities: [JSONValue], _ call: AdapterCall, _ version: String) -> JSONValue {
-        let skills = capabilities.filter { $0["agents"]?.elements?.isEmpty == false }
-        let about =
-            "A cluster of agents: a message goes to whoever can do it. Name the skill in `metadata.skill` if it needs one."
-        return card("hypha", about, skills, "\(call.base)/a2a", call, version)
+    /// The cluster has the skills of all its agents.
+    private static func clusterCard(_ call: AdapterCall, then: @escaping @Sendable (JSONValue) -> ExchangeStep)
+        -> ExchangeStep
+    {
+        .ask(.get("/api/capabilities?limit=1000")) { answer in
+            let skills = (answer.body.elements ?? []).filter { $0["agents"]?.elements?.isEmpty == false }
+            let about =
+                "A cluster of agents: a message goes to whoever can do it. Name the skill in `metadata.skill` if it needs one."
+            return then(card("hypha", about, skills, "\(call.base)/a2a", call))
+        }
     }
 
-    private static func card(_ agent: JSONValue, _ call: AdapterCall, _ version: String) -> JSONValue {
+    private static func card(_ agent: JSONValue, _ call: AdapterCall) -> JSONValue {
         let name = agent["agent_id"]?.plain ?? ""
         let about = agent["description"]?.string ?? agent["metadata"]?["description"]?.string ?? "The agent \(name)"
         let url = "\(call.base)/a2a/\(name.percentEncoded)"
-        return card(name, about, agent["capabilities"]?.elements ?? [], url, call, version)
+        return card(name, about, agent["capabilities"]?.elements ?? [], url, call)
     }
 
     /// A card that clients of both generations can read.
     private static func card(
-        _ name: String, _ about: String, _ skills: [JSONValue], _ url: String, _ call: AdapterCall, _ version: String
+        _ name: String, _ about: String, _ skills: [JSONValue], _ url: String, _ call: AdapterCall
     ) -> JSONValue {
         var seen: Set<String> = []
         let shown = skills.compactMap { skill -> JSONValue? in
@@ -90,16 +81,13 @@ package struct A2A: Service {
             let about = skill["description"]?.string ?? id
             return ["id": .string(id), "name": .string(id), "description": .string(about), "tags": [.string(id)]]
         }
-        let binding: JSONValue = [
-            "url": .string(url), "protocolBinding": "JSONRPC", "protocolVersion": "1.0",
-        ]
+        let binding: JSONValue = ["url": .string(url), "protocolBinding": "JSONRPC", "protocolVersion": "1.0"]
         let scheme: JSONValue = ["type": "http", "scheme": "bearer", "httpAuthSecurityScheme": ["scheme": "bearer"]]
         let types: JSONValue = ["text/plain", "application/json"]
         return .members([
-            "name": .string(name), "description": .string(about), "version": .string(version),
+            "name": .string(name), "description": .string(about), "version": .string(call.version),
             "supportedInterfaces": [binding], "url": .string(url), "preferredTransport": "JSONRPC",
-            "protocolVersion": "0.3.0",
-            "capabilities": ["streaming": .bool(true), "pushNotifications": .bool(false)],
+            "protocolVersion": "0.3.0", "capabilities": ["streaming": .bool(true), "pushNotifications": .bool(false)],
             "defaultInputModes": types, "defaultOutputModes": types, "skills": .array(shown),
             "securitySchemes": call.base.hasPrefix("https:") ? ["bearer": scheme] : nil,
         ])

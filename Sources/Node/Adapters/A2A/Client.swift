@@ -24,8 +24,10 @@ extension A2A {
             .end(RemoteCall.error(request.id, code, message))
         }
 
-        private func refuse(_ answer: APIResponse) -> ExchangeStep {
+        /// `conflict` is the error code for status 409.
+        private func refuse(_ answer: APIResponse, conflict: Int = -32_603) -> ExchangeStep {
             switch answer.status {
+            case 409: refuse(conflict, answer.message)
             case 404: refuse(-32_001, answer.message)
             case 400, 413, 422: refuse(-32_602, answer.message)
             default: refuse(-32_603, answer.message)
@@ -33,22 +35,19 @@ extension A2A {
         }
 
         func answer() -> ExchangeStep {
+            let id = params["id"]?.string ?? ""
             switch request.method {
             case "SendMessage", "message/send": return send(isStream: false)
             case "SendStreamingMessage", "message/stream": return send(isStream: true)
-            case "GetTask", "tasks/get":
-                return find(params["id"]?.string ?? "") { answer in .end(request.result(Self.shown(answer, dialect))) }
+            case "GetTask", "tasks/get": return find(id) { .end(request.result(shown($0))) }
             case "ListTasks": return list()
-            case "CancelTask", "tasks/cancel": return cancel(params["id"]?.string ?? "")
-            case "SubscribeToTask", "tasks/resubscribe":
-                return find(params["id"]?.string ?? "") { answer in stream(answer) }
+            case "CancelTask", "tasks/cancel": return cancel(id)
+            case "SubscribeToTask", "tasks/resubscribe": return find(id, then: stream)
             case "GetExtendedAgentCard", "agent/getAuthenticatedExtendedCard":
                 return refuse(-32_007, "the card at .well-known/agent-card.json has everything")
-            default:
-                guard !request.method.lowercased().contains("pushnotification") else {
-                    return refuse(-32_003, "push notifications are not sent; follow the task with a stream")
-                }
-                return refuse(-32_601, "\(request.method.prefix(64)): there is no such method here")
+            case let method where method.lowercased().contains("pushnotification"):
+                return refuse(-32_003, "push notifications are not sent; follow the task with a stream")
+            default: return refuse(-32_601, "\(request.method.prefix(64)): there is no such method here")
             }
         }
 
@@ -60,8 +59,8 @@ extension A2A {
             }
         }
 
-        private static func shown(_ answer: APIResponse, _ dialect: Dialect) -> JSONValue {
-            dialect.task(answer.body["task"] ?? .null, output: joined(output(answer)))
+        private func shown(_ answer: APIResponse) -> JSONValue {
+            dialect.task(answer.body["task"] ?? .null, output: Self.joined(Self.output(answer)))
         }
 
         /// Texts that follow each other are one.
@@ -92,9 +91,7 @@ extension A2A {
         private func cancel(_ id: String) -> ExchangeStep {
             find(id) { _ in
                 .ask(.delete("/api/tasks/\(id)")) { answer in
-                    guard answer.isGood else {
-                        return answer.status == 409 ? refuse(-32_002, answer.message) : refuse(answer)
-                    }
+                    guard answer.isGood else { return refuse(answer, conflict: -32_002) }
                     return .end(request.result(dialect.task(answer.body, output: [])))
                 }
             }
@@ -129,10 +126,7 @@ extension A2A {
             if let id = message["taskId"]?.string, !id.isEmpty {
                 let told: JSONValue = data.map { ["data": $0] } ?? ["text": .string(text)]
                 return .ask(.post("/api/tasks/\(id)/input", told)) { answer in
-                    guard answer.isGood else {
-                        return answer.status == 409 ? refuse(-32_004, answer.message) : refuse(answer)
-                    }
-                    return go(on: id, isStream: isStream)
+                    answer.isGood ? go(on: id, isStream: isStream) : refuse(answer, conflict: -32_004)
                 }
             }
             let context = message["contextId"]?.string.flatMap { $0.isEmpty ? nil : $0 }
@@ -150,7 +144,7 @@ extension A2A {
 
         /// Answers a message with what becomes of its task.
         private func go(on id: String, isStream: Bool) -> ExchangeStep {
-            guard !isStream else { return find(id) { answer in stream(answer) } }
+            guard !isStream else { return find(id, then: stream) }
             let settings = params["configuration"]
             let isPatient = settings?["returnImmediately"] != .bool(true) && settings?["blocking"] != .bool(false)
             return wait(for: id, nowMs: isPatient ? atMs : atMs + Self.patienceMs)
@@ -163,7 +157,7 @@ extension A2A {
                 guard left == 0 || Dialect.State(answer.body).isResting else {
                     return wait(for: id, nowMs: answer.atMs)
                 }
-                return find(id) { answer in .end(request.result(dialect.first(Self.shown(answer, dialect)))) }
+                return find(id) { answer in .end(request.result(dialect.first(shown(answer)))) }
             }
         }
 
@@ -172,7 +166,7 @@ extension A2A {
         /// Shows a task as it is, and what happens to it until it is over or waits for an answer.
         private func stream(_ answer: APIResponse) -> ExchangeStep {
             let task = answer.body["task"] ?? .null
-            let first = request.result(dialect.first(Self.shown(answer, dialect)))
+            let first = request.result(dialect.first(shown(answer)))
             let (state, cursor) = (Dialect.State(task), answer.body["cursor"]?.string)
             guard !state.isResting else { return .end(first) }
             return .send(first) { follow(task["id"]?.string ?? "", cursor, state, said: Self.output(answer)) }
@@ -200,6 +194,5 @@ extension A2A {
                 return .send(each: messages[...]) { follow(id, answer.body["cursor"]?.string, new, said: all) }
             }
         }
-
     }
 }

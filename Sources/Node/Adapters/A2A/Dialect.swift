@@ -105,20 +105,18 @@ struct Dialect: Sendable {
             "task",
             [
                 "id": task["id"], "contextId": Self.context(task), "status": status(task),
-                "artifacts": .array(artifacts),
-                "history": [first],
+                "artifacts": .array(artifacts), "history": [first],
             ])
     }
 
     // MARK: - Updates
 
     func update(_ task: JSONValue) -> JSONValue {
-        let state = State(task)
         let update = marked(
             "status-update",
             [
                 "taskId": task["id"], "contextId": Self.context(task), "status": status(task),
-                "final": isOld ? .bool(state.isResting) : nil,
+                "final": isOld ? .bool(State(task).isResting) : nil,
             ])
         return isOld ? update : ["statusUpdate": update]
     }

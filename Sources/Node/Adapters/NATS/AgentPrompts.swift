@@ -41,8 +41,7 @@ enum AgentPrompts {
 
     private static func service(_ agent: JSONValue, _ verb: String) -> JSONValue {
         let name = agent["agent_id"]?.plain ?? ""
-        let skills = (agent["capabilities"]?.elements ?? []).map(\.skillName).joined(
-            separator: ",")
+        let skills = (agent["capabilities"]?.elements ?? []).map(\.skillName).joined(separator: ",")
         let metadata: JSONValue = [
             "agent": "hypha", "owner": "cluster", "session": .string(segment(name)), "protocol_version": "0.3",
             "skills": .string(skills),

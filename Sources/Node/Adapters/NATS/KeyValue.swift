@@ -21,17 +21,17 @@ enum KeyValue {
             return .end(noStreams(type))
         }
         let name = String(bucket)
-        let behind = words.firstIndex { $0.hasPrefix("KV_") }.map { words[($0 + 1)...].first } ?? nil
+        let consumer = words.drop { !$0.hasPrefix("KV_") }.dropFirst().first
         switch verb {
         case "STREAM.CREATE", "STREAM.UPDATE", "STREAM.INFO": return info(name, type)
         case "STREAM.DELETE": return delete(name, type)
         case "STREAM.MSG.GET": return read(request, name)
         case "CONSUMER.CREATE", "CONSUMER.DURABLE.CREATE":
-            let watch = KeyWatch(name, name: behind, config: request.value["config"] ?? [:])
+            let watch = KeyWatch(name, name: consumer, config: request.value["config"] ?? [:])
             // Consumers that are asked for messages would need a backlog of their own.
             guard watch.config["deliver_subject"] != nil else { return .end(noStreams(type)) }
             return watch.begin(type)
-        case "CONSUMER.INFO": return KeyWatch(name, named: behind ?? "").describe(type) { _ in nil }
+        case "CONSUMER.INFO": return KeyWatch(name, named: consumer ?? "").describe(type) { _ in nil }
         case "CONSUMER.DELETE": return .end(["type": .string(type), "success": .bool(true)])
         default: return .end(noStreams(type))
         }
@@ -63,11 +63,9 @@ enum KeyValue {
             let config: JSONValue = [
                 "name": .string("KV_\(bucket)"), "subjects": [.string("$KV.\(bucket).>")], "retention": "limits",
                 "max_consumers": .number("-1"), "max_msgs": .number("-1"), "max_bytes": .number("-1"),
-                "max_age": .number(0),
-                "max_msgs_per_subject": .number(1), "max_msg_size": .number("-1"), "discard": "new",
-                "storage": "memory",
-                "num_replicas": .number(1), "duplicate_window": .number(120_000_000_000),
-                "allow_rollup_hdrs": .bool(true),
+                "max_age": .number(0), "max_msgs_per_subject": .number(1), "max_msg_size": .number("-1"),
+                "discard": "new", "storage": "memory", "num_replicas": .number(1),
+                "duplicate_window": .number(120_000_000_000), "allow_rollup_hdrs": .bool(true),
                 "deny_delete": .bool(true), "allow_direct": .bool(false),
             ]
             let state: JSONValue = [

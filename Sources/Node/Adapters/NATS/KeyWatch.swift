@@ -58,9 +58,7 @@ struct KeyWatch {
 
     private func keys(
         _ found: [String] = [], cursor: String? = nil, then: @escaping @Sendable ([String]) -> ExchangeStep
-    )
-        -> ExchangeStep
-    {
+    ) -> ExchangeStep {
         .ask(.get(URLText("/api/context/\(bucket)?values=false&limit=1000").adding("cursor", cursor))) { answer in
             let names = (answer.body.elements ?? []).compactMap { $0["key"]?.string }
             let all = found + names.filter { pattern.matches(Array($0.utf8).span.bytes) }
@@ -89,7 +87,7 @@ struct KeyWatch {
                 guard waitedMs < Self.patienceMs else { return .silence }
                 return .pause(milliseconds: Self.lookMs) { send(keys, waitedMs: waitedMs + Self.lookMs) }
             }
-            return send(keys[...], Progress(), then: follow)
+            return send(keys[...], Progress())
         }
     }
 
@@ -102,7 +100,7 @@ struct KeyWatch {
             if let event {
                 let key = (try? JSONValue(event))?["key"]?.string ?? ""
                 guard pattern.matches(Array(key.utf8).span.bytes) else { return follow(progress) }
-                return send([key], progress, then: follow)
+                return send([key], progress)
             }
             return .isHeard(inbox) { isHeard in
                 guard isHeard else { return .silence }
@@ -115,18 +113,16 @@ struct KeyWatch {
         }
     }
 
-    /// Sends keys as they are now; `delta` says how many are still to come.
-    private func send(
-        _ keys: ArraySlice<String>, _ progress: Progress, then: @escaping @Sendable (Progress) -> ExchangeStep
-    ) -> ExchangeStep {
-        guard let key = keys.first else { return then(progress) }
+    /// Sends the current values of keys, and then follows the changes.
+    private func send(_ keys: ArraySlice<String>, _ progress: Progress) -> ExchangeStep {
+        guard let key = keys.first else { return follow(progress) }
         return .ask(.get("/api/context/\(bucket)/\(key)")) { answer in
             let isGone = answer.status == 404
             let revision = isGone ? progress.revision + 1 : KeyValue.revision(answer.tag)
             var progress = progress
             // Two changes that follow each other may be read at once.
             guard progress.known.updateValue(isGone ? 0 : revision, forKey: key) != (isGone ? 0 : revision) else {
-                return send(keys.dropFirst(), progress, then: then)
+                return send(keys.dropFirst(), progress)
             }
             (progress.count, progress.revision) = (progress.count + 1, revision)
             // The consumer's name, one delivery, both sequences, the time in nanoseconds, and what waits.
@@ -138,7 +134,7 @@ struct KeyWatch {
                 subject: inbox, reply: reply, shown: "$KV.\(bucket).\(key)",
                 headers: isGone ? "NATS/1.0\r\nKV-Operation: DEL\r\n\r\n" : "",
                 payload: wantsValue && !isGone ? KeyValue.payload(answer.body["value"] ?? .null) : [])
-            return .publish(message) { [progress] in send(keys.dropFirst(), progress, then: then) }
+            return .publish(message) { [progress] in send(keys.dropFirst(), progress) }
         }
     }
 }

@@ -6,7 +6,7 @@ import Kit
 /// as key-value buckets. Besides that it lets those who speak Synadia's agent protocol and all other agents ask each other.
 package enum NATSAdapter {
     package static let routes = [
-        SubjectRoute("$HYPHA.api") { $1.isEmpty ? call($0, by: $0.agent) : Exchange($0.agent, KeyValue.answer($0)) },
+        SubjectRoute("$HYPHA.api") { $1.isEmpty ? call($0) : Exchange($0.agent, KeyValue.answer($0)) },
         SubjectRoute("$HYPHA.scope.") {
             Exchange($0.agent, isInOrder: true, emit($0, in: $1, by: $0.agent ?? $0.name))
         },
@@ -38,9 +38,11 @@ package enum NATSAdapter {
         ]
     }
 
-    private static func call(_ request: SubjectCall, by agent: String?) -> Exchange {
+    private static func call(_ request: SubjectCall) -> Exchange {
         let call: APICall
-        do { call = try APICall(json: request.value) } catch { return Exchange(agent, .end(answer(400, error.json))) }
+        do { call = try APICall(json: request.value) } catch {
+            return Exchange(request.agent, .end(answer(400, error.json)))
+        }
         let asked = APIRequest(call.method ?? (call.body == nil ? .get : .post), "\(encoded: call.path)", call.body)
         // Without a name, the request comes from an operator, as one over HTTP does.
         return Exchange(call.agent ?? request.header("hypha-agent"), .ask(asked) { .end(answer($0.status, $0.body)) })

@@ -32,11 +32,13 @@ enum NATSWorker {
             if let input = task["input"], input != .null, input.plain != prompt {
                 prompt += (prompt.isEmpty ? "" : "\n\n") + input.plain
             }
-            let publication = ExchangeStep.Publication(
-                subject: "agents.prompt.\(agent)", reply: "$HYPHA.task.\(words.joined(separator: "."))",
-                payload: JSONValue.members(["prompt": .string(prompt)]).encoded())
-            return .publish(publication) { wait(for: id, agent) }
+            let reply = "$HYPHA.task.\(words.joined(separator: "."))"
+            return .publish(message(prompt, to: "agents.prompt.\(agent)", reply: reply)) { wait(for: id, agent) }
         }
+    }
+
+    private static func message(_ prompt: String, to subject: String, reply: String = "") -> ExchangeStep.Publication {
+        .init(subject: subject, reply: reply, payload: JSONValue.members(["prompt": .string(prompt)]).encoded())
     }
 
     /// One task after the other: a session has one conversation.
@@ -52,19 +54,16 @@ enum NATSWorker {
     /// Takes a piece of what an agent answers to a prompt.
     static func take(_ request: SubjectCall, for task: String) -> Exchange {
         let words = task.split(separator: ".").map { String(base64: $0) ?? "" }
-        guard words.count == 3, let token = Int(words[2]) else {
-            return Exchange(nil, .silence)
-        }
+        guard words.count == 3, let token = Int(words[2]) else { return Exchange(nil, .silence) }
         return Exchange(words[0], isInOrder: true, take(request, from: words[0], for: words[1], token))
     }
 
     private static func take(_ request: SubjectCall, from agent: String, for id: String, _ token: Int)
         -> ExchangeStep
     {
-        @Sendable func report(_ verb: String, _ members: KeyValuePairs<String, JSONValue?>) -> APIRequest {
-            let all = members.compactMap { key, value in value.map { (key: key, value: $0) } }
-            return .post(
-                "/api/tasks/\(id)/\(verb)", .object([("agent_id", .string(agent)), ("token", .number(token))] + all))
+        @Sendable func report(_ verb: String, _ fields: JSONValue) -> APIRequest {
+            let lease: JSONValue = ["agent_id": .string(agent), "token": .number(token)]
+            return .post("/api/tasks/\(id)/\(verb)", lease.merging(fields))
         }
         if let code = request.header("nats-service-error-code") {
             let reason = request.header("nats-service-error") ?? "error \(code)"
@@ -97,13 +96,10 @@ enum NATSWorker {
             let told = answer.body["events"]?.elements?.first { $0["topic"]?.string?.hasSuffix(".input") ?? false }
             guard let data = told?["data"] else {
                 let goesOn = answer.isGood && answer.body["task"]?["status"]?.string == "claimed"
-                return goesOn
-                    ? bring(answer.body["cursor"]?.string, of: id, to: subject) : .silence
+                return goesOn ? bring(answer.body["cursor"]?.string, of: id, to: subject) : .silence
             }
             let text = data["text"]?.plain ?? data["data"]?.plain ?? data.plain
-            let publication = ExchangeStep.Publication(
-                subject: subject, payload: JSONValue.members(["prompt": .string(text)]).encoded())
-            return .publish(publication) { .silence }
+            return .publish(message(text, to: subject)) { .silence }
         }
     }
 }

@@ -9,7 +9,7 @@ import Kit
 /// change. So delivery needs no check, except for dead letters (`EnclosedEvent`).
 extension Subjects {
     static let hypha = Array("$HYPHA".utf8)
-    private static let nodePrefix = Array("$HYPHA.".utf8)
+    static let nodePrefix = Array("$HYPHA.".utf8)
 
     // MARK: - Publishing
 

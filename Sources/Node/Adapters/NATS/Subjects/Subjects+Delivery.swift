@@ -41,7 +41,6 @@ extension Subjects {
     /// How much may wait for a slow link. What comes then is lost, as it is for a slow client.
     private static let maximumUnsent = 8 << 20
     private static let inbox = Array("_INBOX.".utf8)
-    private static let own = Array("$HYPHA.".utf8)
 
     /// Finds out who wants what is said on a subject. No wildcard covers the names of inboxes, and what nodes say of themselves: that is
     /// only for those who know the name, or may know it.
@@ -54,7 +53,7 @@ extension Subjects {
             subject.byteCount > start.count && subject.extracting(0..<start.count).isEqual(to: start)
         }
         let isInbox = begins(with: Self.inbox)
-        let named = isInbox || begins(with: Self.own) ? 2 : 0
+        let named = isInbox || begins(with: Self.nodePrefix) ? 2 : 0
         var (found, foundPeers) = ([Int32](), [PeerInterest]())
         local.match(subject, named: named, into: &found)
         remote.match(subject, named: named, into: &foundPeers)
@@ -277,9 +276,7 @@ extension Subjects {
         }
     }
 
-    private mutating func show(
-        _ event: EventMessage, _ position: Int, _ tx: inout Transaction
-    ) {
+    private mutating func show(_ event: EventMessage, _ position: Int, _ tx: inout Transaction) {
         let bytes = event.bytes.span.bytes
         var route = route(bytes.extracting(event.parts.subject), tx.meter)
         route.peers = []

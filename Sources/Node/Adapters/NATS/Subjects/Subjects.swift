@@ -89,14 +89,11 @@ package struct Subjects: Service {
     // MARK: - Clients
 
     /// Handles input from a NATS client, which is `tx.caller`.
-    package mutating func take(
-        _ input: SubjectInput, _ bytes: RawSpan, _ tx: inout Transaction
-    ) {
+    package mutating func take(_ input: SubjectInput, _ bytes: RawSpan, _ tx: inout Transaction) {
         switch input {
         case .opened(let session, let settings, _):
             if clients[session] != nil { close(session) }
-            clients[session] = Client(
-                settings: settings, caller: tx.caller, owner: InboxOwners.owner(tx.caller))
+            clients[session] = Client(settings: settings, caller: tx.caller, owner: InboxOwners.owner(tx.caller))
         case .closed(let session): close(session)
         case .pass(let session, let command):
             guard case .publish(let subject, let reply, let headers, let payload, _) = command else { break }
@@ -174,9 +171,7 @@ package struct Subjects: Service {
         case .ping: return say("PONG", to: session, &tx)
         case .subscribe(let number, let subject, let queue):
             do throws(NodeError) {
-                let pattern = bytes.extracting(subject).array
-                let queue = bytes.extracting(queue).array
-                var interest = Interest(pattern: pattern, queue: queue)
+                var interest = Interest(pattern: bytes.extracting(subject).array, queue: bytes.extracting(queue).array)
                 if InboxOwners.name(in: bytes.extracting(subject)) != nil {
                     interest.owner = clients[session]?.owner ?? []
                     try checkIsNotForeign(bytes.extracting(subject), to: interest.owner)
@@ -218,13 +213,11 @@ package struct Subjects: Service {
             throw NodeError(.invalidRequest, "Invalid Subject")
         }
         guard interest.queue.count <= Self.maximumQueueNameBytes else {
-            throw NodeError(
-                .invalidRequest, "Invalid Queue Name: longer than \(Self.maximumQueueNameBytes) bytes")
+            throw NodeError(.invalidRequest, "Invalid Queue Name: longer than \(Self.maximumQueueNameBytes) bytes")
         }
-        guard interest.queue.isEmpty || interests[interest] != nil || queueInterests < Self.maximumQueueInterests else {
-            throw NodeError(.invalidRequest, "maximum subscriptions exceeded")
-        }
-        guard clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions else {
+        guard interest.queue.isEmpty || interests[interest] != nil || queueInterests < Self.maximumQueueInterests,
+            clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions
+        else {
             throw NodeError(.invalidRequest, "maximum subscriptions exceeded")
         }
         try checkMaySubscribe(interest, pattern, tx)
@@ -323,9 +316,7 @@ package struct Subjects: Service {
             // A subscription may have had its last message.
             tellPeers(&tx)
         case .stopping:
-            for session in clients.keys.sorted() {
-                tx.clients.disconnect(session, code: 1_001, "")
-            }
+            for session in clients.keys.sorted() { tx.clients.disconnect(session, code: 1_001, "") }
         default: break
         }
     }

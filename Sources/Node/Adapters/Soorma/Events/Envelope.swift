@@ -97,9 +97,7 @@ extension InFlightEvents.Event {
         if let id = Envelope.taskID(fields, json) { task = Evidence.hash(id.span.bytes) }
         // As a worker stores it in the context of its task.
         guard let data = fields[.data], data.kind == .object, let value = try? JSONValue(json.extracting(data.range))
-        else {
-            return
-        }
+        else { return }
         self.data = Evidence.hash(value.encoded().span.bytes)
     }
 }

@@ -103,8 +103,7 @@ extension SoormaEvents {
     package mutating func noteLookup(_ correlation: Name) {
         let hash = Evidence.hash(correlation)
         guard !streams.isEmpty, let (name, node) = requesters[hash] else { return }
-        published.append(
-            Publication(agent: name, node: node, isRequest: false, evidence: Evidence(correlation: hash)))
+        published.append(Publication(agent: name, node: node, isRequest: false, evidence: Evidence(correlation: hash)))
     }
 
     mutating func follow(_ publication: Publication, _ queues: inout Queues, _ tx: inout Transaction) {

@@ -313,7 +313,6 @@ package struct SoormaEvents: Service {
         tx.clients.send(frame, to: session)
     }
 
-    /// When `advance` is due.
     package var wake: Instant? {
         published.isEmpty ? .earliest(heartbeatDue, presumeDue) : Instant(microseconds: 0)
     }

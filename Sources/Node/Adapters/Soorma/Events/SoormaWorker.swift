@@ -20,14 +20,14 @@ package enum SoormaWorker {
     private static func claim(_ agent: String) -> ExchangeStep { .claimTask(for: agent) { run($0, agent) } }
 
     private static func run(_ task: JSONValue, _ agent: String) -> ExchangeStep {
-        let given = Given(agent: agent, id: task["id"]?.string ?? "", token: task["token"] ?? .null)
+        let claimed = ClaimedTask(agent: agent, id: task["id"]?.string ?? "", token: task["token"] ?? .null)
         return .ask(.get("/v1/agents?agent_id=\(agent)")) { known in
             let types = (known.body["agents"]?.elements?.first?["consumedEvents"]?.elements ?? []).compactMap(\.string)
             let wanted = task["capability"]?.string
             guard let type = types.first(where: { $0 == wanted }) ?? types.first else {
-                return given.report("fail", ("reason", .string("\(agent) takes no events")))
+                return claimed.report("fail", ("reason", .string("\(agent) takes no events")))
             }
-            let execution = "\(given.id)-\(given.token.plain)"
+            let execution = "\(claimed.id)-\(claimed.token.plain)"
             let step: JSONValue = [
                 "id": "ask", "event": .string(type), "agent": .string(agent), "input": "{{input}}",
                 "retry": ["attempts": .number(1)],
@@ -35,7 +35,7 @@ package enum SoormaWorker {
             let body: JSONValue = [
                 "id": .string(execution), "name": "tasks", "steps": [step], "input": input(of: task),
             ]
-            return .ask(.post("/api/executions?wait_ms=60000", body)) { given.follow($0, execution) }
+            return .ask(.post("/api/executions?wait_ms=60000", body)) { claimed.follow($0, execution) }
         }
     }
 
@@ -49,8 +49,7 @@ package enum SoormaWorker {
         return ["text": input]
     }
 
-    /// A task that the agent was given.
-    private struct Given {
+    private struct ClaimedTask {
         let agent: String
         let id: String
         var token: JSONValue

@@ -96,7 +96,6 @@ struct MemoryChanges {
         onlyRemoves = false
     }
 
-    /// Refuses a value that is too long.
     static func check(_ value: [UInt8], _ name: String) throws(NodeError) {
         guard value.count > maximumValueBytes else { return }
         throw NodeError(
@@ -115,7 +114,6 @@ struct MemoryChanges {
         try set(name, to: value ?? (old == nil ? initially : nil))
     }
 
-    /// Removes a field.
     mutating func unset(_ name: String) {
         guard let before = old?[name] else { return }
         byteCount -= name.utf8.count + before.count

@@ -37,9 +37,7 @@ struct MemoryIndex: Sendable {
 
     /// Reads changed documents in the background, so that the next request need not wait for them.
     mutating func advance(_ tx: borrowing Transaction) {
-        for i in indexes.indices where indexes[i].isRefreshDue {
-            indexes[i].refresh(tx, within: tx.meter)
-        }
+        for i in indexes.indices where indexes[i].isRefreshDue { indexes[i].refresh(tx, within: tx.meter) }
     }
 
     /// Catches up before a request, so that `refresh` reads only the documents that the request itself writes.
@@ -47,11 +45,9 @@ struct MemoryIndex: Sendable {
         for i in indexes.indices { try indexes[i].prepare(tx) }
     }
 
-    /// Reads the documents of these kinds that have changed; without a kind those of all.
+    /// Reads the documents of these kinds that have changed.
     mutating func refresh(_ kinds: DocumentKind..., in tx: borrowing Transaction) {
-        for i in indexes.indices where kinds.isEmpty || kinds.contains(indexes[i].kind) {
-            indexes[i].refresh(tx)
-        }
+        for i in indexes.indices where kinds.contains(indexes[i].kind) { indexes[i].refresh(tx) }
     }
 
     // MARK: - Finding

@@ -215,9 +215,9 @@ extension SoormaMemory {
         return try .written(MemorySession(key, index, tx.documents), stamp: stamp)
     }
 
-    private func sessions(_ page: ListLimit, of tenancy: Tenancy, _ tx: borrowing Transaction) -> Response<
-        [MemorySession]
-    > {
+    private func sessions(
+        _ page: ListLimit, of tenancy: Tenancy, _ tx: borrowing Transaction
+    ) -> Response<[MemorySession]> {
         tx.meter.charge(steps: 8 * index[.session].count)
         let documents = tx.documents
         var all = index[.session].keys(Tenancy.key(tenancy.tenant))

@@ -63,9 +63,7 @@ package struct TaskContextView: DocumentView {
         for (id, value) in document.entries(DocumentIndex.subTaskPrefixes.done) {
             found[id, default: SubTask(id: id, position: .max)].done = value
         }
-        subTasks = found.values.sorted {
-            $0.position == $1.position ? $0.id < $1.id : $0.position < $1.position
-        }
+        subTasks = found.values.sorted { ($0.position, $0.id) < ($1.position, $1.id) }
     }
 
     private var state: [UInt8] {

@@ -54,12 +54,10 @@ private struct PlannedTask: JSONRecord {
         }
         let input: [(key: String, value: JSONValue)] =
             data.map { ($0.key.text, $0.value) } + dependsOn.map { ($0, JSONValue.string("{{\(id($0)).output}}")) }
-        var step: [(key: String, value: JSONValue)] = [
-            ("id", .string(id(name))), ("event", .string(name)), ("depends_on", .texts(dependsOn.map(id))),
-            ("input", .object(input)),
-        ]
-        if let agent { step.append(("agent_id", .string(agent))) }
-        if let seconds { step.append(("timeout_ms", .number(max(1, Int(seconds * 1_000))))) }
-        return .object(step)
+        return .members([
+            "id": .string(id(name)), "event": .string(name), "depends_on": .texts(dependsOn.map(id)),
+            "input": .object(input), "agent_id": agent.map { .string($0) },
+            "timeout_ms": seconds.map { .number(max(1, Int($0 * 1_000))) },
+        ])
     }
 }

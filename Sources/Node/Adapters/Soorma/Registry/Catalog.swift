@@ -33,7 +33,6 @@ struct Catalog: Sendable {
     /// The most names, and the most variants of one.
     var maximum = 10_000
     var maximumVariants = 100
-    /// Documents that have changed since they were last read.
     var stale = StaleDocuments()
     private var entries: [Name: [Variant]] = [:]
     /// The enforced variants, so that finding them takes no walk over all entries.
@@ -48,9 +47,7 @@ struct Catalog: Sendable {
     /// Of event types the definition that was written last comes first, of schemas the highest version.
     func variants(of name: Name) -> [Variant] { entries[name] ?? [] }
     /// The variants of all names, in the order of the names.
-    var all: some Sequence<Variant> {
-        entries.sorted { $0.key < $1.key }.lazy.flatMap(\.value)
-    }
+    var all: some Sequence<Variant> { entries.sorted { $0.key < $1.key }.lazy.flatMap(\.value) }
 
     /// Reads the documents that have changed.
     mutating func refresh(_ tx: borrowing Transaction) {

@@ -24,13 +24,8 @@ struct SemanticVersion: Comparable, Sendable {
     }
 
     private static func number(_ digits: some Collection<UInt8>) -> UInt64? {
-        guard (1...18).contains(digits.count) else { return nil }
-        var number: UInt64 = 0
-        for digit in digits {
-            guard digit &- UInt8(ascii: "0") < 10 else { return nil }
-            number = number * 10 + UInt64(digit - UInt8(ascii: "0"))
-        }
-        return number
+        let isNumber = (1...18).contains(digits.count) && digits.allSatisfy { $0 &- UInt8(ascii: "0") < 10 }
+        return isNumber ? UInt64(String(decoding: digits, as: UTF8.self)) : nil
     }
 
     static func < (a: Self, b: Self) -> Bool {

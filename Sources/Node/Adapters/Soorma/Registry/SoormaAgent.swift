@@ -69,8 +69,8 @@ struct SoormaAgent: Listed {
         var found: [(value: JSONValue, shown: JSONValue)] = []
         func addStored(_ name: Name, _ value: [UInt8]) {
             let record = (try? JSONValue(value)) ?? .null
-            let value = JSONValue.object(
-                Fields(record["metadata"] ?? .null).list + record.fields(except: ["name", "metadata"]))
+            let metadata = record["metadata"]?.fields(except: []) ?? []
+            let value = JSONValue.object(metadata + record.fields(except: ["name", "metadata"]))
             found.append((value, completed(value, name)))
         }
         for (capability, name) in zip(sent, names) {
@@ -89,46 +89,32 @@ struct SoormaAgent: Listed {
     /// A capability with all fields that an SDK's model requires. The SDK fills in the same for capabilities that are
     /// mere names.
     private static func completed(_ value: JSONValue, _ name: Name) -> JSONValue {
-        var fields = Fields(value)
-        let task = fields.take("taskName", "task_name")?.string ?? name.text
-        let about = fields.take("description")?.string ?? "Capability: \(task)"
-        let consumed = fields.take("consumedEvent", "consumed_event")
-        let produced = fields.take("producedEvents", "produced_events")?.elements ?? []
+        var fields = value.fields(except: [])
+        let task = take("taskName", "task_name", from: &fields)?.string ?? name.text
+        let about = take("description", from: &fields)?.string ?? "Capability: \(task)"
+        let consumed = take("consumedEvent", "consumed_event", from: &fields)
+        let produced = take("producedEvents", "produced_events", from: &fields)?.elements ?? []
         return .object(
             [
                 ("taskName", .string(task)), ("description", .string(about)),
                 ("consumedEvent", completed(event: consumed ?? .null, of: task)),
                 ("producedEvents", .array(produced.map { completed(event: $0, of: task) })),
-            ] + fields.list)
+            ] + fields)
     }
 
     private static func completed(event: JSONValue, of task: String) -> JSONValue {
-        var fields = Fields(event)
         let name = AgentEvents.name(of: event)
-        _ = fields.take("eventName", "event_name")
-        let topic = fields.take("topic")?.string ?? "action-requests"
-        let about = fields.take("description")?.string
+        let topic = event["topic"]?.string ?? "action-requests"
+        let about = event["description"]?.string ?? (name == nil ? "Placeholder event for capability: \(task)" : "")
         return .object(
-            [
-                ("eventName", .name(name ?? "unknown")), ("topic", .string(topic)),
-                (
-                    "description",
-                    .string(about ?? (name == nil ? "Placeholder event for capability: \(task)" : ""))
-                ),
-            ] + fields.list)
+            [("eventName", .name(name ?? "unknown")), ("topic", .string(topic)), ("description", .string(about))]
+                + event.fields(except: ["eventName", "event_name", "topic", "description"]))
     }
 
-    /// The fields of an object that have not been taken yet.
-    private struct Fields {
-        var list: [(key: String, value: JSONValue)] = []
-
-        init(_ value: JSONValue) { if case .object(let fields) = value { list = fields } }
-
-        /// Removes the fields of these names, and returns the last one's value.
-        mutating func take(_ names: String...) -> JSONValue? {
-            defer { list.removeAll { names.contains($0.key) } }
-            return list.last { names.contains($0.key) }?.value
-        }
+    /// Removes the fields of these names, and returns the last one's value.
+    private static func take(_ names: String..., from fields: inout [(key: String, value: JSONValue)]) -> JSONValue? {
+        defer { fields.removeAll { names.contains($0.key) } }
+        return fields.last { names.contains($0.key) }?.value
     }
 }
 

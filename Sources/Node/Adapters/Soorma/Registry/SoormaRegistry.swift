@@ -158,8 +158,7 @@ package struct SoormaRegistry: Service {
         _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Confirmation<RegisteredEvent>> {
         refresh(tx)
-        let (type, given) = try EventType.read(body)
-        var sent = given
+        var (type, sent) = try EventType.read(body)
         // SDKs require a description.
         if sent["description"]?.string == nil {
             sent = .object(sent.fields(except: ["description"]) + [("description", "")])

@@ -45,4 +45,8 @@ extension NodeError {
         refused += 1
         return NodeError(.limitReached, message)
     }
+
+    package static func notIndexed(_ count: Int) -> NodeError {
+        .unavailable("this node has yet to index \(count) documents; retry in a moment, or at another node")
+    }
 }

@@ -20,18 +20,15 @@ package struct DocumentIndex: Sendable {
         let terms: Set<Name>
     }
 
-    private struct Position: Sendable {
+    private struct Position: Comparable, Sendable {
         let created: HybridTimestamp
         let key: Name
 
-        func isBefore(_ other: Position) -> Bool {
-            created == other.created ? key < other.key : created < other.created
-        }
+        static func < (a: Self, b: Self) -> Bool { (a.created, a.key) < (b.created, b.key) }
     }
 
     package let kind: DocumentKind
     private let read: Reader?
-    /// Documents that have changed since they were last read.
     private var stale = StaleDocuments()
     /// The keys that `refresh` has still to read, the next one last.
     private var waiting: [Name] = []
@@ -61,13 +58,10 @@ package struct DocumentIndex: Sendable {
             if isEverything {
                 (entries, positions) = ([:], [:])
                 // The oldest are read first, so that each position is appended to the lists of its terms.
-                var all: [Position] = []
-                for key in tx.documents.names(prefix: kind.prefix).map({ Name(bytes: $0) }) {
-                    if let created = tx.documents.created(kind.name(key)) {
-                        all.append(Position(created: created, key: key))
-                    }
+                let all = tx.documents.names(prefix: kind.prefix).map { Name(bytes: $0) }.compactMap { key in
+                    tx.documents.created(kind.name(key)).map { Position(created: $0, key: key) }
                 }
-                waiting = all.sorted { $1.isBefore($0) }.map(\.key)
+                waiting = all.sorted(by: >).map(\.key)
             } else {
                 waiting += keys.reversed()
             }
@@ -99,10 +93,7 @@ package struct DocumentIndex: Sendable {
     /// - Throws: 503 if that takes more work than one request may use.
     package mutating func prepare(_ tx: borrowing Transaction) throws(NodeError) {
         refresh(tx, within: tx.meter)
-        guard !waiting.isEmpty else { return }
-        throw NodeError(
-            .unavailable,
-            "this node has yet to index \(waiting.count) documents; retry in a moment, or at another node")
+        if !waiting.isEmpty { throw .notIndexed(waiting.count) }
     }
 
     private mutating func replace(_ key: Name, _ new: Entry?) {
@@ -129,7 +120,7 @@ package struct DocumentIndex: Sendable {
 
     /// Where a position stands among those of a term, or would.
     private func index(of position: Position, _ term: Name) -> Int {
-        positions[term]?.partitionPoint { !$0.isBefore(position) } ?? 0
+        positions[term]?.partitionPoint { $0 >= position } ?? 0
     }
 
     // MARK: - Finding
@@ -138,9 +129,7 @@ package struct DocumentIndex: Sendable {
     package func updated(_ key: Name) -> HybridTimestamp? { entries[key]?.updated }
 
     /// The documents that have a term, the newest first.
-    package func keys(_ term: Name) -> some Sequence<Name> {
-        (positions[term] ?? []).reversed().lazy.map(\.key)
-    }
+    package func keys(_ term: Name) -> some Sequence<Name> { (positions[term] ?? []).reversed().lazy.map(\.key) }
 
     /// The newest document that has a term, of one tenant or of any.
     package func newest(_ term: Name, of tenancy: Tenancy? = nil) -> Name? {

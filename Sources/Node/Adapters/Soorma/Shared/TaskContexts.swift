@@ -23,12 +23,10 @@ extension DocumentIndex {
 }
 
 extension RawSpan {
-    /// Whether these bytes begin with a text.
     package func starts(with text: StaticString) -> Bool {
         byteCount >= text.utf8CodeUnitCount && extracting(0..<text.utf8CodeUnitCount).isEqual(to: text)
     }
 
-    /// Whether these are the bytes of a text.
     package func isEqual(to text: StaticString) -> Bool {
         withUnsafeBytes { $0.elementsEqual(UnsafeBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount)) }
     }

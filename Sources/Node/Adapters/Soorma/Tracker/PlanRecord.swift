@@ -20,7 +20,6 @@ struct PlanRecord: JSONView {
     let declaredTasks: Int
     /// The planner itself reports how far the plan is.
     let hasContext: Bool
-    /// Milliseconds since the Unix epoch.
     let createdMs: UInt64
     let updatedMs: UInt64
 
@@ -67,7 +66,6 @@ struct TaskRecord {
     let taskID: Name
     let planID: Name?
     let eventType: Name
-    /// Milliseconds since the Unix epoch.
     let createdMs: UInt64
     let subTasks: [(id: Name, group: Name?, isOver: Bool)]
 

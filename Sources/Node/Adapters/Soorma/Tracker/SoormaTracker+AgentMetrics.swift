@@ -92,7 +92,6 @@ extension SoormaTracker {
         return (Array(states.values), totalMs / max(1, timed))
     }
 
-    /// The requests with a correlation id.
     private static func requests(_ id: Name, _ tx: borrowing Transaction) -> [TrackedEvent] {
         tx.events.index.candidates(trace: id.canonical.span.bytes, most: maximumAnswered).compactMap {
             tx.meter.isExhausted ? nil : TrackedEvent(at: $0, tx)

@@ -182,10 +182,9 @@ struct TrackedActions {
     /// A worker has delegated a task: its context exists.
     mutating func noteDelegated(_ task: TaskRecord) {
         guard let i = list.firstIndex(where: { $0.id == task.taskID || $0.taskID == task.taskID }) else {
-            var action = TrackedAction(
+            let action = TrackedAction(
                 id: task.taskID, eventType: task.eventType, correlation: "", taskID: task.taskID, responseEvent: nil,
-                startedMs: task.createdMs)
-            action.state = .delegated
+                startedMs: task.createdMs, state: .delegated)
             return list.append(action)
         }
         if !list[i].isOver { list[i].state = .delegated }

@@ -47,9 +47,7 @@ struct Conversations: Sendable {
         /// Writes of this node that are in here, and that the engine has still to list.
         var ownWrites = 0
 
-        private func position(of stamp: HybridTimestamp) -> Int {
-            entries.partitionPoint { $0.stamp >= stamp }
-        }
+        private func position(of stamp: HybridTimestamp) -> Int { entries.partitionPoint { $0.stamp >= stamp } }
 
         func has(_ stamp: HybridTimestamp) -> Bool {
             let position = position(of: stamp)
@@ -71,7 +69,7 @@ struct Conversations: Sendable {
         }
     }
 
-    /// Counts the conversations.
+    /// It has no reader, so it only counts the conversations.
     private var known = DocumentIndex(.episodes)
     private var open: [Name: Conversation] = [:]
     private var uses = 0
@@ -172,9 +170,7 @@ struct Conversations: Sendable {
     }
 
     /// The best interactions of an indexed conversation, at most so many; of equal ones the newest first.
-    mutating func search(
-        _ key: Name, _ query: String, most: Int
-    ) -> [(stamp: HybridTimestamp, score: Double)] {
+    mutating func search(_ key: Name, _ query: String, most: Int) -> [(stamp: HybridTimestamp, score: Double)] {
         let stamps = open[key]?.stamps ?? []
         let hits = open[key]?.index.search(
             SearchIndex.Query(words: query), most: most, where: { _ in true },
@@ -188,15 +184,12 @@ struct Conversations: Sendable {
         let (name, use) = (DocumentKind.episodes.name(key), uses)
         change(key) { conversation in
             conversation.usedAt = use
-            if conversation.isStale {
-                let found = Self.interactions(name, tx)
-                let stamps = Set(found.map(\.stamp))
-                for entry in conversation.entries where !stamps.contains(entry.stamp) {
-                    conversation.remove(entry.stamp)
-                }
-                for (stamp, bytes) in found where !conversation.has(stamp) { conversation.add(stamp, bytes) }
-                conversation.isStale = false
-            }
+            guard conversation.isStale else { return }
+            let found = Self.interactions(name, tx)
+            let stamps = Set(found.map(\.stamp))
+            for entry in conversation.entries where !stamps.contains(entry.stamp) { conversation.remove(entry.stamp) }
+            for (stamp, bytes) in found where !conversation.has(stamp) { conversation.add(stamp, bytes) }
+            conversation.isStale = false
         }
         closeOthers(than: key)
     }

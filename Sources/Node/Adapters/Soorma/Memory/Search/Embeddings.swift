@@ -55,11 +55,7 @@ struct Embeddings: Sendable {
     /// The gateway to send texts to. They are private, so its current grants are checked each time.
     private func gateway(_ tx: borrowing Transaction) -> SessionID? {
         guard quietUntil <= tx.now else { return nil }
-        for session in gateways.sorted() {
-            guard let caller = tx.clients.sessions[session]?.caller else { continue }
-            if caller.may(.read, .cluster, "gateway") { return session }
-        }
-        return nil
+        return gateways.sorted().first { tx.clients.sessions[$0]?.caller.may(.read, .cluster, "gateway") == true }
     }
 
     mutating func follow(_ change: Change) {
@@ -103,9 +99,8 @@ struct Embeddings: Sendable {
     mutating func request(_ words: String, _ tx: inout Transaction) -> Int? {
         guard let gateway = gateway(tx), requests.count < Self.maximumWaiting, tx.call.hasRoomToWait else { return nil }
         let deadline = tx.call.startedAt.advanced(milliseconds: UInt64(Self.queryMs))
-        send(
-            [words], to: gateway, .search(deadline: deadline), expiry: deadline.advanced(milliseconds: Self.graceMs),
-            &tx)
+        let expiry = deadline.advanced(milliseconds: Self.graceMs)
+        send([words], to: gateway, .search(deadline: deadline), expiry: expiry, &tx)
         return number
     }
 

@@ -33,8 +33,7 @@ private struct Interaction: JSONView {
         .computed("id", { UUID(named: [$0.tenancy.conversation(with: $0.agent).text, $0.stamp.description]) }, .uuid),
         .computed("tenantId", \.tenancy.tenant, .anyName), .computed("userId", \.tenancy.user, .anyName),
         .computed("agentId", \.agent, .anyName), .inline(computed: \.message),
-        .computed("createdAt", \.createdMs, .time),
-        .score(\.score),
+        .computed("createdAt", \.createdMs, .time), .score(\.score),
     ]
 }
 
@@ -83,9 +82,8 @@ extension SoormaMemory {
         let name = DocumentKind.episodes.name(tenancy.conversation(with: agent))
         return .bulk(
             try found.map { stamp, score -> Interaction? in
-                guard let value = tx.documents.value(of: "\(Conversations.prefix)\(stamp)", in: name) else {
-                    return nil
-                }
+                let field = "\(Conversations.prefix)\(stamp)"
+                guard let value = tx.documents.value(of: field, in: name) else { return nil }
                 return Interaction(
                     tenancy: tenancy, agent: agent, stamp: stamp, createdMs: tx.wallMs(of: stamp),
                     message: try Message.jsonType.read(stored: value, at: "interaction \(stamp)"), score: score)

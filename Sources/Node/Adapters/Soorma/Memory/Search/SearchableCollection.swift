@@ -140,9 +140,7 @@ struct SearchableCollection: Sendable {
 
     private mutating func replace(_ key: Name, _ entry: Entry?) {
         if let (partition, number) = positions[key] {
-            if let entry, entry.partition == partition {
-                return change(partition) { $0.set(number, key, entry) }
-            }
+            if let entry, entry.partition == partition { return change(partition) { $0.set(number, key, entry) } }
             change(partition) { $0.remove(number) }
             positions[key] = nil
         }
@@ -175,8 +173,7 @@ struct SearchableCollection: Sendable {
         else { return [] }
         func key(_ number: UInt32) -> Name { entries[Int(number)]?.key ?? "" }
         let hits = partitions[partition]?.index.search(
-            query, most: most, where: isWanted,
-            isBefore: { key($0) < key($1) })
+            query, most: most, where: isWanted, isBefore: { key($0) < key($1) })
         return (hits ?? []).map { (key($0.number), $0.score) }
     }
 

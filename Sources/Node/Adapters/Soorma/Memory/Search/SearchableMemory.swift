@@ -47,6 +47,8 @@ struct SearchableMemory: Sendable {
     }
 
     private var isRefreshDue: Bool { knowledge.isRefreshDue || procedures.isRefreshDue }
+    private var documentCount: Int { knowledge.count + procedures.count }
+    private var vectorBytes: Int { knowledge.vectorBytes + procedures.vectorBytes }
     var wake: Instant? { isRefreshDue ? nextTurn : nil }
 
     /// Indexes documents, a little at a time.
@@ -67,7 +69,7 @@ struct SearchableMemory: Sendable {
         out.gauge(
             "recall_index_bytes", "Memory that the indexes take, about.",
             knowledge.indexBytes + procedures.indexBytes + conversations.indexBytes)
-        out.gauge("recall_vector_bytes", "Of it, vectors of clients.", knowledge.vectorBytes + procedures.vectorBytes)
+        out.gauge("recall_vector_bytes", "Of it, vectors of clients.", vectorBytes)
         out.gauge("recall_episodes_open", "Conversations whose order is at hand.", conversations.openCount)
         out.counter("recall_queries_total", "Searches answered.", counters.queries)
         out.counter("recall_not_ready_total", "Searches refused as the index was behind.", counters.notReady)
@@ -81,18 +83,14 @@ struct SearchableMemory: Sendable {
     mutating func checkReady(behind: Int) throws(NodeError) {
         guard behind == 0 else {
             counters.notReady += 1
-            throw NodeError(
-                .unavailable,
-                "this node has yet to index \(behind) documents; retry in a moment, or at another node")
+            throw .notIndexed(behind)
         }
         counters.queries += 1
     }
 
     /// Writes what a request changes of a document, which is created if it does not exist. Returns the stamp of the
     /// write, if any.
-    mutating func store(
-        _ draft: SearchableDraft, _ tx: inout Transaction
-    ) throws(NodeError) -> HybridTimestamp? {
+    mutating func store(_ draft: SearchableDraft, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp? {
         let name = draft.kind.name(draft.key)
         let isNew = !tx.documents.exists(name)
         // Ids are not cryptographic hashes, so a client could construct the id of another user's document.
@@ -102,24 +100,19 @@ struct SearchableMemory: Sendable {
                 "the id of this \(draft.kind.rawValue) belongs to another user; change its content or externalId")
         }
         // The limits are read from the index. Near a limit, the index has to catch up first.
-        let behind = knowledge.behind + procedures.behind
-        if knowledge.count + procedures.count + behind >= maximumDocuments
-            || knowledge.vectorBytes + procedures.vectorBytes + (behind + 1)
-                * VectorIndex.bytes(draft.vector?.count ?? 0)
-                > maximumVectorBytes
-        {
+        let (behind, added) = (knowledge.behind + procedures.behind, VectorIndex.bytes(draft.vector?.count ?? 0))
+        if documentCount + behind >= maximumDocuments || vectorBytes + (behind + 1) * added > maximumVectorBytes {
             knowledge.refresh(tx, bytes: queryBytes)
             procedures.refresh(tx, bytes: queryBytes)
         }
-        let count = knowledge.count + procedures.count
+        let (count, bytes) = (documentCount, vectorBytes)
         guard !isNew || count < maximumDocuments else {
             throw .noRoom(
                 &counters.refused,
                 "there are \(count) pieces of knowledge and procedures already, which is the most; delete some, or "
                     + "write into one that is there (the same externalId)")
         }
-        let bytes = knowledge.vectorBytes + procedures.vectorBytes
-        if let vector = draft.vector, bytes + VectorIndex.bytes(vector.count) > maximumVectorBytes {
+        if draft.vector != nil, bytes + added > maximumVectorBytes {
             throw .noRoom(
                 &counters.refused,
                 "the vectors here take \(bytes >> 20) MiB, and \(maximumVectorBytes >> 20) MiB is the most; store it "
@@ -215,8 +208,7 @@ extension JSONType {
             read: { value in
                 let (bytes, most) = (byteCount(value), SearchableMemory.maximumContentBytes)
                 guard bytes > most else { return value }
-                throw NodeError(
-                    .tooLarge, "may have \(most) bytes, and this one has \(bytes); store it in parts")
+                throw NodeError(.tooLarge, "may have \(most) bytes, and this one has \(bytes); store it in parts")
             }, write: { $0 })
     }
 }
