@@ -58,8 +58,7 @@ package struct NodeCore: ~Copyable, Sendable {
         NodeCore(
             try Engine.open(
                 settings, Router.standard.declarations, &directory, opening, wallMilliseconds: wallMilliseconds,
-                now: now(),
-                dice: dice, progress: progress), .standard)
+                now: now(), dice: dice, progress: progress), .standard)
     }
 
     /// Traps if an invariant is violated. The simulator calls it after every input.
@@ -219,9 +218,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     private mutating func openEarlyStreams(_ reaction: inout Reaction) {
-        let streams = earlyStreams
-        earlyStreams = []
-        for id in streams {
+        for id in exchange(&earlyStreams, with: []) {
             guard let kept = waiting.removeValue(forKey: id) else { continue }
             answer(kept, id, Engine.UnmetToken(), &reaction)
             follow(&reaction)

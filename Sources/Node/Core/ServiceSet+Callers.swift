@@ -21,9 +21,7 @@ extension ServiceSet {
         try identify(claim, &engine, reaction)
         guard !engine.currentRequest.caller.isOperator || engine.cluster.hasKeys, let endpoint = request.endpoint,
             endpoint.operation.tag.label != "health"
-        else {
-            return
-        }
+        else { return }
         if let bodyBytes { try charge(bytes: bodyBytes, engine, reaction) }
         let needs = endpoint.operation.needs.compactMap { $0.resolved(request.parameters) }
         do throws(NodeError) { try engine.check(needs) } catch { throw denied(error, engine, reaction) }

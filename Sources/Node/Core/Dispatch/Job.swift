@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import Gossip
 import JSON
@@ -5,7 +6,6 @@ import Kit
 
 /// A request or a command on `/ws` whose input has been read, and that has no response yet.
 struct Job: Sendable {
-    /// The route or command.
     enum Source: Sendable {
         case route(Endpoint, RequestParameters)
         case command(Router.CommandEntry)
@@ -101,11 +101,6 @@ struct Deadlines: Sendable {
     func due(_ now: Instant) -> [UInt64] { entries.prefix { $0.at <= now }.map(\.number) }
 
     private func index(_ time: Instant, _ number: UInt64) -> Int {
-        var (low, high) = (0, entries.count)
-        while low < high {
-            let middle = (low + high) / 2
-            if entries[middle] < (time, number) { low = middle + 1 } else { high = middle }
-        }
-        return low
+        entries.partitionPoint { $0 >= (time, number) }
     }
 }

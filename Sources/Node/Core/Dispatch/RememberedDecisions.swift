@@ -1,6 +1,5 @@
 import CRDT
 import Engine
-import JSON
 import Gossip
 import JSON
 import Kit
@@ -8,7 +7,6 @@ import Kit
 /// The decisions that this node has made for its peers' clients. If a response is lost with a link, the retry gets the
 /// same decision, so nothing is decided twice.
 struct RememberedDecisions: Sendable {
-    /// The maximum number of decisions kept.
     static let maximum = 4_096
     /// The limit on the total size of their bodies.
     static let maximumBytes = 32 << 20
@@ -17,11 +15,7 @@ struct RememberedDecisions: Sendable {
         let caller: ReplicaID
         let number: UInt64
     }
-    private struct Known {
-        let decision: Decision
-        let head: EntryName?
-        let until: Instant
-    }
+    private typealias Known = (decision: Decision, head: EntryName?, until: Instant)
 
     private var known: [Key: Known] = [:]
     /// Oldest first.

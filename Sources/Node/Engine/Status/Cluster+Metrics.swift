@@ -25,10 +25,6 @@ extension Membership {
         out.counter("stalls_total", "Times this node was woken much later than it asked for.", counters.stalls)
         out.counter(
             "members_refused_total", "Members, relays and announcements for which there was no room.", counters.refused)
-        writeDatagrams(into: &out)
-    }
-
-    private func writeDatagrams(into out: inout MetricsWriter) {
         out.counter("datagrams_sent_total", "Datagrams sent.", counters.datagramsSent)
         out.counter("datagrams_sent_bytes_total", "Bytes of datagrams sent.", counters.bytesSent)
         out.counter("datagrams_received_total", "Datagrams received.", counters.datagramsReceived)
@@ -57,7 +53,6 @@ extension Cluster {
         out.counter("links_incompatible_total", "Of them, for want of a common protocol.", mesh.incompatible)
     }
 
-    /// Metrics of cluster keys and rejected datagrams.
     func writeKeyMetrics(into out: inout MetricsWriter) {
         out.gauge("keys", "Keys of the cluster in use; 0 if anybody may join.", keys.count)
         out.gauge("key_holders", "Linked members that have the newest key.", keys.first?.holders.count ?? 0)
@@ -69,7 +64,6 @@ extension Cluster {
         ] { out.sample(["reason": reason], count) }
     }
 
-    /// Metrics of the stamp clock.
     func writeClockMetrics(into out: inout MetricsWriter) {
         out.gauge(
             "clock_behind_peers_seconds", "How far the median of the peers' clocks is ahead.",

@@ -7,7 +7,7 @@ extension Engine {
         out.sample(["version": Self.version], 1)
         out.gauge("uptime_seconds", "Since the node was started.", Int(now.milliseconds(since: startedAt) / 1_000))
         // Clients.
-        writeRequests(into: &out)
+        out.counter("requests_refused_total", "Requests and messages answered with an error.", counters.refused)
         writeWaits(into: &out)
         sessions.writeMetrics(counters, into: &out)
         presence.writeMetrics(into: &out)
@@ -26,10 +26,6 @@ extension Engine {
         cluster.writeKeyMetrics(into: &out)
         // The disk of a durable node.
         journal?.writeMetrics(heldBy: store.barrier, into: &out)
-    }
-
-    private func writeRequests(into out: inout MetricsWriter) {
-        out.counter("requests_refused_total", "Requests and messages answered with an error.", counters.refused)
     }
 
     private func writeWaits(into out: inout MetricsWriter) {

@@ -5,20 +5,12 @@ import Gossip
 /// Adding a value takes a count of leading zeros and three additions, and does not allocate, so hot paths can afford
 /// it. In exchange, a percentile is accurate only to a factor of two.
 package struct Histogram: Equatable, Sendable {
-    /// The unit of the values, which determines the bucket limits.
-    package enum Unit: Sendable {
+    /// The unit of the values. The first bucket ends at two to the power of the raw value.
+    package enum Unit: Int, Sendable {
         /// Durations, given in microseconds and shown in seconds. Bucket limits range from 16 µs to 8.4 s.
-        case seconds
+        case seconds = 4
         /// Sizes. Bucket limits range from 64 bytes to 32 MiB.
-        case bytes
-
-        /// The first bucket ends at two to this power.
-        var firstBit: Int {
-            switch self {
-            case .seconds: 4
-            case .bytes: 6
-            }
-        }
+        case bytes = 6
     }
 
     /// The last bucket has no upper limit.
@@ -34,9 +26,9 @@ package struct Histogram: Equatable, Sendable {
 
     /// Adds a value, in microseconds or bytes, `times` times.
     package mutating func observe(_ value: UInt64, times: UInt64 = 1) {
-        // Bucket i ends at 2^(firstBit + i), which it includes.
+        // Bucket i ends at 2^(unit.rawValue + i), which it includes.
         let bits = UInt64.bitWidth - (value &- 1).leadingZeroBitCount
-        let bucket = value == 0 ? 0 : max(0, bits - unit.firstBit)
+        let bucket = value == 0 ? 0 : max(0, bits - unit.rawValue)
         buckets[min(bucket, Self.bucketCount - 1)] &+= times
         count &+= times
         sum &+= value &* times
@@ -58,7 +50,7 @@ package struct Histogram: Equatable, Sendable {
 
     /// The largest value that falls into a bucket, in microseconds or bytes; nil for the last one.
     package func limit(ofBucket bucket: Int) -> UInt64? {
-        bucket < Self.bucketCount - 1 ? 1 << UInt64(bucket + unit.firstBit) : nil
+        bucket < Self.bucketCount - 1 ? 1 << UInt64(bucket + unit.rawValue) : nil
     }
 
     package static func == (a: Self, b: Self) -> Bool {

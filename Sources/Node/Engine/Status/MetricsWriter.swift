@@ -8,14 +8,7 @@ import JSON
 /// test compares the two.
 package struct MetricsWriter: Sendable {
     /// The Prometheus type of a metric family.
-    package enum Kind: Sendable {
-        /// A sum since the start.
-        case counter
-        /// A value that rises and falls.
-        case gauge
-        /// A distribution.
-        case histogram
-    }
+    package enum Kind: String, Sendable { case counter, gauge, histogram }
 
     /// Label names and values, in output order. A family has the same names in every sample. Values must come from a
     /// limited set (routes, states, peers) and never from client input.
@@ -59,7 +52,6 @@ package struct MetricsWriter: Sendable {
         bytes.append(UInt8(ascii: "\n"))
     }
 
-    /// A distribution.
     package mutating func histogram(_ name: String, _ help: String, _ value: Histogram) {
         family(name, .histogram, help)
         sample([:], value)
@@ -72,17 +64,9 @@ package struct MetricsWriter: Sendable {
         assert(written.insert(name).inserted, "hypha_\(name) is written twice")
         assert(name.hasSuffix("_total") == (kind == .counter), "hypha_\(name): counters end with _total, others do not")
         self.name = name
-        bytes.append(constant: "# HELP hypha_")
-        bytes.append(contentsOf: name.utf8)
-        bytes.append(UInt8(ascii: " "))
+        bytes += "# HELP hypha_\(name) ".utf8
         append(escaped: help, quotes: false)
-        bytes.append(constant: "\n# TYPE hypha_")
-        bytes.append(contentsOf: name.utf8)
-        switch kind {
-        case .counter: bytes.append(constant: " counter\n")
-        case .gauge: bytes.append(constant: " gauge\n")
-        case .histogram: bytes.append(constant: " histogram\n")
-        }
+        bytes += "\n# TYPE hypha_\(name) \(kind.rawValue)\n".utf8
     }
 
     /// Writes a sample of the current family.

@@ -17,13 +17,11 @@ package struct DataReport: Sendable {
         package var note: String?
     }
 
-    /// All files, in order.
     package var files: [File] = []
     /// The log that the node writes; nil in an empty directory.
     package var replica: ReplicaID?
     /// How many times the node has started.
     package var epoch: UInt64 = 0
-    /// The cluster's name.
     package var cluster = ""
     /// The last sequence number of each log.
     package var logs: [(replica: ReplicaID, head: UInt64)] = []
