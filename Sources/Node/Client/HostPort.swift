@@ -17,15 +17,13 @@ package struct HostPort: Hashable, Sendable, CustomStringConvertible {
         let host = text[..<colon]
         if host.hasPrefix("["), host.hasSuffix("]") {
             let inner = host.dropFirst().dropLast()
-            guard inner.contains(":"), inner.utf8.allSatisfy({ Self.isHexDigit($0) || $0 == 0x3a || $0 == 0x2e }) else {
+            guard inner.contains(":"), inner.utf8.allSatisfy("0123456789abcdefABCDEF:.".utf8.contains) else {
                 return nil
             }
             self.init(host: String(inner), port: port)
         } else {
             // RFC 1123 names, and underscores because container networks use them.
-            guard (1...253).contains(host.utf8.count),
-                host.utf8.allSatisfy({ Self.isLetterOrDigit($0) || ".-_".utf8.contains($0) })
-            else { return nil }
+            guard (1...253).contains(host.utf8.count), host.isAlphanumeric(or: ".-_") else { return nil }
             self.init(host: String(host), port: port)
         }
     }
@@ -45,11 +43,5 @@ package struct HostPort: Hashable, Sendable, CustomStringConvertible {
 
     private static func port(_ text: Substring) -> UInt16? {
         text.utf8.allSatisfy { (0x30...0x39).contains($0) } ? UInt16(text) : nil
-    }
-    private static func isHexDigit(_ byte: UInt8) -> Bool {
-        (0x30...0x39).contains(byte) || (0x61...0x66).contains(byte | 0x20)
-    }
-    private static func isLetterOrDigit(_ byte: UInt8) -> Bool {
-        (0x30...0x39).contains(byte) || (0x61...0x7a).contains(byte | 0x20)
     }
 }

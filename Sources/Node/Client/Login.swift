@@ -28,7 +28,7 @@ package struct Login {
 
     /// The last login; nil if there was none.
     package static var current: Login? {
-        guard case .success(let text) = Surroundings.current.readFile(path) else { return nil }
+        guard let text = try? Surroundings.current.readFile(path) else { return nil }
         let lines = text.split(separator: "\n").map { String($0) }
         guard lines.count == 2, let node = try? NodeURL.read(lines[0]) else { return nil }
         return Login(node: node, token: lines[1])
@@ -49,7 +49,7 @@ package struct Login {
         try writePrivateFile(Array("\(node)\n\(token)\n".utf8), to: Self.path)
         guard let authority else { return }
         try writePrivateFile(Array(authority.utf8), to: Self.authority)
-        let system = Self.systemBundles.lazy.compactMap { try? Surroundings.current.readFile($0).get() }.first ?? ""
+        let system = Self.systemBundles.lazy.compactMap { try? Surroundings.current.readFile($0) }.first ?? ""
         try writePrivateFile(Array((system + authority).utf8), to: Self.bundle)
     }
 

@@ -55,7 +55,7 @@ package struct WebSocketClient: ~Copyable {
     /// the connection as lost after a second such interval.
     package mutating func next(milliseconds: Int) throws(ClientError) -> Arrival {
         while true {
-            if let text = try takeMessage() {
+            if let text = try ready() {
                 isWaitingForPong = false
                 return .text(text)
             }
@@ -71,11 +71,8 @@ package struct WebSocketClient: ~Copyable {
         }
     }
 
-    /// Returns a message that has already arrived, without waiting.
-    package mutating func ready() throws(ClientError) -> [UInt8]? { try takeMessage() }
-
-    /// Removes the next message from the received bytes; nil if it is incomplete.
-    private mutating func takeMessage() throws(ClientError) -> [UInt8]? {
+    /// Returns the next message if it has already arrived in full, without waiting.
+    package mutating func ready() throws(ClientError) -> [UInt8]? {
         while true {
             switch readFrame() {
             case .needMore:

@@ -2,7 +2,6 @@ import Client
 import Commands
 import Engine
 
-/// `hypha completions`: the script that lets a shell complete commands and flags.
 struct CompletionsCommand: Command {
     var shell = ""
 
@@ -22,19 +21,14 @@ struct CompletionsCommand: Command {
         }
     }
 
-    func run() throws -> Int32 {
-        say(Completions.script(shell, for: Invocation.commands))
-        return 0
-    }
+    func run() throws { say(Completions.script(shell, for: Invocation.commands)) }
 }
 
-/// `hypha man`: the manual page.
 struct ManCommand: Command {
     static let page = HelpPage(
         name: "man", summary: "Print the manual page.", examples: [("man > hypha.1", "then: man ./hypha.1")])
 
-    func run() throws -> Int32 {
+    func run() throws {
         say(ManPage.text(Invocation.groups, version: Engine.version))
-        return 0
     }
 }

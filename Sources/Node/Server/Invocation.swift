@@ -70,12 +70,7 @@ enum Invocation {
 
     private static func isHelp(_ argument: String) -> Bool { argument == "--help" || argument == "-h" }
 
-    /// The first words of all commands, each once.
-    private static var names: [String] {
-        commands.map { String($0.page.name.prefix { $0 != " " }) }.reduce(into: []) { names, name in
-            if !names.contains(name) { names.append(name) }
-        }
-    }
+    private static var names: [String] { Completions.groups(commands).map(\.name) }
 
     private static var overview: String { HelpPage.overview(groups, version: Engine.version) }
 }

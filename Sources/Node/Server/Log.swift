@@ -8,7 +8,6 @@ import Transport
 
 /// The log of the process: one line for each record, on standard error.
 struct Log: Sendable {
-    /// The form of a line.
     enum Format: Sendable, Equatable {
         /// `2026-11-21T09:45:00.123Z info  node-1 message`
         case text
@@ -30,30 +29,18 @@ struct Log: Sendable {
     }
     private let threshold: Threshold
     /// Takes one whole line with its newline.
-    private let sink: @Sendable ([UInt8]) -> Void
+    var sink: @Sendable ([UInt8]) -> Void
 
     init(
         name: String?, format: Format = .text, minimum: LogLevel = .info,
         sink: @escaping @Sendable ([UInt8]) -> Void = { bytes in writeAll(bytes, to: STDERR_FILENO) }
     ) {
-        self.name = name
-        self.format = format
-        threshold = Threshold(minimum)
-        self.sink = sink
-    }
-
-    private init(_ other: Log, sink: @escaping @Sendable ([UInt8]) -> Void) {
-        (name, format, threshold, self.sink) = (other.name, other.format, other.threshold, sink)
+        (self.name, self.format, threshold, self.sink) = (name, format, Threshold(minimum), sink)
     }
 
     private final class Threshold: Sendable {
         let level: Atomic<Int>
         init(_ level: LogLevel) { self.level = Atomic(level.rawValue) }
-    }
-
-    /// The same log, written to another sink.
-    func writing(to sink: @escaping @Sendable ([UInt8]) -> Void) -> Log {
-        Log(self, sink: sink)
     }
 
     /// Writes one record. Below the minimum level, the message is not evaluated.
@@ -71,10 +58,11 @@ struct Log: Sendable {
             let word = level == .warning ? "warn" : "\(level)"
             return Array("\(time) \(padded(word, 5)) \(owner)\(printable(message))\n".utf8)
         case .json:
-            var fields: [(String, JSONValue)] = [("time", .string(time)), ("level", .string("\(level)"))]
-            if let name { fields.append(("name", .string(name))) }
-            fields.append(("message", .string(message)))
-            return JSONValue.object(fields).encoded() + [UInt8(ascii: "\n")]
+            let record = JSONValue.members([
+                "time": .string(time), "level": .string("\(level)"), "name": name.map(JSONValue.string),
+                "message": .string(message),
+            ])
+            return record.encoded() + [UInt8(ascii: "\n")]
         }
     }
 }

@@ -29,10 +29,8 @@ final class LogWriter: Sendable {
         while true {
             signal.wait()
             let bytes = state.withLock { state in
-                let bytes = state.waiting
-                state.waiting = []
-                state.isBusy = !bytes.isEmpty
-                return bytes
+                state.isBusy = !state.waiting.isEmpty
+                return exchange(&state.waiting, with: [])
             }
             guard !bytes.isEmpty else { continue }
             writeAll(bytes, to: descriptor)
@@ -73,9 +71,6 @@ final class LogWriter: Sendable {
 
     /// Waits at most 200 ms for the lines to be written, at the end of the process.
     func close() {
-        for _ in 0..<50 {
-            if state.withLock({ $0.waiting.isEmpty && !$0.isBusy }) { return }
-            usleep(4_000)
-        }
+        for _ in 0..<50 where state.withLock({ !$0.waiting.isEmpty || $0.isBusy }) { usleep(4_000) }
     }
 }

@@ -8,8 +8,10 @@ import Glibc
         do {
             switch try Invocation.parse(Array(CommandLine.arguments.dropFirst()), .current) {
             case .print(let text): say(text)
-            case .run(let command): exit(try command.run())
+            case .run(let command): try command.run()
             }
+        } catch let code as ExitCode {
+            exit(code.value)
         } catch let error as UsageError {
             let help = error.command.isEmpty ? "\(programName) --help" : "\(programName) \(error.command) --help"
             complain("\(error.message)\nsee: \(help)")

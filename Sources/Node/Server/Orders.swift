@@ -5,20 +5,15 @@ import Transport
 
 /// The commands that `hypha cluster` sends to a node over the node's standard input.
 final class Orders: EventHandler {
-    enum Order {
-        /// Block traffic to these peers until the next such command, to simulate a partition.
-        case cutOff(Set<SocketAddress>)
-        /// Standard input has ended: `hypha cluster` is gone, and no node may outlive it.
-        case end
-    }
-
     private let loop: EventLoop
-    private let obey: (Order) -> Void
+    /// Blocks traffic to these peers until the next such command, to simulate a partition.
+    private let cutOff: (Set<SocketAddress>) -> Void
+    /// Called when standard input has ended: `hypha cluster` is gone, and no node may outlive it.
+    private let end: () -> Void
     private var lines = LineSplitter()
 
-    init(_ loop: EventLoop, _ obey: @escaping (Order) -> Void) throws {
-        self.loop = loop
-        self.obey = obey
+    init(_ loop: EventLoop, cutOff: @escaping (Set<SocketAddress>) -> Void, end: @escaping () -> Void) throws {
+        (self.loop, self.cutOff, self.end) = (loop, cutOff, end)
         try loop.register(STDIN_FILENO, for: .read, handler: self)
     }
 
@@ -29,11 +24,11 @@ final class Orders: EventHandler {
             lines.feed(room[..<count]) { line in
                 let words = line.split(separator: 0x20).map { String(decoding: $0, as: UTF8.self) }
                 guard words.first == ClusterCommand.cutOffOrder else { return }
-                obey(.cutOff(Set(words.dropFirst().compactMap { try? SocketAddress.resolve($0).first })))
+                cutOff(Set(words.dropFirst().compactMap { try? SocketAddress.resolve($0).first }))
             }
         } else if count == 0 || (errno != EAGAIN && errno != EINTR) {
             loop.deregister(STDIN_FILENO)
-            obey(.end)
+            end()
         }
     }
 }

@@ -8,7 +8,6 @@ import Transport
 /// Names are looked up again with every attempt to join: containers and laptops change their addresses, and a name may
 /// be known only after the node has started.
 final class SeedResolver: Sendable {
-    /// The result of the last lookup.
     struct Found: Equatable, Sendable {
         var addresses: [SocketAddress] = []
         /// Why some names have no address.
@@ -48,7 +47,6 @@ final class SeedResolver: Sendable {
         }
     }
 
-    /// The seeds to look up from now on.
     var seeds: [HostPort] {
         get { state.withLock { $0.seeds } }
         set { state.withLock { $0.seeds = newValue } }

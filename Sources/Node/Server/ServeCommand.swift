@@ -4,91 +4,60 @@ import Engine
 import Gossip
 import JSON
 
-/// `hypha serve`: runs one node.
+/// The settings of a node. `flags` describes each of them; an empty text means that the flag was not given.
 struct ServeCommand: Command, Equatable {
-    /// A display name; the host name by default.
     var name = ""
     var http = [HostPort(host: "127.0.0.1", port: 5000)]
-    /// The addresses at which `/ws` sends executions and logs without a subscription.
-    /// The addresses for NATS clients, and the subjects whose messages are not stored.
     var nats: [HostPort] = []
     var natsPassed: [String] = []
-    /// Where peers connect, over both UDP and TCP.
     var gossip = HostPort(host: "127.0.0.1", port: 7946)
-    /// Where peers reach this node; nil for the address that a peer sees.
     var advertise: HostPort?
     /// The address advertised to clients, such as that of a proxy; empty for the first of `http`.
     var publicURL = ""
-    /// Further names under which clients call this node.
     var host: [String] = []
-    /// Sites whose pages may use this node.
     var origin: [String] = []
-    /// Listen beyond this machine without authentication.
     var isInsecure = false
     /// A secure cluster on a LAN: peers from the whole network may connect, and must have the cluster's key, which the
     /// first node generates.
     var lan = false
-    /// A file with the cluster's key.
     var keyFile = ""
     /// Also accept peers without a key, during a rolling restart that introduces one.
     var isKeyOptional = false
-    /// Discover peers on the network, and respond to their discovery requests.
     var discovers = false
     /// The role of unauthenticated clients. Nil allows everything from this machine and nothing from others.
     var anonymous: AnonymousRole?
     var isSafeMode = false
     var networkAnonymous: AnonymousRole?
-    /// A certificate and its key, for clients of other machines; empty for one of the cluster's own.
     var tlsCertificate = ""
     var tlsKey = ""
-    /// Additional authorities that may sign client certificates; empty for only the cluster's own.
     var clientAuthorities = ""
-    /// The external token issuer to trust, and the claims that its tokens must have.
     var webTokens = WebTokens.Settings()
-    /// Peers of the cluster to join.
     var join: [HostPort] = []
-    /// The timing of failure detection.
     var profile = Profile.lan
-    /// A file with further settings.
     var config = ""
-    /// The data directory; empty for a node in memory.
     var data = ""
-    /// Start even if the data directory is damaged and no known peer could have the missing data.
     var acceptsLoss = false
     var cluster = "hypha"
-    /// The planned number of nodes, for `ack=majority`.
     var clusterSize = 1
-    /// The maximum number of nodes in a full mesh.
     var meshLimit = 128
-    /// The part of a signal that is left after a minute.
     var decay = 0.95
-    /// How far the clock of a peer may be ahead, in milliseconds.
     var maxSkewMs: UInt64 = 2_000
-    /// The size limit of the logs, in bytes.
     var logBytes = 1 << 30
     var logEvents = 1 << 40
-    /// The size limit of documents and signals together, in bytes.
     var documentsBytes = 1 << 30
-    /// The age at which entries are dropped, in milliseconds.
     var logAgeMs: UInt64 = 10 * 365 * 86_400_000
-    /// How long the cluster waits for a dead durable member, in milliseconds.
     var forgetAfterMs: UInt64 = 72 * 3_600_000
     var mailboxSize = 1_000
     var mailboxHistory = 10_000
-    /// How long a request waits for its causal token, in milliseconds.
     var clockWaitMs: UInt64 = 2_000
-    /// How long a write waits for its acknowledgement level, in milliseconds.
     var ackTimeoutMs: UInt64 = 5_000
-    /// The file that log lines are added to; empty for standard error.
     var logFile = ""
     var logFormat = Log.Format.text
     var logLevel = LogLevel.info
     /// Read commands from standard input, and exit when it closes. `hypha cluster` starts nodes like this, so that none
     /// outlives it, and prefixes their log lines with their names.
     var obeysStdin = false
-    /// Threads that serve clients; 0 for the loop's own.
     var ioThreads = 0
-    /// Serve `/ws/echo`, which sends back its messages, for conformance tests.
     var testEcho = false
 
     static let page = HelpPage(
@@ -160,12 +129,8 @@ struct ServeCommand: Command, Equatable {
                 "accept-loss", \.acceptsLoss, "Start although --data is damaged and no peer is known", variable: false),
             .toggle("safe-mode", \.isSafeMode, "Decide nothing, so that a harmful document can be removed"),
             .value("cluster", "NAME", \.cluster, "Peers of another cluster are refused", default: "hypha", Read.name),
-            .value(
-                "cluster-size", "COUNT", \.clusterSize, "The fewest nodes that majorities count", default: "1",
-                Read.integer(1...16_384)),
-            .value(
-                "mesh-limit", "COUNT", \.meshLimit, "The most nodes that are all linked to each other", default: "128",
-                Read.integer(1...1_024)),
+            .count("cluster-size", \.clusterSize, "The fewest nodes that majorities count", 1...16_384),
+            .count("mesh-limit", \.meshLimit, "The most nodes that are all linked to each other", 1...1_024),
             .value(
                 "decay", "FACTOR", \.decay, "What a signal keeps each minute, on all nodes", default: "0.95",
                 Read.decimal("a number above 0 and at most 0.995") { $0 > 0 && $0 <= 0.995 }),
@@ -187,12 +152,11 @@ struct ServeCommand: Command, Equatable {
             .value(
                 "forget-after", "DURATION", \.forgetAfterMs, "How long data is kept for a dead durable member",
                 default: "72h", Read.duration(24 * 3_600_000...365 * 86_400_000)),
-            .value(
-                "mailbox-size", "COUNT", \.mailboxSize, "The most messages that wait for one agent", default: "1000",
-                Read.integer(NodeSettings.mailboxSizes)),
-            .value(
-                "mailbox-history", "COUNT", \.mailboxHistory, "How many direct messages /api/bus/history shows",
-                default: "10000", Read.integer(NodeSettings.mailboxHistories)),
+            .count(
+                "mailbox-size", \.mailboxSize, "The most messages that wait for one agent", NodeSettings.mailboxSizes),
+            .count(
+                "mailbox-history", \.mailboxHistory, "How many direct messages /api/bus/history shows",
+                NodeSettings.mailboxHistories),
             .value(
                 "clock-wait", "DURATION", \.clockWaitMs, "How long a request waits for its Hypha-Clock",
                 default: "2s", Read.duration(0...60_000)),
@@ -234,9 +198,8 @@ struct ServeCommand: Command, Equatable {
         if let twice = http.indices.first(where: { http[$0].port != 0 && http[..<$0].contains(http[$0]) }) {
             throw Self.refusal("--http: \(http[twice]) is given twice")
         }
-        if gossip.port != 0, let same = http.first(where: { $0 == gossip }) {
-            throw Self.refusal(
-                "--http and --gossip are both \(same); they are two services, give each its own port")
+        if gossip.port != 0, http.contains(gossip) {
+            throw Self.refusal("--http and --gossip are both \(gossip); they are two services, give each its own port")
         }
         if tlsCertificate.isEmpty != tlsKey.isEmpty { throw Self.refusal("--tls-cert and --tls-key belong together") }
         if lan, data.isEmpty {
@@ -289,33 +252,24 @@ struct ServeCommand: Command, Equatable {
     }
 
     /// The flag values from all sources.
-    static func reader(
-        _ arguments: [String], _ surroundings: Surroundings
-    ) throws(UsageError) -> ArgumentReader {
-        var reader = ArgumentReader(for: Self.self)
-        try reader.read(arguments: arguments)
-        reader.read(environment: surroundings.environment)
-        if let config = reader.text(of: "config") {
-            switch surroundings.readFile(config.text) {
-            case .success(let text): try reader.read(file: text, path: config.text)
-            case .failure(let problem):
-                throw refusal("\(config.origin): cannot read \(config.text): \(problem.reason)")
-            }
-        }
+    static func reader(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> ArgumentReader {
+        var reader = try ArgumentReader(for: Self.self, arguments, environment: surroundings.environment)
+        guard let config = reader.text(of: "config") else { return reader }
+        let text: String
+        do { text = try surroundings.text(of: config.text) } catch { throw refusal("\(config.origin): \(error)") }
+        try reader.read(file: text, path: config.text)
         return reader
     }
 
     /// Flags whose new values take effect without a restart.
     static let changeable = [
         "join", "host", "origin", "cluster-size", "clock-wait", "ack-timeout", "log-level", "log-file", "key-optional",
-        "jwks",
-        "jwt-issuer", "jwt-audience", "tls-cert", "tls-key", "client-ca",
+        "jwks", "jwt-issuer", "jwt-audience", "tls-cert", "tls-key", "client-ca",
     ]
 
     /// Checks the arguments that `hypha cluster` passes on to each node, so that a mistake is reported at once.
     static func check(_ cluster: ClusterCommand) throws(UsageError) {
-        var reader = ArgumentReader(for: Self.self)
-        try reader.read(arguments: cluster.serveArguments)
+        let reader = try ArgumentReader(for: Self.self, cluster.serveArguments, environment: [:])
         for name in ["name", "http", "gossip", "advertise", "join", "profile", "data", "obey-stdin"]
         where reader.text(of: name) != nil {
             throw ClusterCommand.refusal("--\(name) after '--' is set by hypha cluster for each node")
@@ -323,11 +277,11 @@ struct ServeCommand: Command, Equatable {
         let _: Self = try reader.settings()
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let log = Log(
             name: obeysStdin && logFormat == .text ? nil : name, format: logFormat, minimum: logLevel)
         if let exposureWarning { log(.warning, exposureWarning) }
-        return try serve(self, log: log)
+        throw ExitCode(try serve(self, log: log))
     }
 
     /// The warning about `--insecure` if other machines can reach the node.

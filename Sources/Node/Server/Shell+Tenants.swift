@@ -11,8 +11,7 @@ extension Shell {
     func use(tenants identities: [TenantIdentity]) {
         guard let secrets = certificates.secrets, let library = try? OpenSSL.shared.get() else { return }
         let removed = tenants.current.values.filter { old in !identities.contains { $0.id == old.id } }
-        tenants.current = [:]
-        for identity in identities { tenants.current[identity.name] = identity }
+        tenants.current = Dictionary(identities.map { ($0.name, $0) }) { $1 }
         for identity in removed {
             guard let tenant = tenants.instances[identity.id] else { continue }
             log(.info, "serves the tenant \(identity.name) no longer")

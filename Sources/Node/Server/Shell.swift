@@ -19,11 +19,12 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
     mallopt(M_MMAP_THRESHOLD, 4 << 20)
     let descriptors = ResourceLimits.raiseOpenDescriptors()
     let writer = LogWriter(options.logFile.isEmpty ? STDERR_FILENO : try LogWriter.open(options.logFile))
-    let log = log.writing(to: { writer.write($0) })
+    var log = log
+    log.sink = { writer.write($0) }
     defer { writer.close() }
     let shell = try Shell(options, descriptors: descriptors, log: log)
     var given = try ServeCommand.reader(serveArguments, .current)
-    shell.onHangUp = { [unowned shell] in
+    shell.onHangUp = { [unowned shell, log] in
         do {
             let now = try ServeCommand.reader(serveArguments, .current)
             let new = try ServeCommand.read(serveArguments, .current)
@@ -32,10 +33,8 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
             shell.apply(new)
             let changed = now.changes(since: given).map { "--\($0)" }
             given = now
-            log(
-                .info,
-                "read the settings again: \(changed.isEmpty ? "none has" : changed.joined(separator: ", ") + " have") changed"
-            )
+            let summary = changed.isEmpty ? "none has" : changed.joined(separator: ", ") + " have"
+            log(.info, "read the settings again: \(summary) changed")
             let fixed = changed.filter { !ServeCommand.changeable.contains(String($0.dropFirst(2))) }
             if !fixed.isEmpty {
                 log(.warning, "\(fixed.joined(separator: ", ")): the new value counts after a restart")
@@ -66,6 +65,7 @@ final class Shell {
     /// The node's own core.
     var own: Instance!
     var tenants = Tenants()
+    private var instances: [Instance] { [own] + tenants.instances.values }
     /// The initial settings of tenants' cores.
     var settings: NodeSettings
     let directory: String
@@ -84,7 +84,6 @@ final class Shell {
     var datagrams: DatagramSocket!
     private let keys: KeyStore
     let certificates: Certificates
-    /// The duration of the loop's turns.
     private var turns = Histogram(.seconds)
     private var orders: Orders?
     var knownSeeds = SeedResolver.Found()
@@ -124,8 +123,8 @@ final class Shell {
         let bound = try listenForPeers(on: gossip)
         if options.discovers { datagrams.join(SocketAddress(Address.everybody(port: bound.port))) }
         let urls = try listenForClients(options, descriptors: descriptors)
-        for side in sides { side.authorities = Array(certificates.authorities.joined().utf8) }
         for side in sides {
+            side.authorities = Array(certificates.authorities.joined().utf8)
             try side.believe {
                 $0.webTokens = try WebTokens(options.webTokens)
                 ($0.tickets, $0.operatorTokens) = (Tickets(found.secrets), Self.operatorTokens(found.secrets))
@@ -167,7 +166,7 @@ final class Shell {
             for tenant in tenants.instances.values { feed(.turnEnded, to: tenant) }
         }
         loop.onWake = { [unowned self] in
-            takeDiskResults()
+            for instance in instances { takeDiskResults(of: instance) }
             takeSeeds()
             threads?.takeInputs { take($0, $1) }
             carryOut(own)
@@ -177,7 +176,7 @@ final class Shell {
             feed(.tick)
             for tenant in tenants.instances.values where tenant.wake <= now { feed(.tick, to: tenant) }
             tellMembers()
-            renewCertificate()
+            if certificates.isDue { renewCertificate() }
             setDeadline()
         }
         try loop.onSignals([SIGTERM, SIGINT, SIGHUP]) { [unowned self] number in
@@ -192,12 +191,9 @@ final class Shell {
             }
         }
         if options.obeysStdin {
-            orders = try Orders(loop) { [unowned self] order in
-                switch order {
-                case .cutOff(let peers): (links.cutOff, datagrams.cutOff) = (peers, peers)
-                case .end: leave("the end of standard input")
-                }
-            }
+            orders = try Orders(
+                loop, cutOff: { [unowned self] peers in (links.cutOff, datagrams.cutOff) = (peers, peers) },
+                end: { [unowned self] in leave("the end of standard input") })
         }
         let addresses = urls.joined(separator: ", ")
         log(.info, "node \(options.name) (\(own.core.engine.replica)) serves \(addresses), gossip on \(bound)")
@@ -265,8 +261,7 @@ final class Shell {
     /// The keys for links, with the dialling key first.
     private static func linkKeys(_ secrets: Cluster.Secrets, realm: String = "") -> [LinkKey] {
         guard let library = try? OpenSSL.shared.get() else { return [] }
-        let live = secrets.ring.live
-        return (live.filter { $0.id == secrets.sealing } + live.filter { $0.id != secrets.sealing }).map { key in
+        return secrets.liveKeys.map { key in
             LinkKey(
                 name: realm.isEmpty ? "hypha/\(key.id)" : "hypha/\(realm)/\(key.id)",
                 secret: library.derive(key.secret, for: "hypha link 1"), realm: realm)
@@ -296,13 +291,10 @@ final class Shell {
         }
         useLinkKeys()
         // A client certificate is trusted only as long as the key that signed it.
-        renewCertificate(now: true)
-        let (tokens, authorities) = (Self.operatorTokens(secrets), Array(certificates.authorities.joined().utf8))
-        let tickets = Tickets(secrets)
-        clients.run { side in
-            side.believe { ($0.tickets, $0.operatorTokens) = (tickets, tokens) }
-            side.authorities = authorities
-        }
+        renewCertificate()
+        let (tickets, tokens) = (Tickets(secrets), Self.operatorTokens(secrets))
+        clients.run { $0.believe { ($0.tickets, $0.operatorTokens) = (tickets, tokens) } }
+        tellAuthorities()
     }
 
     /// Binds one port for both datagrams and links. If the system picks a UDP port that is in use for TCP, it retries.
@@ -374,10 +366,8 @@ final class Shell {
             ?? urls.first ?? ""
     }
 
-    /// Renews the certificate before it expires, or if its files have changed.
-    private func renewCertificate(_ options: ServeCommand? = nil, now: Bool = false) {
-        guard certificates.isDue || options != nil || now else { return }
-        if let options { certificates.use(options) }
+    /// Gives clients a new certificate, if any of them needs one.
+    private func renewCertificate() {
         do {
             guard let identity = try certificates.renewed() else { return }
             trust(certificates.clientAuthorities, from: .certificates)
@@ -391,10 +381,10 @@ final class Shell {
     /// Notifies all cores of the keys whose signatures identify clients.
     private func trust(_ signers: Set<String>, from source: SignerSource) {
         settings.signers[source] = signers
-        for instance in [own!] + tenants.instances.values { feed(.signers(source, signers), to: instance) }
+        for instance in instances { feed(.signers(source, signers), to: instance) }
     }
 
-    /// Updates `/authority.pem` after its name constraints have changed.
+    /// Updates `/authority.pem` after the keys or the name constraints have changed.
     private func tellAuthorities() {
         let authorities = Array(certificates.authorities.joined().utf8)
         clients.run { $0.authorities = authorities }
@@ -428,12 +418,11 @@ final class Shell {
         links.shutDown()
         threads?.shutDown()
         for side in sides { side.server.shutDown() }
-        for instance in [own!] + tenants.instances.values { instance.close() }
+        for instance in instances { instance.close() }
         log(.info, "stopped")
         return exitCode
     }
 
-    /// The browser gate with the allowed hosts and origins.
     private static func gate(_ options: ServeCommand) -> BrowserGate {
         var gate = BrowserGate()
         let own = options.publicURL.split(separator: "/", maxSplits: 2).dropFirst().first.map { String($0) }
@@ -456,7 +445,8 @@ final class Shell {
         } catch {
             log(.error, "the keys for JSON Web Tokens stay as they were: \(error)")
         }
-        renewCertificate(options)
+        certificates.options = options
+        renewCertificate()
         tellAuthorities()
         seeds.seeds = options.join
         seeds.look()
@@ -559,10 +549,6 @@ final class Shell {
         guard peers != toldPeers else { return }
         toldPeers = peers
         for tenant in tenants.instances.values { feed(.seeds(peers), to: tenant) }
-    }
-
-    private func takeDiskResults() {
-        for instance in [own!] + tenants.instances.values { takeDiskResults(of: instance) }
     }
 
     private func takeDiskResults(of instance: Instance) {

@@ -12,7 +12,10 @@ private func parse(
 ) throws(UsageError) -> ServeCommand {
     var surroundings = Surroundings()
     (surroundings.environment, surroundings.hostName) = (environment, "host")
-    surroundings.readFile = { files[$0].map { .success($0) } ?? .failure(Problem("no such file or directory")) }
+    surroundings.readFile = { (path) throws(Problem) in
+        guard let text = files[path] else { throw Problem("no such file or directory") }
+        return text
+    }
     return try ServeCommand.read(arguments, surroundings)
 }
 

@@ -5,8 +5,10 @@ package struct Surroundings {
     /// The variables whose names begin with `HYPHA_`.
     package var environment: [String: String] = [:]
     package var hostName = "hypha"
-    /// The text of a file, or why it cannot be read.
-    package var readFile: (_ path: String) -> Result<String, Problem> = { _ in .failure(Problem("no such file")) }
+    /// Returns the text of a file. The error does not name the file.
+    package var readFile: (_ path: String) throws(Problem) -> String = { _ throws(Problem) in
+        throw Problem("no such file")
+    }
 
     /// The variable with a secret that replaces a token at a gateway. `hypha run` shares one between its gateway and
     /// its agents, whose tokens expire while they run.
@@ -29,8 +31,13 @@ package struct Surroundings {
         if name.withUnsafeMutableBytes({ gethostname($0.baseAddress!, $0.count - 1) }) == 0, name[0] != 0 {
             found.hostName = String(decoding: name.prefix { $0 != 0 }, as: UTF8.self)
         }
-        found.readFile = { path in Result { () throws(Problem) in try readSettings(path) } }
+        found.readFile = readSettings
         return found
+    }
+
+    /// Like `readFile`, with an error that names the file.
+    package func text(of path: String) throws(Problem) -> String {
+        do { return try readFile(path) } catch { throw Problem("cannot read \(path): \(error)") }
     }
 
     /// Reads a settings file of at most 1 MiB.

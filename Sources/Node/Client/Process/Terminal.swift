@@ -62,11 +62,15 @@ package func padded(_ text: String, _ width: Int) -> String {
     text + String(repeating: " ", count: max(0, width - text.count))
 }
 
+extension StringProtocol {
+    /// Whether every byte is an ASCII letter, a digit, or one of `others`.
+    package func isAlphanumeric(or others: String) -> Bool {
+        utf8.allSatisfy { (0x30...0x39).contains($0) || (0x61...0x7a).contains($0 | 0x20) || others.utf8.contains($0) }
+    }
+}
+
 /// `text` as one word of a shell command.
 package func shellQuoted(_ text: String) -> String {
-    let isPlain = text.utf8.allSatisfy { byte in
-        (0x30...0x39).contains(byte) || (0x61...0x7a).contains(byte | 0x20) || "/._-+:,@%".utf8.contains(byte)
-    }
-    if isPlain, !text.isEmpty { return text }
+    if text.isAlphanumeric(or: "/._-+:,@%"), !text.isEmpty { return text }
     return "'" + text.split(separator: "'", omittingEmptySubsequences: false).joined(separator: "'\\''") + "'"
 }

@@ -1,3 +1,4 @@
+import JSON
 import Transport
 
 /// Parsers for flag values. Each error describes the expected input.
@@ -10,7 +11,6 @@ package enum Read {
         return text
     }
 
-    /// Any text that is not empty.
     package static func text(_ text: String) throws(BadValue) -> String {
         guard !text.isEmpty else { throw BadValue(expected: "some text") }
         return text
@@ -26,7 +26,6 @@ package enum Read {
         }
     }
 
-    /// An integer in a range.
     package static func integer(_ range: ClosedRange<Int>) -> (String) throws(BadValue) -> Int {
         { (text) throws(BadValue) in
             guard let value = Int(text), range.contains(value) else {
@@ -36,7 +35,6 @@ package enum Read {
         }
     }
 
-    /// A decimal number that `fits`.
     package static func decimal(
         _ expected: String, _ fits: @escaping (Double) -> Bool
     ) -> (String) throws(BadValue) -> Double {
@@ -72,6 +70,15 @@ package enum Read {
         }
     }
 
+    /// Any JSON value. The error message shows `example`.
+    package static func json(example: String? = nil) -> (String) throws(BadValue) -> JSONValue {
+        { (text) throws(BadValue) in
+            do throws(JSONValue.Malformed) { return try JSONValue(Array(text.utf8)) } catch {
+                throw BadValue(expected: "JSON\(example.map { ", for example \($0)" } ?? "") (\(error))")
+            }
+        }
+    }
+
     /// Where to listen, or a peer to connect to.
     package static func hostPort(_ text: String) throws(BadValue) -> HostPort {
         guard let value = HostPort(text) else { throw BadValue(expected: SocketAddress.expected) }
@@ -101,7 +108,6 @@ package enum Read {
         return rest.last == "/" ? String(text.dropLast()) : text
     }
 
-    /// The name of a host, without a port.
     package static func hostName(_ text: String) throws(BadValue) -> String {
         guard HostPort("\(text):1") != nil else { throw BadValue(expected: "the name of a host, without a port") }
         return text.lowercased()

@@ -21,13 +21,9 @@ struct BenchExecutionsCommand: Command {
 
     static var flags: [Flag<Self>] {
         [
-            .value(
-                "connections", "COUNT", \.connections, "Executions under way", default: "16", variable: false,
-                Read.integer(1...10_000)),
-            .value("steps", "COUNT", \.steps, "Steps of each", default: "3", variable: false, Read.integer(1...100)),
-            .value(
-                "agents", "COUNT", \.agents, "Agents that do them", default: "4", variable: false,
-                Read.integer(1...1_000)),
+            .count("connections", \.connections, "Executions under way", 1...10_000, variable: false),
+            .count("steps", \.steps, "Steps of each", 1...100, variable: false),
+            .count("agents", \.agents, "Agents that do them", 1...1_000, variable: false),
         ] + Load.flags(\.load)
     }
 
@@ -41,7 +37,7 @@ struct BenchExecutionsCommand: Command {
         return ["steps": .array(all)]
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         try makeRoom(forConnections: connections + agents)
         let loop = try EventLoop()
         let run = UInt32(truncatingIfNeeded: Entropy.next())
@@ -50,8 +46,7 @@ struct BenchExecutionsCommand: Command {
         let agents = try startAgents(count: agents, nodes: load.nodes, run: run, loop: loop)
         let publishers = try Publishers(
             count: connections, pipeline: 1, nodes: load.nodes,
-            request: FixedRequest("\(path)/execute", body: #"{"input":1}"#, host: load.nodes[0].target.description),
-            loop: loop)
+            request: FixedRequest("\(path)/execute", body: #"{"input":1}"#, host: load.host), loop: loop)
         // Wait for the workflow and the agents to reach the other nodes.
         let settled = MonotonicClock.nanoseconds() + 500_000_000
         while MonotonicClock.nanoseconds() < settled { loop.turn(waitingAtMost: 10_000) }
@@ -66,8 +61,7 @@ struct BenchExecutionsCommand: Command {
                 ("errors", Int(publishers.errors)), ("unanswered", publishers.waiting),
                 ("closed", publishers.closed + agents.closed),
             ], firstError: publishers.firstError, cpuSeconds: cpu / Double(max(1, ended)))
-        say(result.output(json: load.json))
-        return result.isClean ? 0 : 1
+        try result.report()
     }
 
     /// The total CPU time of all nodes since they started.

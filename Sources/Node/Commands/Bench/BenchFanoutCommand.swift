@@ -24,27 +24,22 @@ struct BenchFanoutCommand: Command {
 
     static var flags: [Flag<Self>] {
         [
-            .value(
-                "subscribers", "COUNT", \.subscribers, "WebSocket clients", default: "1000", variable: false,
-                Read.integer(1...50_000)),
-            .value(
-                "publishers", "COUNT", \.publishers, "Connections that post events", default: "4", variable: false,
-                Read.integer(1...64)),
-            .value(
-                "window", "COUNT", \.window, "Events posted and not yet at all subscribers", default: "32",
-                variable: false, Read.integer(1...65_536)),
+            .count("subscribers", \.subscribers, "WebSocket clients", 1...50_000, variable: false),
+            .count("publishers", \.publishers, "Connections that post events", 1...64, variable: false),
+            .count("window", \.window, "Events posted and not yet at all subscribers", 1...65_536, variable: false),
             .value(
                 "rate", "COUNT", \.rate, "Events each second instead of a window", variable: false,
                 Read.decimal("a number of events per second from 1 to 1000000") { (1...1e6).contains($0) }),
         ] + Load.flags(\.load)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         try makeRoom(forConnections: subscribers + publishers)
         let loop = try EventLoop()
         let run = UInt32(truncatingIfNeeded: Entropy.next())
         let subscribers = try Subscribers(self, run: run, loop: loop)
-        let publishers = try Publishers(count: publishers, pipeline: 1, nodes: load.nodes, run: run, loop: loop)
+        let event = EventTemplate(run: run, host: load.host)
+        let publishers = try Publishers(count: publishers, pipeline: 1, nodes: load.nodes, request: event, loop: loop)
         // Wait until each node has notified its peers of the first subscribers with a filter.
         let settled = MonotonicClock.nanoseconds() + 300_000_000
         while MonotonicClock.nanoseconds() < settled { loop.turn(waitingAtMost: 10_000) }
@@ -77,8 +72,7 @@ struct BenchFanoutCommand: Command {
                 ("out_of_order", subscribers.late), ("errors", Int(publishers.errors) + subscribers.sockets.errors),
                 ("closed", publishers.closed + subscribers.sockets.closed),
             ], firstError: publishers.firstError ?? subscribers.sockets.firstError)
-        say(result.output(json: load.json))
-        return result.isClean ? 0 : 1
+        try result.report()
     }
 
     /// Posts the events that are due. Returns how long the loop may wait, in microseconds.

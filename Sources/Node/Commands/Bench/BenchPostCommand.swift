@@ -18,21 +18,17 @@ struct BenchPostCommand: Command {
 
     static var flags: [Flag<Self>] {
         [
-            .value(
-                "connections", "COUNT", \.connections, "Open connections", default: "16", variable: false,
-                Read.integer(1...10_000)),
-            .value(
-                "pipeline", "COUNT", \.pipeline, "Requests under way on each", default: "1", variable: false,
-                Read.integer(1...1_024)),
+            .count("connections", \.connections, "Open connections", 1...10_000, variable: false),
+            .count("pipeline", \.pipeline, "Requests under way on each", 1...1_024, variable: false),
         ] + Load.flags(\.load)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         try makeRoom(forConnections: connections)
         let loop = try EventLoop()
+        let event = EventTemplate(run: UInt32(truncatingIfNeeded: Entropy.next()), host: load.host)
         let publishers = try Publishers(
-            count: connections, pipeline: pipeline, nodes: load.nodes,
-            run: UInt32(truncatingIfNeeded: Entropy.next()), loop: loop)
+            count: connections, pipeline: pipeline, nodes: load.nodes, request: event, loop: loop)
         let (delays, _) = publishers.saturate(for: load, loop)
         let result = BenchResult(
             title: "post: \(connections) connections, pipeline \(pipeline)", load: load, unit: "requests",
@@ -40,7 +36,6 @@ struct BenchPostCommand: Command {
             faults: [
                 ("errors", Int(publishers.errors)), ("unanswered", publishers.waiting), ("closed", publishers.closed),
             ], firstError: publishers.firstError)
-        say(result.output(json: load.json))
-        return result.isClean ? 0 : 1
+        try result.report()
     }
 }

@@ -20,6 +20,12 @@ struct BenchResult {
     private var perSecond: Double { Double(delays.count) / load.seconds }
     private static let shares: [(String, Double)] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)]
 
+    /// Prints the result, and fails unless it is clean.
+    func report() throws(ExitCode) {
+        say(output(json: load.json))
+        guard isClean else { throw .failure }
+    }
+
     /// Human-readable text, or one line of JSON with delays in milliseconds.
     func output(json: Bool) -> String { json ? line(jsonValue) : text }
 
@@ -45,7 +51,7 @@ struct BenchResult {
     private var jsonValue: JSONValue {
         let number = { (value: Double) in JSONValue.number(fixed(value, 4)) }
         var fields: [(key: String, value: JSONValue)] = [
-            ("bench", .string(title)), ("nodes", .array(load.nodes.map { .string($0.description) })),
+            ("bench", .string(title)), ("nodes", .texts(load.nodes.map(\.description))),
             ("seconds", number(load.seconds)), (unit, .number("\(delays.count)")),
             ("\(unit)_per_second", number(perSecond)),
         ]

@@ -1,15 +1,13 @@
 import Client
 
-/// The settings that both benchmarks of a cluster share.
+/// The settings that all benchmarks of a cluster share.
 struct Load {
-    /// The nodes to load; connections are spread over them.
     var nodes = [NodeURL.standard]
-    /// How long to measure.
     var seconds = 3.0
-    /// How long to run before the measurement.
     var warmup = 0.5
-    /// Print the result as JSON.
     var json = false
+
+    var host: String { nodes[0].target.description }
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, Load>) -> [Flag<Settings>] {
         [

@@ -47,11 +47,9 @@ final class LoadConnection {
             if count >= 0 {
                 sent += count
             } else if errno == EAGAIN {
-                watch(write: true)
-                return
+                return watch(write: true)
             } else if errno != EINTR {
-                end()
-                return
+                return end()
             }
         }
         output.removeAll(keepingCapacity: true)

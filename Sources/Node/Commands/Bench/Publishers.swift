@@ -46,12 +46,6 @@ final class Publishers: EventHandler {
     /// Called after each response, with the time at which its request was sent.
     private var onAnswer: (_ connection: Int, _ sentAt: UInt64) -> Void = { _, _ in }
 
-    /// Posts events.
-    convenience init(count: Int, pipeline: Int, nodes: [NodeURL], run: UInt32, loop: EventLoop) throws {
-        let request = EventTemplate(run: run, host: nodes[0].target.description)
-        try self.init(count: count, pipeline: pipeline, nodes: nodes, request: request, loop: loop)
-    }
-
     init(count: Int, pipeline: Int, nodes: [NodeURL], request: some BenchRequest, loop: EventLoop) throws {
         self.pipeline = pipeline
         template = request
@@ -144,7 +138,7 @@ final class Publishers: EventHandler {
 
     private struct Answer {
         var byteCount: Int
-        var isAccepted: Bool
+        /// Nil if the request was accepted.
         var complaint: String?
     }
 
@@ -153,23 +147,22 @@ final class Publishers: EventHandler {
         switch HTTPAnswerHead.read(bytes.bytes) {
         case .needMore: return nil
         case .malformed:
-            return Answer(byteCount: bytes.count, isAccepted: false, complaint: "the answer is not HTTP")
+            return Answer(byteCount: bytes.count, complaint: "the answer is not HTTP")
         case .head(let head):
             // Pipelining requires a `Content-Length`, which nodes send.
             guard let length = head.contentLength else {
-                return Answer(byteCount: bytes.count, isAccepted: false, complaint: "an answer without Content-Length")
+                return Answer(byteCount: bytes.count, complaint: "an answer without Content-Length")
             }
             guard bytes.count >= head.end + length else { return nil }
-            let isAccepted = (200..<300).contains(head.status)
-            let body = isAccepted ? nil : String(decoding: bytes[head.end..<head.end + min(length, 300)], as: UTF8.self)
-            return Answer(
-                byteCount: head.end + length, isAccepted: isAccepted,
-                complaint: body.map { "HTTP \(head.status) \($0)" })
+            let end = head.end + length
+            guard !(200..<300).contains(head.status) else { return Answer(byteCount: end) }
+            let body = String(decoding: bytes[head.end..<end].prefix(300), as: UTF8.self)
+            return Answer(byteCount: end, complaint: "HTTP \(head.status) \(body)")
         }
     }
 
     private func note(_ answer: Answer, _ index: Int) {
-        if !answer.isAccepted { errors += 1 }
+        if answer.complaint != nil { errors += 1 }
         if let complaint = answer.complaint, firstError == nil { firstError = printable(complaint) }
         guard outstanding(index) > 0 else { return }
         let sentAt = states[index].sentAt[states[index].head]

@@ -15,12 +15,8 @@ struct SequenceCheck: Sendable {
     private var gaps: [Range<UInt32>] = []
 
     mutating func receive(_ number: UInt32) -> Verdict {
-        if number == next {
-            next += 1
-            return .inOrder
-        }
-        if number > next {
-            gaps.append(next..<number)
+        if number >= next {
+            if number > next { gaps.append(next..<number) }
             next = number + 1
             return .inOrder
         }

@@ -6,7 +6,6 @@ import Transport
 /// The settings that all client commands share.
 struct Access {
     var node = NodeURL.standard
-    /// Print JSON, one value per line.
     var json = false
     /// The agent that sends the requests (`Hypha-Agent`).
     var agent: String?
@@ -29,7 +28,6 @@ struct Access {
 
 /// The flag `--clock`: causal tokens from earlier responses.
 struct ClockOption {
-    /// The tokens; nil if the flag was not given.
     var tokens: String?
 
     static let explanation = """
@@ -41,16 +39,11 @@ struct ClockOption {
     static func flag<Settings>(_ path: WritableKeyPath<Settings, ClockOption>) -> Flag<Settings> {
         .value(
             "clock", "TOKEN,…", path.appending(path: \.tokens),
-            "What you have seen, from earlier answers; '' for nothing",
-            variable: false, read)
-    }
-
-    private static func read(_ text: String) throws(BadValue) -> String? {
-        let isClean = text.utf8.allSatisfy { byte in
-            (0x30...0x39).contains(byte) || (0x61...0x7a).contains(byte | 0x20) || "-_, ".utf8.contains(byte)
+            "What you have seen, from earlier answers; '' for nothing", variable: false
+        ) { (text) throws(BadValue) in
+            if text.isAlphanumeric(or: "-_, ") { return text }
+            throw BadValue(expected: "clocks as answers gave them, with commas between them")
         }
-        guard isClean else { throw BadValue(expected: "clocks as answers gave them, with commas between them") }
-        return text
     }
 
     /// Sends a request with these tokens. The response's tokens go to standard error, so that standard output is the

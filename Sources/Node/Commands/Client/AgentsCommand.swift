@@ -1,7 +1,6 @@
 import Client
 import JSON
 
-/// `hypha agents`: lists agents and their capabilities, or shows one agent.
 struct AgentsCommand: Command {
     var access = Access()
     var agent = ""
@@ -23,16 +22,14 @@ struct AgentsCommand: Command {
         ] + Access.flags(\.access)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         if !agent.isEmpty { return try access.show("/api/agents/\(part(agent))") }
         let filter = query([("status", status), ("capability", capability)])
-        return try access.list(
-            "/api/agents\(filter)", "agent", limit: limit, ["AGENT", "CONNECTED", "STATUS", "CAN", "DOES"]
-        ) { agent in
+        try access.list(
+            "/api/agents\(filter)", "agent", limit: limit,
             [
-                agent["agent_id"], agent["online_status"], agent["status"], agent["capabilities"],
-                agent["current_activities"],
-            ]
-        }
+                "AGENT": "agent_id", "CONNECTED": "online_status", "STATUS": "status", "CAN": "capabilities",
+                "DOES": "current_activities",
+            ])
     }
 }

@@ -2,7 +2,6 @@ import Client
 import Glibc
 import Transport
 
-/// `hypha cert`: issues a certificate with which a client on another machine can authenticate without a token.
 struct CertificateCommand: Command {
     var source = KeySource()
     var name = ""
@@ -26,7 +25,7 @@ struct CertificateCommand: Command {
         ] + KeySource.flags(\.source)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         guard (1...64).contains(name.utf8.count) else { throw Problem("a name in a certificate has 1 to 64 bytes") }
         guard let key = try source.key() else {
             throw Self.refusal(
@@ -36,6 +35,5 @@ struct CertificateCommand: Command {
         guard getentropy(&random, random.count) == 0 else { throw Problem("this system gives no random numbers") }
         let authority = ClusterAuthority.make(try OpenSSL.shared.get(), key: key)
         say(authority.certificate(for: name, seconds: Int(lifetimeMs / 1_000), random: random))
-        return 0
     }
 }

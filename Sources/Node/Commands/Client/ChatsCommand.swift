@@ -1,7 +1,6 @@
 import Client
 import JSON
 
-/// `hypha chats`: lists chats, shows the messages of one, or sends a message.
 struct ChatsCommand: Command {
     var access = Access()
     var chat = ""
@@ -29,20 +28,19 @@ struct ChatsCommand: Command {
         }
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         if chat.isEmpty {
             let filter = query([("agent_id", access.agent)])
             return try access.list(
-                "/api/chats\(filter)", "chat", limit: limit, ["CHAT", "TOPIC", "MEMBERS", "LAST MESSAGE"]
-            ) { chat in [chat["id"], chat["topic"], chat["participants"], chat["last_activity_at"]] }
+                "/api/chats\(filter)", "chat", limit: limit,
+                ["CHAT": "id", "TOPIC": "topic", "MEMBERS": "participants", "LAST MESSAGE": "last_activity_at"])
         }
         let messages = "/api/chats/\(part(chat))/messages"
         if let words, let agent = access.agent {
-            return try access.write("POST", messages, ["from": .string(agent), "content": .string(words)])
+            return try access.post(messages, ["from": .string(agent), "content": .string(words)])
         }
-        return try access.list(messages, "message", limit: limit, isOldestFirst: true, ["TIME", "FROM", "MESSAGE"]) {
-            message in
-            [message["timestamp"], message["from"], message["content"]]
-        }
+        try access.list(
+            messages, "message", limit: limit, isOldestFirst: true,
+            ["TIME": "timestamp", "FROM": "from", "MESSAGE": "content"])
     }
 }

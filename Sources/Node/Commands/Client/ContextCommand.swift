@@ -1,7 +1,6 @@
 import Client
 import JSON
 
-/// `hypha context`: reads and writes the shared context.
 struct ContextCommand: Command {
     var access = Access()
     var namespace = ""
@@ -25,19 +24,13 @@ struct ContextCommand: Command {
     }
     static var flags: [Flag<Self>] {
         [
-            .value("set", "JSON", \.value, "Give the key this value", variable: false, json),
+            .value(
+                "set", "JSON", \.value, "Give the key this value", variable: false,
+                Read.json(example: #"3, '"text"' or '{"ship":"friday"}'"#)),
             .toggle("delete", \.deletes, "Delete the key", variable: false),
             .value("agent", "NAME", \.access.agent, "Who writes", Read.text),
             limitFlag(\.limit),
         ] + Access.flags(\.access)
-    }
-
-    private static func json(_ text: String) throws(BadValue) -> JSONValue? {
-        do throws(JSONValue.Malformed) {
-            return try JSONValue(Array(text.utf8))
-        } catch {
-            throw BadValue(expected: "JSON, for example 3, '\"text\"' or '{\"ship\":\"friday\"}' (\(error))")
-        }
     }
 
     func check() throws(UsageError) {
@@ -47,30 +40,25 @@ struct ContextCommand: Command {
         }
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let path = "/api/context/\(part(namespace))"
         if namespace.isEmpty {
-            return try access.list("/api/context", "namespace", limit: limit, ["NAMESPACE", "KEYS"]) {
-                [$0["namespace"], $0["keys"]]
-            }
+            return try access.list(
+                "/api/context", "namespace", limit: limit, ["NAMESPACE": "namespace", "KEYS": "keys"])
         }
         if key.isEmpty {
-            return try access.list(path, "key", limit: limit, ["KEY", "BY", "SINCE", "VALUE"]) {
-                entry in
-                [entry["key"], entry["agent_id"], entry["updated_at"], entry["value"]]
-            }
+            return try access.list(
+                path, "key", limit: limit, ["KEY": "key", "BY": "agent_id", "SINCE": "updated_at", "VALUE": "value"])
         }
         let client = access.client
         let one = "\(path)/\(part(key))"
         if deletes {
             _ = try client.json("DELETE", one)
         } else if let value {
-            let body: JSONValue = ["value": value]
-            _ = try client.json("PUT", one, body: body.encoded())
+            _ = try client.json("PUT", one, body: JSONValue.members(["value": value]).encoded())
         } else {
             let (entry, _) = try client.json("GET", one)
             say(line(access.json ? entry : entry["value"] ?? .null))
         }
-        return 0
     }
 }

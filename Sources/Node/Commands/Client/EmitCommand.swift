@@ -2,7 +2,6 @@ import Client
 import JSON
 import Transport
 
-/// `hypha emit`: posts one event and prints its id.
 struct EmitCommand: Command {
     var access = Access()
     var type = ""
@@ -47,7 +46,7 @@ struct EmitCommand: Command {
             .value(
                 "trace", "ID", \.trace, "Its correlation_id, or with --scope its trace_id (a new one by default)",
                 Read.text),
-            .value("data", "JSON", \.data, "With --topic: any JSON", variable: false, json),
+            .value("data", "JSON", \.data, "With --topic: any JSON", variable: false, Read.json()),
             .list(
                 "parent", "ID", \.parents, "With --scope: an event that it answers", variable: false, splits: false,
                 Read.text),
@@ -88,23 +87,18 @@ struct EmitCommand: Command {
         }
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let event = event(freshTrace: UUID(random: Entropy.next(), Entropy.next()).text)
         let (stored, _) = try clock.ask(access.node, "POST", "/api/events", body: event.encoded())
         say(access.json ? line(stored) : "\(printable(stored["id"]?.string ?? stored.plain))\n")
-        return 0
     }
 
     /// The event to post. Without `--trace`, a SEMP event belongs to the trace `freshTrace`.
     func event(freshTrace: String) -> JSONValue {
-        func object(_ fields: KeyValuePairs<String, JSONValue?>) -> JSONValue {
-            .object(fields.compactMap { key, value in value.map { (key, $0) } })
-        }
         guard topic.isEmpty else {
-            return object([
+            return .members([
                 "id": id.map(JSONValue.string), "topic": .string(topic), "type": .string(type),
-                "source": .string(agent),
-                "correlation_id": trace.isEmpty ? .none : .string(trace), "data": data,
+                "source": .string(agent), "correlation_id": trace.isEmpty ? .none : .string(trace), "data": data,
             ])
         }
         guard case .object(var payload) = payload ?? .object([]) else { return .null }
@@ -113,19 +107,16 @@ struct EmitCommand: Command {
             payload.removeAll { $0.key == key }
             payload.append((key, value))
         }
-        return object([
+        return .members([
             "id": id.map(JSONValue.string), "type": .string(type), "scope": .string(scope),
             "trace_id": .string(trace.isEmpty ? freshTrace : trace), "agent_id": .string(agent),
             "parent_ids": .texts(parents), "payload": .object(payload),
         ])
     }
 
-    private static func json(_ text: String) throws(BadValue) -> JSONValue? {
-        do { return try JSONValue(Array(text.utf8)) } catch { throw BadValue(expected: "JSON (\(error))") }
-    }
-
     private static func jsonObject(_ text: String) throws(BadValue) -> JSONValue? {
-        guard let value = try json(text), case .object = value else {
+        let value = try Read.json()(text)
+        guard case .object = value else {
             throw BadValue(expected: "a JSON object, for example '{\"status\":\"done\"}'")
         }
         return value

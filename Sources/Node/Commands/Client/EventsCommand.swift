@@ -29,8 +29,7 @@ struct EventsCommand: Command {
             .value("scope", "SCOPE", \.scope, "Only this scope", variable: false, Read.text),
             .value("trace", "ID", \.trace, "Only this trace", variable: false, Read.text),
             .value("id", "UUID", \.id, "Only this event", variable: false, Read.text),
-            .value(
-                "limit", "COUNT", \.limit, "At most so many", default: "100", variable: false, Read.integer(1...10_000)),
+            .count("limit", \.limit, "At most so many", 1...10_000, variable: false),
             ClockOption.flag(\.clock),
         ] + Access.flags(\.access)
     }
@@ -44,7 +43,7 @@ struct EventsCommand: Command {
         }
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let chosen = [("/", id), ("/scope/", scope), ("/trace/", trace)].first { $0.1 != nil }
         let path = chosen.map { $0.0 + ($0.1 ?? "").percentEncoded } ?? ""
         // Nodes list the two kinds separately. The text of the stamps gives their common order.
@@ -59,7 +58,6 @@ struct EventsCommand: Command {
         events = events.sorted { $0["stamp"]?.string ?? "" < $1["stamp"]?.string ?? "" }.suffix(limit)
         say(events.map { access.json ? line($0) : eventText($0) + "\n" }.joined())
         if events.isEmpty, !access.json { say("no events\n") }
-        return 0
     }
 }
 

@@ -1,7 +1,6 @@
 import Client
 import JSON
 
-/// `hypha groups`: lists queue groups and their backlogs.
 struct GroupsCommand: Command {
     var access = Access()
     var group = ""
@@ -12,12 +11,13 @@ struct GroupsCommand: Command {
     static var operands: [Operand<Self>] { [Operand("GROUP", \.group, "Show this queue group", isOptional: true)] }
     static var flags: [Flag<Self>] { Access.flags(\.access) }
 
-    func run() throws -> Int32 {
+    func run() throws {
         if !group.isEmpty { return try access.show("/api/groups/\(part(group))") }
-        return try access.list(
-            "/api/groups", "queue group", ["GROUP", "OPEN", "IN WORK", "CONSUMERS", "GIVEN UP"]
-        ) { group in
-            [group["group"], group["open"], group["in_flight"], group["consumers"], group["dead_lettered"]]
-        }
+        try access.list(
+            "/api/groups", "queue group",
+            [
+                "GROUP": "group", "OPEN": "open", "IN WORK": "in_flight", "CONSUMERS": "consumers",
+                "GIVEN UP": "dead_lettered",
+            ])
     }
 }

@@ -17,20 +17,15 @@ struct HealthCommand: Command {
         [.toggle("alive", \.isAliveEnough, "Any answer will do", variable: false)] + Access.flags(\.access)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let answer = try HTTPClient(access.node).ask("GET", "/health")
         guard let health = try? JSONValue(answer.body), let name = health["name"]?.plain else {
             throw ClientError.notANode(access.node, reason: "GET /health is answered with HTTP \(answer.status)")
         }
         let isReady = answer.status == 200
-        if access.json {
-            say(line(health))
-        } else {
-            let peers = health["peers_alive"]?.plain ?? "?"
-            say(
-                "\(printable(name)) is \(isReady ? "ready" : printable(health["status"]?.plain ?? "not ready")), with \(peers) peers\n"
-            )
-        }
-        return isReady || isAliveEnough ? 0 : 1
+        let status = isReady ? "ready" : health["status"]?.plain ?? "not ready"
+        let peers = health["peers_alive"]?.plain ?? "?"
+        say(access.json ? line(health) : "\(printable(name)) is \(printable(status)), with \(peers) peers\n")
+        guard isReady || isAliveEnough else { throw ExitCode.failure }
     }
 }

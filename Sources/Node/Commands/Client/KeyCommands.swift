@@ -1,42 +1,31 @@
 import Client
 import JSON
 
-/// `hypha key list`: lists the cluster's keys and the members that have them.
 struct KeyListCommand: Command {
-    var access = Access()
-    var source = KeySource()
+    var settings = Administration()
 
     static let page = HelpPage(
         name: "key list", summary: "Show the cluster's keys, and which members have them.",
         examples: [("key list --data ~/hypha", "beside the data directory of a node")])
-    static var flags: [Flag<Self>] { KeySource.flags(\.source) + Access.flags(\.access) }
+    static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
 
-    func run() throws -> Int32 {
-        let keys = try HTTPClient(access.node, token: source.token()).list("/api/cluster/keys").items
-        guard !access.json else {
-            say(keys.map(line).joined())
-            return 0
-        }
+    func run() throws {
+        let keys = try settings.client().list("/api/cluster/keys").items
+        guard !settings.access.json else { return say(keys.map(line).joined()) }
         var table = Table(["KEY", "MADE", "IN USE", "MEMBERS", "MISSING"])
         for key in keys {
-            func names(_ member: String) -> String {
-                (key[member]?.elements ?? []).map(\.plain).joined(separator: " ")
-            }
+            func names(_ field: String) -> String { (key[field]?.elements ?? []).map(\.plain).joined(separator: " ") }
             table.add([
                 key["id"]?.plain ?? "", key["created_at"]?.string ?? "unknown",
-                key["in_use"]?.plain == "true" ? "yes" : "",
-                names("members"), names("missing"),
+                key["in_use"]?.plain == "true" ? "yes" : "", names("members"), names("missing"),
             ])
         }
         say(table.text)
-        return 0
     }
 }
 
-/// `hypha key rotate`: distributes a new key to all members.
 struct KeyRotateCommand: Command {
-    var access = Access()
-    var source = KeySource()
+    var settings = Administration()
     var evicted: String?
 
     static let page = HelpPage(
@@ -52,43 +41,33 @@ struct KeyRotateCommand: Command {
         ])
     static var flags: [Flag<Self>] {
         [.value("evict", "NODE", \.evicted, "A member that gets no new key", variable: false, Read.text)]
-            + KeySource.flags(\.source) + Access.flags(\.access)
+            + Administration.flags(\.settings, ofTenants: false)
     }
 
-    func run() throws -> Int32 {
-        let client = HTTPClient(access.node, token: try source.token())
-        let (answer, _) = try client.json("POST", "/api/cluster/keys\(query([("evict", evicted)]))")
-        guard !access.json else {
-            say(line(answer))
-            return 0
-        }
+    func run() throws {
+        let (answer, _) = try settings.client().json("POST", "/api/cluster/keys\(query([("evict", evicted)]))")
+        guard !settings.access.json else { return say(line(answer)) }
         say("the cluster's new key is \(answer["id"]?.plain ?? "")\n")
         if evicted != nil { say("machines that were away need it: \(answer["key"]?.plain ?? "")\n") }
-        return 0
     }
 }
 
-/// `hypha key drop`: makes all members stop accepting a key.
 struct KeyDropCommand: Command {
-    var access = Access()
-    var source = KeySource()
+    var settings = Administration()
     var key = ""
 
     static let page = HelpPage(
         name: "key drop", summary: "End the use of an old key.",
         examples: [("key drop 3f9a01c2 --data ~/hypha", "its id is in `hypha key list`")])
-    static var flags: [Flag<Self>] { KeySource.flags(\.source) + Access.flags(\.access) }
+    static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
     static var operands: [Operand<Self>] { [Operand("ID", \.key, "The key's id")] }
 
-    func run() throws -> Int32 {
-        let client = HTTPClient(access.node, token: try source.token())
-        _ = try client.json("DELETE", "/api/cluster/keys/\(part(key))")
+    func run() throws {
+        _ = try settings.client().json("DELETE", "/api/cluster/keys/\(part(key))")
         say("nobody accepts \(key) any more\n")
-        return 0
     }
 }
 
-/// `hypha key show`: prints the key that another machine needs to join.
 struct KeyShowCommand: Command {
     var source = KeySource()
     var wantsToken = false
@@ -104,11 +83,10 @@ struct KeyShowCommand: Command {
             + KeySource.flags(\.source)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         guard let key = try source.key() else {
             throw Self.refusal("name a data directory with --data, or a file with --key-file")
         }
         say((wantsToken ? try OperatorToken.make(from: key) : key) + "\n")
-        return 0
     }
 }

@@ -4,10 +4,9 @@ import Transport
 
 extension Access {
     /// Fetches one resource and prints it with one field per line, or as JSON.
-    func show(_ path: String) throws(ClientError) -> Int32 {
+    func show(_ path: String) throws(ClientError) {
         let (thing, _) = try client.json("GET", path)
         say(json ? line(thing) : membersText(of: thing))
-        return 0
     }
 
     /// Prints a list as a table, or as one JSON value per line.
@@ -16,34 +15,43 @@ extension Access {
     ///   - noun: the singular name of an item, for the line below the table: `task`.
     ///   - limit: the maximum number of items; see `HTTPClient.list`.
     func list(
-        _ path: String, _ noun: String, limit: Int = 1_000_000, isOldestFirst: Bool = false, _ headings: [String],
-        row: (JSONValue) -> [JSONValue?]
-    ) throws(ClientError) -> Int32 {
+        _ path: String, _ noun: String, limit: Int = 1_000_000, isOldestFirst: Bool = false, _ columns: Columns
+    ) throws(ClientError) {
         let (things, hasMore) = try client.list(path, limit: limit, isOldestFirst: isOldestFirst)
         if json {
             say(things.map(line).joined())
         } else if things.isEmpty {
             say("no \(noun)s\n")
         } else {
-            var table = Table(headings)
-            for thing in things { table.add(row(thing).map(cell)) }
             let more = hasMore ? "; there are more: --limit COUNT" : ""
-            say(table.text + "\(things.count) \(noun)\(things.count == 1 ? "" : "s")\(more)\n")
+            say(tableText(things, columns) + "\(things.count) \(noun)\(things.count == 1 ? "" : "s")\(more)\n")
         }
-        return 0
     }
 
-    /// Sends a value and prints the result.
-    func write(_ method: String, _ path: String, _ body: JSONValue) throws(ClientError) -> Int32 {
-        let (stored, _) = try client.json(method, path, body: body.encoded())
+    /// Posts a value, and prints the id of the result.
+    func post(_ path: String, _ body: JSONValue) throws(ClientError) {
+        let (stored, _) = try client.json("POST", path, body: body.encoded())
         say(json ? line(stored) : "\(printable(stored["id"]?.plain ?? "done"))\n")
-        return 0
     }
 }
 
-/// The flag `--limit`: the maximum number of items in a list.
-func limitFlag<Settings>(_ path: WritableKeyPath<Settings, Int>) -> Flag<Settings> {
-    .value("limit", "COUNT", path, "At most so many", default: "100", variable: false, Read.integer(1...1_000))
+/// For each column of a table: its heading, and the field that it shows. `error.message` is a nested field, and
+/// `steps.id` is that field of each element of an array.
+typealias Columns = KeyValuePairs<String, String>
+
+func tableText(_ things: [JSONValue], _ columns: Columns) -> String {
+    func field(_ path: String, of thing: JSONValue) -> JSONValue {
+        path.split(separator: ".").map { String($0) }.reduce(thing) { value, key in
+            value.elements.map { .array($0.compactMap { $0[key] }) } ?? value[key] ?? .null
+        }
+    }
+    var table = Table(columns.map(\.key))
+    for thing in things { table.add(columns.map { cell(field($0.value, of: thing)) }) }
+    return table.text
+}
+
+func limitFlag<Settings: Command>(_ path: WritableKeyPath<Settings, Int>) -> Flag<Settings> {
+    .count("limit", path, "At most so many", 1...1_000, variable: false)
 }
 
 /// Formats a value for display: strings without quotes, string arrays with commas, and null as empty text.

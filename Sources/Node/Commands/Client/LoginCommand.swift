@@ -3,7 +3,6 @@ import Glibc
 import JSON
 import Transport
 
-/// `hypha login`: saves a token for the other commands.
 struct LoginCommand: Command {
     var url = ""
     var usesSystemAuthorities = false
@@ -26,11 +25,8 @@ struct LoginCommand: Command {
         ]
     }
 
-    func run() throws -> Int32 {
-        let node: NodeURL
-        do throws(BadValue) { node = try NodeURL.read(url) } catch {
-            throw Self.refusal("\(url) is no node: expected \(error.expected)")
-        }
+    func run() throws {
+        let node = try Self.node(url)
         guard node.isSecure || node.target.isLoopback else {
             throw Problem("\(node) cannot be verified without TLS, so the token is not sent; use its https:// address")
         }
@@ -66,7 +62,6 @@ struct LoginCommand: Command {
         }
         try Login(node: node, token: token).save(authority: authority)
         say("you are \(printable(me["subject"]?.plain ?? "anonymous")) at \(node)\n")
-        return 0
     }
 
     /// The fingerprint at the end of `hyt_[TENANT.]ID_SECRET.FINGERPRINT`; nil for other tokens.
@@ -93,13 +88,12 @@ struct LoginCommand: Command {
     }
 }
 
-/// `hypha env`: prints the environment variables that other programs need to reach the node of the last login.
 struct EnvironmentCommand: Command {
     static let page = HelpPage(
         name: "env", summary: "Print variables with which other programs reach the node of your login.",
         examples: [("env", "in a shell: eval \"$(hypha env)\"")])
 
-    func run() throws -> Int32 {
+    func run() throws {
         guard let login = Login.current else { throw Problem("there is no login; begin with hypha login URL") }
         var variables = [("HYPHA_NODE", "\(login.node)"), ("HYPHA_TOKEN", login.token)]
         if login.node.isSecure {
@@ -110,6 +104,5 @@ struct EnvironmentCommand: Command {
             ]
         }
         say(variables.map { "export \($0.0)=\(shellQuoted($0.1))\n" }.joined())
-        return 0
     }
 }

@@ -32,13 +32,12 @@ struct MCPCommand: Command {
         ]
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let bridge = MCPBridge(nodes, agent: agent)
         while let line = readLine() {
             if !line.isEmpty { bridge.take(Array(line.utf8)) }
         }
         bridge.finish()
-        return 0
     }
 }
 
@@ -111,7 +110,7 @@ private final class MCPBridge: Sendable {
 
     private func refuse(_ id: JSONValue, _ message: String) {
         let error: JSONValue = ["code": .number("-32603"), "message": .string(message)]
-        write(JSONValue(dictionaryLiteral: ("jsonrpc", "2.0"), ("id", id), ("error", error)).encoded())
+        write(JSONValue.members(["jsonrpc": "2.0", "id": id, "error": error]).encoded())
     }
 
     private func ask(

@@ -2,7 +2,6 @@ import Client
 import JSON
 import Transport
 
-/// `hypha members`: the cluster, as one node sees it.
 struct MembersCommand: Command {
     var access = Access()
 
@@ -14,10 +13,9 @@ struct MembersCommand: Command {
         ])
     static var flags: [Flag<Self>] { Access.flags(\.access) }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let (cluster, _) = try HTTPClient(access.node).json("GET", "/api/cluster")
         say(access.json ? line(cluster) : membersText(cluster) + waitingShares(cluster))
-        return 0
     }
 
     /// A line for each absent member that holds credits.
@@ -44,23 +42,20 @@ struct MembersCommand: Command {
     }
 }
 
-/// `hypha members remove`: removes a dead member permanently.
 struct MembersRemoveCommand: Command {
-    var access = Access()
-    var source = KeySource()
+    var settings = Administration()
     var member = ""
 
     static let page = HelpPage(
         name: "members remove", summary: "Take a dead member off the roster, as it will not come back.",
         detail: "Majorities no longer count it, and another node takes over its shares of credits and budgets.",
         examples: [("members remove node-3", "by its name, or by its replica where several have the name")])
-    static var flags: [Flag<Self>] { KeySource.flags(\.source) + Access.flags(\.access) }
+    static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
     static var operands: [Operand<Self>] { [Operand("NAME", \.member, "The member's name or replica")] }
 
-    func run() throws -> Int32 {
-        _ = try HTTPClient(access.node, token: source.token()).json("DELETE", "/api/cluster/members/\(part(member))")
+    func run() throws {
+        _ = try settings.client().json("DELETE", "/api/cluster/members/\(part(member))")
         say("\(member) is removed\n")
-        return 0
     }
 }
 
@@ -75,8 +70,7 @@ func membersText(_ cluster: JSONValue) -> String {
         let mark = me != nil && cell("replica") == me ? " *" : ""
         let state = member["impaired"] == nil ? cell("state") : cell("roster") == "none" ? "removed" : "impaired"
         table.add([
-            cell("name") + mark, state, cell("url"), cell("gossip"),
-            cell("incarnation"), read(member["read"]),
+            cell("name") + mark, state, cell("url"), cell("gossip"), cell("incarnation"), read(member["read"]),
             cell("replica"), cell("found"), cell("roster"),
         ])
     }

@@ -1,7 +1,6 @@
 import Client
 import JSON
 
-/// `hypha messages`: lists the messages in an agent's mailbox, or sends a message.
 struct MessagesCommand: Command {
     var access = Access()
     var agent = ""
@@ -33,25 +32,20 @@ struct MessagesCommand: Command {
         }
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         if let words, let sender {
             let body: JSONValue = [
                 "sender": .string(sender), "receiver": .string(agent), "message_type": "notification",
                 "content": .string(words),
             ]
-            return try access.write("POST", "/api/bus/messages", body)
+            return try access.post("/api/bus/messages", body)
         }
         let path =
             all
             ? "/api/bus/history" + query([("agent_id", agent)])
             : "/api/bus/peek" + query([("agent_id", agent)])
-        return try access.list(
-            path, "message", limit: limit, isOldestFirst: all, ["TIME", "FROM", "TO", "TYPE", "MESSAGE"]
-        ) { message in
-            [
-                message["timestamp"], message["sender"], message["receiver"], message["message_type"],
-                message["content"],
-            ]
-        }
+        try access.list(
+            path, "message", limit: limit, isOldestFirst: all,
+            ["TIME": "timestamp", "FROM": "sender", "TO": "receiver", "TYPE": "message_type", "MESSAGE": "content"])
     }
 }

@@ -10,8 +10,7 @@ package enum OperatorToken {
     package static func make(from key: String) throws(Problem) -> String {
         let library: OpenSSL
         do throws(OpenSSL.Missing) { library = try OpenSSL.shared.get() } catch { throw Problem(error.description) }
-        let bytes = library.derive(Array(key.utf8), for: "hypha operator token 1")
-        return prefix + bytes.hex
+        return prefix + library.derive(Array(key.utf8), for: "hypha operator token 1").hex
     }
 }
 
@@ -33,17 +32,14 @@ package struct KeySource {
     }
 
     /// The first key that is found; nil if none was named.
-    package func key(_ surroundings: Surroundings = .current) throws(Problem) -> String? {
+    package func key() throws(Problem) -> String? {
+        let surroundings = Surroundings.current
         if let key = surroundings.environment["HYPHA_KEY"], !key.isEmpty { return trimmed(key) }
         let path = keyFile.isEmpty ? data.isEmpty ? "" : "\(data)/keys" : keyFile
         guard !path.isEmpty else { return nil }
-        switch surroundings.readFile(path) {
-        case .success(let text):
-            let words = text.split { $0.isWhitespace }.map { String($0) }
-            guard let key = words.first(where: { $0.hasPrefix("hyk1_") }) else { throw Problem("\(path) has no key") }
-            return key
-        case .failure(let problem): throw Problem("cannot read \(path): \(problem.reason)")
-        }
+        let words = try surroundings.text(of: path).split { $0.isWhitespace }
+        guard let key = words.first(where: { $0.hasPrefix("hyk1_") }) else { throw Problem("\(path) has no key") }
+        return String(key)
     }
 
     /// The operator's token, if there is a key.

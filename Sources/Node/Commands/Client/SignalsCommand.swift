@@ -1,7 +1,6 @@
 import Client
 import JSON
 
-/// `hypha signals`: a table, the strongest signals first.
 struct SignalsCommand: Command {
     var access = Access()
     var scope: String?
@@ -40,7 +39,7 @@ struct SignalsCommand: Command {
         return value
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let filter = query([
             ("scope", scope), ("pattern", pattern), ("min_strength", minimumStrength.map { "\($0)" }),
             ("at", at.map { "\($0)" }),
@@ -52,7 +51,6 @@ struct SignalsCommand: Command {
             return x != y ? x > y : name(a) < name(b)
         }
         say(access.json ? sorted.map(line).joined() : signalsText(sorted, tick: answer.tick))
-        return 0
     }
 }
 

@@ -1,7 +1,6 @@
 import Client
 import JSON
 
-/// `hypha tasks`: lists tasks and the agents that work on them, or posts a task.
 struct TasksCommand: Command {
     var access = Access()
     var task = ""
@@ -28,24 +27,21 @@ struct TasksCommand: Command {
         ] + Access.flags(\.access)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         if !task.isEmpty { return try access.show("/api/tasks/\(part(task))") }
         if let description {
-            let skills = JSONValue.array(skill.map { [.string($0)] } ?? [])
+            let skills = JSONValue.texts(skill.map { [$0] } ?? [])
             let body: JSONValue = [
-                "description": .string(description), "skills_required": skills,
-                "created_by": agent.map(JSONValue.string) ?? .null,
+                "description": .string(description), "skills_required": skills, "created_by": .optional(agent),
             ]
-            return try access.write("POST", "/api/tasks", body)
+            return try access.post("/api/tasks", body)
         }
         let filter = query([("status", status), ("skill", skill), ("agent_id", agent)])
-        return try access.list(
-            "/api/tasks\(filter)", "task", limit: limit, ["TASK", "STATUS", "FROM", "WITH", "SINCE", "WHAT"]
-        ) { task in
+        try access.list(
+            "/api/tasks\(filter)", "task", limit: limit,
             [
-                task["id"], task["status"], task["created_by"], task["assigned_to"], task["updated_at"],
-                task["description"],
-            ]
-        }
+                "TASK": "id", "STATUS": "status", "FROM": "created_by", "WITH": "assigned_to", "SINCE": "updated_at",
+                "WHAT": "description",
+            ])
     }
 }

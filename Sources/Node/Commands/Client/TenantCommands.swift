@@ -14,7 +14,7 @@ struct TenantCreateCommand: Command {
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "Lower-case letters, digits and hyphens")] }
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let client = try settings.client()
         func members(_ client: HTTPClient) -> Int {
             Int((try? client.json("GET", "/api/cluster").0)?["reachable"]?.plain ?? "") ?? 0
@@ -26,7 +26,6 @@ struct TenantCreateCommand: Command {
         for _ in 0..<100 where members(inTenant) < nodes { usleep(50_000) }
         let served = members(inTenant)
         say(settings.access.json ? line(made) : "\(name) is served by \(served) of \(nodes) nodes\n")
-        return 0
     }
 }
 
@@ -37,7 +36,7 @@ struct TenantListCommand: Command {
         name: "tenant list", summary: "List the tenants.", examples: [("tenant list --json", "for programs")])
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
 
-    func run() throws -> Int32 { try settings.list("/api/access/tenants", ["NAME"]) { [$0["name"]] } }
+    func run() throws { try settings.list("/api/access/tenants", ["NAME": "name"]) }
 }
 
 struct TenantRemoveCommand: Command {
@@ -52,9 +51,8 @@ struct TenantRemoveCommand: Command {
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "The tenant's name")] }
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
 
-    func run() throws -> Int32 {
+    func run() throws {
         _ = try settings.client().json("DELETE", "/api/access/tenants/\(part(name))")
         say("no node serves \(name) any more\n")
-        return 0
     }
 }

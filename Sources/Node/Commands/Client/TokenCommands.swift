@@ -2,7 +2,7 @@ import Client
 import JSON
 import Transport
 
-/// The settings that token and role commands share: the node and the operator's credential.
+/// The settings that the operator's commands share: the node and the operator's credential.
 struct Administration {
     var access = Access()
     var source = KeySource()
@@ -26,20 +26,12 @@ struct Administration {
     }
 
     /// Prints a list as a table, or as lines of JSON.
-    func list(_ path: String, _ headings: [String], row: (JSONValue) -> [JSONValue?]) throws -> Int32 {
+    func list(_ path: String, _ columns: Columns) throws {
         let things = try client().list(path).items
-        guard !access.json else {
-            say(things.map(line).joined())
-            return 0
-        }
-        var table = Table(headings)
-        for thing in things { table.add(row(thing).map(cell)) }
-        say(table.text)
-        return 0
+        say(access.json ? things.map(line).joined() : tableText(things, columns))
     }
 }
 
-/// `hypha token create`: issues a token with which a client can authenticate.
 struct TokenCreateCommand: Command {
     var settings = Administration()
     var subject = ""
@@ -70,19 +62,16 @@ struct TokenCreateCommand: Command {
         ] + Administration.flags(\.settings)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let client = try settings.client()
         let roles = self.roles.isEmpty && grants.isEmpty ? ["agent"] : self.roles
-        var body: [(key: String, value: JSONValue)] = [
-            ("subject", .string(subject)), ("roles", .array(roles.map { .string($0) })),
-            ("grants", .array(grants.map { .string($0) })),
-        ]
-        if let lifetimeMs { body.append(("expires_at", .number("\(WallClock.milliseconds() + lifetimeMs)"))) }
+        let body = JSONValue.members([
+            "subject": .string(subject), "roles": .texts(roles), "grants": .texts(grants),
+            "expires_at": lifetimeMs.map { .number("\(WallClock.milliseconds() + $0)") },
+        ])
         let members = try client.json("GET", "/api/cluster").0["reachable"]?.plain ?? "1"
-        let (made, _) = try client.json(
-            "POST", "/api/access/tokens?ack=mem:\(members)", body: JSONValue.object(body).encoded())
+        let (made, _) = try client.json("POST", "/api/access/tokens?ack=mem:\(members)", body: body.encoded())
         say(settings.access.json ? line(made) : "\(made["token"]?.plain ?? "")\n")
-        return 0
     }
 }
 
@@ -94,10 +83,13 @@ struct TokenListCommand: Command {
         examples: [("token list --data ~/hypha", "beside the data directory of a node")])
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws -> Int32 {
-        try settings.list("/api/access/tokens", ["ID", "NAME", "ROLES", "GRANTS", "EXPIRES", "REVOKED"]) { token in
-            ["id", "subject", "roles", "grants", "expires_at", "revoked_at"].map { token[$0] }
-        }
+    func run() throws {
+        try settings.list(
+            "/api/access/tokens",
+            [
+                "ID": "id", "NAME": "subject", "ROLES": "roles", "GRANTS": "grants", "EXPIRES": "expires_at",
+                "REVOKED": "revoked_at",
+            ])
     }
 }
 
@@ -111,10 +103,9 @@ struct TokenRevokeCommand: Command {
     static var operands: [Operand<Self>] { [Operand("ID", \.id, "The token's id")] }
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws -> Int32 {
+    func run() throws {
         _ = try settings.client().json("DELETE", "/api/access/tokens/\(part(id))")
         say("nobody accepts \(id) any more\n")
-        return 0
     }
 }
 
@@ -143,12 +134,10 @@ struct RoleSetCommand: Command {
         ] + Administration.flags(\.settings)
     }
 
-    func run() throws -> Int32 {
-        let limits = requests.map { [(key: "limits", value: JSONValue.members(["requests": .number("\($0)")]))] } ?? []
-        let body = JSONValue.object([("grants", .array(grants.map { .string($0) }))] + limits)
+    func run() throws {
+        let body = JSONValue.members(["grants": .texts(grants), "limits": requests.map { ["requests": .number($0)] }])
         let (role, _) = try settings.client().json("PUT", "/api/access/roles/\(part(name))", body: body.encoded())
         say(settings.access.json ? line(role) : "\(name) may \(grants.joined(separator: ", "))\n")
-        return 0
     }
 }
 
@@ -159,16 +148,11 @@ struct RoleListCommand: Command {
         name: "role list", summary: "List the roles, and what they may do.", examples: [("role list", "all of them")])
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws -> Int32 {
-        let roles = try settings.client().list("/api/access/roles").items
-        for role in roles {
-            say(
-                settings.access.json
-                    ? line(role)
-                    : "\(role["name"]?.plain ?? "")\n"
-                        + (role["grants"]?.elements ?? []).map { "  \($0.plain)\n" }.joined())
+    func run() throws {
+        for role in try settings.client().list("/api/access/roles").items {
+            let grants = (role["grants"]?.elements ?? []).map { "  \($0.plain)\n" }.joined()
+            say(settings.access.json ? line(role) : "\(role["name"]?.plain ?? "")\n\(grants)")
         }
-        return 0
     }
 }
 
@@ -182,10 +166,9 @@ struct RoleRemoveCommand: Command {
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "The role's name")] }
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws -> Int32 {
+    func run() throws {
         _ = try settings.client().json("DELETE", "/api/access/roles/\(part(name))")
         say("\(name) is removed\n")
-        return 0
     }
 }
 
@@ -204,11 +187,11 @@ struct CanCommand: Command {
     }
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let path = "/api/access/check" + query([("subject", name), ("grant", grant)])
         let (answer, _) = try settings.client().json("GET", path)
         let isAllowed = answer["allowed"]?.plain == "true"
         say(settings.access.json ? line(answer) : isAllowed ? "yes\n" : "no: \(name) lacks the grant `\(grant)`\n")
-        return isAllowed ? 0 : 1
+        guard isAllowed else { throw ExitCode.failure }
     }
 }

@@ -25,7 +25,7 @@ struct WatchCommand: Command {
         ] + Access.flags(\.access)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         var backoff = Backoff()
         var wasConnected = false
         while true {
@@ -57,7 +57,7 @@ func subscription(topic: String?, scope: String?) -> [UInt8] {
     let filters = [("topic", topic ?? all), ("scope", scope ?? all)].compactMap { key, pattern in
         pattern.map { JSONValue.object([(key, .string($0))]) }
     }
-    return JSONValue.object([("type", .string("subscribe")), ("filters", .array(filters))]).encoded()
+    return JSONValue.members(["type": "subscribe", "filters": .array(filters)]).encoded()
 }
 
 /// The line to print for a frame; nil if the frame is not an event. Throws if the node refused the subscription.

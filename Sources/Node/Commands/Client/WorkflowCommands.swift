@@ -1,7 +1,6 @@
 import Client
 import JSON
 
-/// `hypha workflow`: lists, defines and runs workflows.
 struct WorkflowCommand: Command {
     var access = Access()
     var name = ""
@@ -19,11 +18,9 @@ struct WorkflowCommand: Command {
     static var flags: [Flag<Self>] {
         [
             .value("set", "FILE", \.file, "Read the definition from this file", variable: false, Read.text),
-            .value("run", "JSON", \.input, "Run it with this input", variable: false) { (text) throws(BadValue) in
-                do throws(JSONValue.Malformed) { return try JSONValue(Array(text.utf8)) } catch {
-                    throw BadValue(expected: "JSON, for example '{\"topic\":\"ants\"}' (\(error))")
-                }
-            },
+            .value(
+                "run", "JSON", \.input, "Run it with this input", variable: false,
+                Read.json(example: #"'{"topic":"ants"}'"#)),
             .toggle("delete", \.deletes, "Delete it", variable: false),
         ] + Access.flags(\.access)
     }
@@ -32,31 +29,27 @@ struct WorkflowCommand: Command {
         if name.isEmpty, !file.isEmpty || input != nil || deletes { throw Self.refusal("name the workflow") }
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         guard !name.isEmpty else {
-            return try access.list("/api/workflows", "workflow", ["WORKFLOW", "STEPS"]) { one in
-                [one["name"], .array((one["steps"]?.elements ?? []).compactMap { $0["id"] })]
-            }
+            return try access.list("/api/workflows", "workflow", ["WORKFLOW": "name", "STEPS": "steps.id"])
         }
         let (client, path) = (HTTPClient(access.node), "/api/workflows/\(part(name))")
         if !file.isEmpty {
             let text: String
-            do { text = try Surroundings.current.readFile(file).get() } catch { throw Problem("\(file): \(error)") }
+            do { text = try Surroundings.current.readFile(file) } catch { throw Problem("\(file): \(error)") }
             say("\(printable(try client.json("PUT", path, body: Array(text.utf8)).0["message"]?.plain ?? ""))\n")
         }
         if let input {
             let body = JSONValue.object([("input", input)])
             let (run, _) = try client.json("POST", "\(path)/execute", body: body.encoded())
             say(access.json ? line(run) : ExecutionCommand.text(of: run))
-            return run["status"]?.string == "completed" ? 0 : 1
-        }
-        if deletes {
+            guard run["status"]?.string == "completed" else { throw ExitCode.failure }
+        } else if deletes {
             _ = try client.json("DELETE", path)
         } else if file.isEmpty {
             let (definition, _) = try client.json("GET", path)
             say(access.json ? line(definition) : Self.graph(of: definition))
         }
-        return 0
     }
 
     /// Draws each step below its dependencies and indented further.
@@ -65,20 +58,13 @@ struct WorkflowCommand: Command {
         func before(_ step: JSONValue) -> [String] {
             step["depends_on"]?.string.map { [$0] } ?? step["depends_on"]?.elements?.compactMap(\.string) ?? []
         }
+        func id(of step: JSONValue) -> String { step["id"]?.string ?? "" }
         var depths: [String: Int] = [:]
         for _ in steps {
-            for step in steps {
-                let depth = before(step).map { (depths[$0] ?? 0) + 1 }.max() ?? 0
-                depths[step["id"]?.string ?? ""] = depth
-            }
+            for step in steps { depths[id(of: step)] = before(step).map { (depths[$0] ?? 0) + 1 }.max() ?? 0 }
         }
-        let ordered = steps.enumerated().sorted {
-            (depths[$0.element["id"]?.string ?? ""] ?? 0, $0.offset) < (
-                depths[$1.element["id"]?.string ?? ""] ?? 0, $1.offset
-            )
-        }
-        return ordered.map { _, step in
-            let id = step["id"]?.string ?? ""
+        return steps.sorted { depths[id(of: $0)] ?? 0 < depths[id(of: $1)] ?? 0 }.map { step in
+            let id = id(of: step)
             let who = ["agent_id", "capability", "workflow", "approve", "wait"].first { step[$0] != nil } ?? ""
             let after = before(step).isEmpty ? "" : "  ← \(before(step).joined(separator: ", "))"
             let indent = String(repeating: "  ", count: depths[id] ?? 0)
@@ -87,7 +73,6 @@ struct WorkflowCommand: Command {
     }
 }
 
-/// `hypha execution`: lists executions, or shows the progress of one.
 struct ExecutionCommand: Command {
     var access = Access()
     var id = ""
@@ -120,27 +105,24 @@ struct ExecutionCommand: Command {
         ] + Access.flags(\.access)
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         guard !id.isEmpty else {
             let filter = query([("workflow", workflow), ("status", status)])
             return try access.list(
                 "/api/executions\(filter)", "execution", limit: limit,
-                ["EXECUTION", "WORKFLOW", "STATUS", "SINCE", "MS", "WHY"]
-            ) { one in
-                ["id", "workflow", "status", "started_at", "duration_ms"].map { one[$0] } + [
-                    one["error"]?["message"]
-                ]
-            }
+                [
+                    "EXECUTION": "id", "WORKFLOW": "workflow", "STATUS": "status", "SINCE": "started_at",
+                    "MS": "duration_ms", "WHY": "error.message",
+                ])
         }
         let (client, path) = (HTTPClient(access.node), "/api/executions/\(part(id))")
         if !wish.isEmpty { _ = try client.json("POST", "\(path)/\(wish)") }
         if !step.isEmpty {
-            let body: JSONValue = ["approved": .bool(!rejects), "agent_id": agent.map(JSONValue.string) ?? .null]
+            let body: JSONValue = ["approved": .bool(!rejects), "agent_id": .optional(agent)]
             _ = try client.json("POST", "\(path)/steps/\(part(step))/answer", body: body.encoded())
         }
         let (run, _) = try client.json("GET", path)
         say(access.json ? line(run) : Self.text(of: run))
-        return 0
     }
 
     private static let width = 40
@@ -150,15 +132,15 @@ struct ExecutionCommand: Command {
         func ms(_ value: JSONValue?) -> UInt64? { value?.string.flatMap { ISOTime.milliseconds($0) } }
         let steps = run["steps"]?.elements ?? []
         let start = ms(run["started_at"]) ?? 0
-        let last = (steps.flatMap { [ms($0["started_at"]), ms($0["completed_at"])] } + [ms(run["completed_at"])])
-            .compactMap(\.self)
-        let span = max(1, (last.max() ?? start) - min(start, last.max() ?? start))
+        let moments = steps.flatMap { [$0["started_at"], $0["completed_at"]] } + [run["completed_at"]]
+        let last = moments.compactMap(ms).max() ?? start
+        let span = max(1, last - min(start, last))
         func column(_ moment: UInt64) -> Int { Int((moment - min(start, moment)) * UInt64(width) / span) }
         var table = Table(["STEP", "STATUS", "AGENT", "MS", "TIME"], rightAligned: [3])
         for step in steps {
             var (bar, taken) = ("", "")
             if let began = ms(step["started_at"]) {
-                let ended = ms(step["completed_at"]) ?? last.max() ?? began
+                let ended = ms(step["completed_at"]) ?? last
                 bar =
                     String(repeating: " ", count: column(began))
                     + String(repeating: "━", count: max(1, column(max(began, ended)) - column(began)))

@@ -4,15 +4,11 @@ import Client
 /// them.
 package struct ClusterCommand: Command {
     var nodes = 3
-    /// The first node's port for clients. The next nodes take the ports above it.
     var httpPort = 5000
-    /// The first node's port for peers. The next nodes take the ports above it.
     var gossipPort = 7946
     /// The first node's port for NATS clients. 0 means 4222, if those ports are free.
     var natsPort = 0
-    /// `lan` or `fast`.
     var profile = "fast"
-    /// The parent of the nodes' data directories; empty for in-memory nodes.
     var data = ""
     /// The arguments after `--`, which are passed to each `hypha serve`.
     package var serveArguments: [String] = []
@@ -36,7 +32,7 @@ package struct ClusterCommand: Command {
 
     package static var flags: [Flag<Self>] {
         [
-            .value("nodes", "COUNT", \.nodes, "How many nodes", default: "3", Read.integer(1...32)),
+            .count("nodes", \.nodes, "How many nodes", 1...32),
             .value(
                 "http-port", "PORT", \.httpPort, "First port for clients, then upwards", default: "5000",
                 Read.integer(1...65_535)),
@@ -93,24 +89,18 @@ package struct ClusterCommand: Command {
     }
 
     package static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self {
-        var reader = ArgumentReader(for: Self.self)
-        try reader.read(arguments: arguments)
-        reader.read(environment: surroundings.environment)
-        let rest = reader.rest
-        reader.rest = []
+        var reader = try ArgumentReader(for: Self.self, arguments, environment: surroundings.environment)
+        let rest = exchange(&reader.rest, with: [])
         var command: Self = try reader.settings()
         command.serveArguments = rest
         return command
     }
 
-    package func run() throws -> Int32 {
-        if let complaint = takenPorts(self) {
-            complain(complaint)
-            return 1
-        }
+    package func run() throws {
+        if let complaint = takenPorts(self) { throw Problem(complaint) }
         var options = self
         if natsPort == 0, mayHaveNATS(options) { options.natsPort = Self.natsPort }
-        var cluster = try LocalCluster(options, executable: "/proc/self/exe")
-        return cluster.run()
+        var cluster = try LocalCluster(options)
+        throw ExitCode(cluster.run())
     }
 }

@@ -17,7 +17,6 @@ struct LocalCluster {
     }
 
     private let options: ClusterCommand
-    private let executable: String
     private let signals: Int32
     private let keyboard = Keyboard()
     /// The nodes in order, followed by the demo once it has started.
@@ -34,6 +33,7 @@ struct LocalCluster {
     /// The node that the next `k` kills. It starts with the last, so that the first node's web page stays up longest.
     private var nextVictim: Int
     private let isColoured: Bool
+    private static let executable = "/proc/self/exe"
     private static let startMs = 60_000
     /// Longer than `hypha serve` needs to leave the cluster gracefully.
     private static let endMs = 5_000
@@ -41,9 +41,8 @@ struct LocalCluster {
     /// Long enough for the other nodes to declare a killed node dead.
     private static let restartMs = 5_000
 
-    init(_ options: ClusterCommand, executable: String) throws(Problem) {
+    init(_ options: ClusterCommand) throws(Problem) {
         self.options = options
-        self.executable = executable
         nextVictim = options.nodes - 1
         deadline = Deadline(milliseconds: Self.startMs)
         isColoured = isatty(STDERR_FILENO) == 1 && getenv("NO_COLOR") == nil
@@ -58,7 +57,7 @@ struct LocalCluster {
     }
 
     private func node(_ index: Int) throws(Problem) -> ChildProcess {
-        try ChildProcess(name: options.name(index), executable: executable, arguments: options.arguments(index))
+        try ChildProcess(name: options.name(index), executable: Self.executable, arguments: options.arguments(index))
     }
 
     private var nodes: Range<Int> { 0..<options.nodes }
@@ -89,12 +88,9 @@ struct LocalCluster {
     }
 
     private mutating func waitForSomething() {
-        var entries = [pollfd(fd: signals, events: Int16(POLLIN), revents: 0)]
         // `poll` ignores a negative descriptor.
-        entries.append(pollfd(fd: keyboard.isOurs ? STDIN_FILENO : -1, events: Int16(POLLIN), revents: 0))
-        for child in children where child.output >= 0 {
-            entries.append(pollfd(fd: child.output, events: Int16(POLLIN), revents: 0))
-        }
+        let descriptors = [signals, keyboard.isOurs ? STDIN_FILENO : -1] + children.map(\.output)
+        var entries = descriptors.map { pollfd(fd: $0, events: Int16(POLLIN), revents: 0) }
         let timeout =
             switch phase {
             case .starting: Int32(clamping: max(1, nextCheck.remainingMs))
@@ -167,9 +163,8 @@ struct LocalCluster {
 
     private mutating func checkReadiness() {
         nextCheck = Deadline(milliseconds: Self.checkMs)
-        var waiting: [String] = []
-        for index in children.indices {
-            if let reason = unreadiness(index) { waiting.append("\(children[index].name) (\(reason))") }
+        let waiting = children.indices.compactMap { index in
+            unreadiness(index).map { "\(children[index].name) (\($0))" }
         }
         if waiting.isEmpty {
             phase = .running
@@ -306,7 +301,7 @@ struct LocalCluster {
         }
         let urls = nodes.map { options.url($0).description }.joined(separator: ",")
         do throws(Problem) {
-            let demo = try ChildProcess(name: "demo", executable: executable, arguments: ["demo", "--node", urls])
+            let demo = try ChildProcess(name: "demo", executable: Self.executable, arguments: ["demo", "--node", urls])
             children = children[nodes] + [demo]
         } catch {
             announce("the demo: \(error)")

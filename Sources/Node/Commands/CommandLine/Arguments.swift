@@ -23,14 +23,16 @@ package struct ArgumentReader {
     /// The arguments after `--`. `settings` refuses them, unless the command has taken them out.
     package var rest: [String] = []
 
-    package init(for type: any Command.Type) {
+    package init(for type: any Command.Type, _ arguments: [String], environment: [String: String]) throws(UsageError) {
         (command, rows, operands) = (type.page.name, type.allRows, type.words.map(\.usage))
+        try read(arguments: arguments)
+        read(environment: environment)
     }
 
     private func fail(_ message: String) -> UsageError { UsageError(message, command: command) }
 
     /// Reads `--name value`, `--name=value` and flags without a value, up to `--`.
-    package mutating func read(arguments: [String]) throws(UsageError) {
+    private mutating func read(arguments: [String]) throws(UsageError) {
         var index = 0
         while index < arguments.count {
             let argument = arguments[index]
@@ -44,10 +46,8 @@ package struct ArgumentReader {
                     words.append(argument)
                     continue
                 }
-                guard operands.isEmpty else {
-                    throw fail("unexpected argument '\(argument)'; usage: \(usage)")
-                }
-                throw fail("unexpected argument '\(argument)'; every setting is a flag, for example \(example)")
+                let hint = operands.isEmpty ? "every setting is a flag, for example \(example)" : "usage: \(usage)"
+                throw fail("unexpected argument '\(argument)'; \(hint)")
             }
             let parts = argument.split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false)
             let row = try row(forFlag: String(parts[0]))
@@ -66,7 +66,7 @@ package struct ArgumentReader {
     }
 
     /// Reads the `HYPHA_…` variables of the flags that were not given. An empty variable counts as not set.
-    package mutating func read(environment: [String: String]) {
+    private mutating func read(environment: [String: String]) {
         for row in rows where row.hasVariable && given[row.name] == nil {
             guard let text = environment[row.variable], !text.isEmpty else { continue }
             given[row.name] = [Given(text: text, origin: row.variable)]
@@ -154,9 +154,7 @@ package struct ArgumentReader {
                 + (hint ?? (known.isEmpty ? "; it takes none" : "; the flags are \(known.joined(separator: " "))")))
     }
 
-    private var usage: String {
-        "hypha \(command) " + operands.joined(separator: " ")
-    }
+    private var usage: String { "hypha \(command) " + operands.joined(separator: " ") }
 
     private var example: String { rows.first { !$0.isHidden }?.usage ?? "--help" }
 

@@ -14,8 +14,8 @@ package protocol Command: SendableMetatype {
     static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self
     /// Refuses settings that contradict each other.
     func check() throws(UsageError)
-    /// Runs the command and returns the exit code.
-    func run() throws -> Int32
+    /// Runs the command. The program exits with 0 if it returns.
+    func run() throws
 }
 
 extension Command {
@@ -24,14 +24,18 @@ extension Command {
     package func check() throws(UsageError) {}
 
     package static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self {
-        var reader = ArgumentReader(for: Self.self)
-        try reader.read(arguments: arguments)
-        reader.read(environment: surroundings.environment)
-        return try reader.settings()
+        try ArgumentReader(for: Self.self, arguments, environment: surroundings.environment).settings()
     }
 
     /// The error for a mistake in how this command was called.
     package static func refusal(_ message: String) -> UsageError { UsageError(message, command: page.name) }
+
+    /// Parses an operand that names a node.
+    static func node(_ text: String) throws(UsageError) -> NodeURL {
+        do throws(BadValue) { return try NodeURL.read(text) } catch {
+            throw refusal("\(text) is no node: expected \(error.expected)")
+        }
+    }
 
     static var allRows: [FlagRow] { flags.map(\.row) }
     /// The flags that help shows.
@@ -39,8 +43,16 @@ extension Command {
     /// The usage and summary of each operand, as help shows them.
     static var words: [(usage: String, summary: String)] { operands.map { ($0.usage, $0.summary) } }
 
-    /// The whole help of the command.
     package static var help: String { page.text(rows, operands: words) }
+}
+
+/// Ends the program with this code and no message. The command has already printed its result.
+package struct ExitCode: Error {
+    package static let failure = ExitCode(1)
+
+    package let value: Int32
+
+    package init(_ value: Int32) { self.value = value }
 }
 
 /// An invalid command line. The program exits with code 2.

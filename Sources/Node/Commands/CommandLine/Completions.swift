@@ -10,8 +10,8 @@ package enum Completions {
         }
     }
 
-    /// The subcommands of each group: `check show backup restore` for `data`.
-    private static func groups(_ commands: [any Command.Type]) -> [(name: String, parts: [String])] {
+    /// The first word of all commands, each once, with its subcommands: `check show backup restore` for `data`.
+    package static func groups(_ commands: [any Command.Type]) -> [(name: String, parts: [String])] {
         commands.reduce(into: []) { groups, command in
             let words = command.page.name.split(separator: " ").map { String($0) }
             if !groups.contains(where: { $0.name == words[0] }) { groups.append((words[0], [])) }

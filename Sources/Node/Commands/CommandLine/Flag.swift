@@ -18,10 +18,7 @@ package struct FlagRow: Equatable {
     package let hasVariable: Bool
 
     /// `HYPHA_MAX_SKEW` for `--max-skew`.
-    package var variable: String {
-        let upper = name.utf8.map { $0 == UInt8(ascii: "-") ? UInt8(ascii: "_") : $0 & 0b1101_1111 }
-        return "HYPHA_" + String(decoding: upper, as: UTF8.self)
-    }
+    package var variable: String { "HYPHA_" + name.uppercased().split(separator: "-").joined(separator: "_") }
 
     /// The summary with its annotations: `Where clients connect; repeatable (default: 127.0.0.1:5000)`.
     var meaning: String {
@@ -53,6 +50,16 @@ package struct Flag<Settings> {
         let row = FlagRow(
             name: name, placeholder: placeholder, summary: summary, fallback: fallback, hasVariable: variable)
         return Flag(row: row) { (text, _, settings) throws(BadValue) in settings[keyPath: path] = try read(text) }
+    }
+
+    /// A flag with a whole number. Help shows the setting's initial value as the default.
+    package static func count(
+        _ name: String, _ path: WritableKeyPath<Settings, Int>, _ summary: String, _ range: ClosedRange<Int>,
+        variable: Bool = true
+    ) -> Flag where Settings: Command {
+        value(
+            name, "COUNT", path, summary, default: "\(Settings()[keyPath: path])", variable: variable,
+            Read.integer(range))
     }
 
     /// A flag that may be given more than once. With `splits`, commas separate values, too.

@@ -4,7 +4,6 @@ import Client
 package struct HelpPage: Sendable {
     /// As typed after `hypha`, for example `bench post`.
     package let name: String
-    /// A one-line description.
     package let summary: String
     /// A few sentences that a newcomer needs before the flags.
     let detail: String
@@ -40,9 +39,7 @@ package struct HelpPage: Sendable {
         }
         lines += ["", "examples:"]
         let exampleWidth = examples.map(\.command.count).max() ?? 0
-        for example in examples {
-            lines.append("  hypha \(padded(example.command, exampleWidth))  # \(example.meaning)")
-        }
+        lines += examples.map { "  hypha \(padded($0.command, exampleWidth))  # \($0.meaning)" }
         return lines.joined(separator: "\n") + "\n"
     }
 

@@ -2,9 +2,7 @@ import Bridge
 import Client
 import Transport
 
-/// `hypha bridge`: lets two clusters share some of their events.
 struct BridgeCommand: Command {
-    /// The direction in which events flow.
     enum Ways: String, CaseIterable { case both, send, receive }
 
     var url = ""
@@ -44,13 +42,8 @@ struct BridgeCommand: Command {
         throw Self.refusal("nothing is shared: name events with --topic or --scope, for example --topic 'jobs.>'")
     }
 
-    func run() throws -> Int32 {
-        var others: [NodeURL] = []
-        for text in url.split(separator: ",") {
-            do throws(BadValue) { others.append(try NodeURL.read(String(text))) } catch {
-                throw Self.refusal("\(text) is no node: expected \(error.expected)")
-            }
-        }
+    func run() throws {
+        let others = try url.split(separator: ",").map { try Self.node(String($0)) }
         guard !others.isEmpty else { throw Self.refusal("the other cluster is missing: name one of its nodes") }
         let tokens = chooseTokens(others: others)
         let here = try BridgeEnd(nodes, token: tokens.here)
@@ -68,7 +61,6 @@ struct BridgeCommand: Command {
             BackgroundThread.start { lane.run() }
         }
         while !stop.wait(milliseconds: 60_000) {}
-        return 0
     }
 
     /// The token for each cluster; empty for none. Neither cluster ever receives the token of the other.

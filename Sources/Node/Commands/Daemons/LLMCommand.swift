@@ -2,7 +2,6 @@ import Client
 import Gateway
 import Glibc
 
-/// `hypha llm`: runs the model gateway.
 struct LLMCommand: Command {
     var file = "llm.json"
     var address = HostPort(host: "127.0.0.1", port: 4_000)
@@ -30,9 +29,9 @@ struct LLMCommand: Command {
         ]
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let text: String
-        do { text = try Surroundings.current.readFile(file).get() } catch {
+        do { text = try Surroundings.current.readFile(file) } catch {
             throw Problem("\(file): \(error); it says who has models, for example \(GatewayConfiguration.example)")
         }
         let configuration: GatewayConfiguration
@@ -42,6 +41,5 @@ struct LLMCommand: Command {
             throw Problem("\(file): \(error)")
         }
         try ModelGateway.serve(configuration, at: address, nodes: nodes, name: name)
-        return 0
     }
 }

@@ -1,7 +1,6 @@
 import Client
 import Runner
 
-/// `hypha run`: runs the agents of a folder.
 struct RunCommand: Command {
     var folder = "."
     var nodes = [NodeURL.standard]
@@ -29,8 +28,8 @@ struct RunCommand: Command {
         ]
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         var agents = try RunningFolder(folder, nodes: nodes, gatewayURL: gateway)
-        return try agents.run()
+        throw ExitCode(try agents.run())
     }
 }

@@ -39,7 +39,7 @@ struct DemoAgent {
             do throws(ClientError) {
                 try introduce()
                 var socket = try WebSocketClient(to: nodes[at], path: "/ws?agent=\(name)")
-                try socket.send(consume.encoded())
+                try socket.send(Self.subscription.encoded())
                 while true {
                     end = Deadline(milliseconds: Self.patienceMs)
                     switch try socket.next(milliseconds: Self.random(500...4_000)) {
@@ -57,19 +57,16 @@ struct DemoAgent {
     private func introduce() throws(ClientError) {
         try ask(
             "PUT", "/api/agents/\(name)",
-            ["status": "active", "capabilities": .array([.string(skill)]), "public_profile": ["name": .string(name)]])
+            ["status": "active", "capabilities": .texts([skill]), "public_profile": ["name": .string(name)]])
         try ask(
             "POST", "/api/chats",
             ["id": "kitchen", "chat_type": "group", "created_by": .string(name), "topic": "what is cooking"])
         try ask("PUT", "/api/chats/kitchen/members/\(name)", [:])
     }
 
-    private var consume: JSONValue {
-        [
-            "type": "subscribe", "group": "kitchen", "filter": ["topic": "kitchen.orders"],
-            "max_in_flight": .number("1"),
-        ]
-    }
+    private static let subscription: JSONValue = [
+        "type": "subscribe", "group": "kitchen", "filter": ["topic": "kitchen.orders"], "max_in_flight": .number(1),
+    ]
 
     /// Prepares an order, reports it, and rates the method used. The preferred method changes every minute.
     private func serve(_ text: [UInt8], _ socket: inout WebSocketClient) throws(ClientError) {
@@ -90,8 +87,7 @@ struct DemoAgent {
             "POST", "/api/events",
             [
                 "type": .string(type), "scope": .string("kitchen.\(scope)"), "trace_id": trace,
-                "agent_id": .string(name),
-                "parent_ids": .array([id]),
+                "agent_id": .string(name), "parent_ids": [id],
                 "payload": ["pattern": .string(pattern), "value": .number(value)],
             ])
         try publish("kitchen.served", type: "served", order["data"] ?? .null, trace: trace)
@@ -110,7 +106,7 @@ struct DemoAgent {
                 "POST", "/api/tasks",
                 [
                     "description": .string("\(needed) \(Self.random(Self.dishes))"), "created_by": .string(name),
-                    "skills_required": .array([.string(needed)]),
+                    "skills_required": .texts([needed]),
                 ])
         case 5...7: try work()
         default: try talk()
@@ -145,9 +141,7 @@ struct DemoAgent {
         try ask("POST", "/api/chats/kitchen/speaker/release", me)
     }
 
-    private func publish(
-        _ topic: String, type: String, _ data: JSONValue, trace: JSONValue
-    ) throws(ClientError) {
+    private func publish(_ topic: String, type: String, _ data: JSONValue, trace: JSONValue) throws(ClientError) {
         try ask(
             "POST", "/api/events",
             [

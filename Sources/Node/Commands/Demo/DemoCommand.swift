@@ -21,11 +21,11 @@ struct DemoCommand: Command {
     static var flags: [Flag<Self>] {
         [
             nodesFlag(\.nodes, "The nodes that the agents connect to"),
-            .value("agents", "COUNT", \.agents, "How many agents", default: "10", Read.integer(1...100)),
+            .count("agents", \.agents, "How many agents", 1...100),
         ]
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let ended = Semaphore()
         for index in 0..<agents {
             BackgroundThread.start { [nodes] in

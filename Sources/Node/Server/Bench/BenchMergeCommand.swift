@@ -28,21 +28,15 @@ struct BenchMergeCommand: Command {
 
     static var flags: [Flag<Self>] {
         [
-            .value(
-                "documents", "COUNT", \.documents, "Documents, of four fields each", default: "10000", variable: false,
-                Read.integer(1...2_000_000)),
-            .value(
-                "entries", "COUNT", \.entries, "Writes to measure", default: "1000000", variable: false,
-                Read.integer(1...5_000_000)),
-            .value(
-                "repeats", "COUNT", \.repeats, "Nodes that take all of it in, one after the other", default: "3",
-                variable: false, Read.integer(1...100)),
+            .count("documents", \.documents, "Documents, of four fields each", 1...2_000_000, variable: false),
+            .count("entries", \.entries, "Writes to measure", 1...5_000_000, variable: false),
+            .count("repeats", \.repeats, "Nodes that take all of it in, one after the other", 1...100, variable: false),
             .toggle("push", \.push, "One write in each frame instead of 128 KiB of them"),
             .toggle("json", \.json, "Print the result as JSON"),
         ]
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let traffic = MergeWriters.traffic(self)
         var result = MergeResult(settings: self, frames: traffic.frames.count)
         for _ in 0..<repeats {
@@ -57,7 +51,7 @@ struct BenchMergeCommand: Command {
             result.missing = max(result.missing, documents + entries - reader.appliedEntries())
         }
         say(result.output)
-        return result.missing == 0 ? 0 : 1
+        guard result.missing == 0 else { throw ExitCode.failure }
     }
 
     /// This thread's CPU time, in nanoseconds.
@@ -68,7 +62,6 @@ struct BenchMergeCommand: Command {
     }
 }
 
-/// The result of the merge benchmark.
 struct MergeResult {
     let settings: BenchMergeCommand
     let frames: Int
@@ -102,12 +95,12 @@ struct MergeResult {
 
     private var jsonValue: JSONValue {
         let numbers = { (count: Int, times: [UInt64]) in
-            JSONValue.array(times.map { .number("\(perSecond(count, $0))") })
+            JSONValue.array(times.map { .number(perSecond(count, $0)) })
         }
         return [
-            "bench": "merge", "documents": .number("\(settings.documents)"), "entries": .number("\(settings.entries)"),
-            "frames": .number("\(frames)"), "entries_per_second": numbers(settings.entries, merges),
-            "fills_per_second": numbers(settings.documents, fills), "missing": .number("\(missing)"),
+            "bench": "merge", "documents": .number(settings.documents), "entries": .number(settings.entries),
+            "frames": .number(frames), "entries_per_second": numbers(settings.entries, merges),
+            "fills_per_second": numbers(settings.documents, fills), "missing": .number(missing),
         ]
     }
 }

@@ -54,7 +54,6 @@ final class AdapterExchanges: LoopPart {
     private static let mostInLine = 1_024
     /// The limit on buffered messages for a listening exchange. The exchange ends if it is exceeded.
     private static let mostHeard = 4_096
-    /// The number of listening exchanges.
     private var listeners = 0
     /// How long a client that has closed its sending side may wait for its response.
     private static let graceMicroseconds: UInt64 = 1_000_000
@@ -212,7 +211,6 @@ final class AdapterExchanges: LoopPart {
             guard (1...Name.maximumBytes).contains(agent.text.utf8.count), CombiningMarks.areFew(in: agent.text) else {
                 throw Refusal(.invalidRequest, "Hypha-Agent: expected an agent's id, 1 to 1024 bytes")
             }
-            claim.agent = agent
         }
         side.feed(.request(id, routed, by: claim, after: exchange.client.clock, ack: exchange.ack), body.span.bytes)
     }
@@ -257,11 +255,10 @@ final class AdapterExchanges: LoopPart {
         )
         exchange.answers[index] = answer
         guard exchange.open.isEmpty, let step = exchange.next else { return }
-        guard !exchange.answers.contains(where: { $0?.status == 401 }) else {
+        if let refusal = exchange.answers.lazy.compactMap(\.self).first(where: { $0.status == 401 }) {
             // An invalid credential gets a 401 in every protocol. An open stream just ends.
-            let message = exchange.answers.first { $0?.status == 401 }??.body ?? .null
             let isOpen = exchange.isStream && exchange.inbox == nil
-            return go(on: exchange, .end(ExchangeStep.Ending(status: 401, body: isOpen ? nil : message)))
+            return go(on: exchange, .end(ExchangeStep.Ending(status: 401, body: isOpen ? nil : refusal.body)))
         }
         guard case .ask(_, let then) = step else { return }
         go(on: exchange, then(exchange.answers.compactMap(\.self)))

@@ -51,17 +51,16 @@ final class NATSClients {
     /// The `INFO` message, sent first and again when nodes join or leave. If `isSecured`, the client must use TLS and
     /// authenticate.
     func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] {
-        var members: [(key: String, value: JSONValue)] = [
-            ("server_id", .string(settings.name)), ("server_name", .string(settings.name)), ("version", "2.10.0"),
-            ("hypha", .string(Engine.version)), ("proto", .number(1)), ("headers", .bool(true)),
-            ("max_payload", .number(Self.maximumEvent)), ("jetstream", .bool(false)),
-        ]
-        if let remote {
-            members.append(("client_ip", .string("\(SocketAddress(high: remote.high, low: remote.low, port: 0))")))
-        }
-        if !addresses.isEmpty { members.append(("connect_urls", .texts(addresses))) }
-        if isSecured { members += [("auth_required", .bool(true)), ("tls_required", .bool(true))] }
-        return Array("INFO ".utf8) + JSONValue.object(members).encoded() + [13, 10]
+        let isRequired: JSONValue? = isSecured ? .bool(true) : nil
+        let info = JSONValue.members([
+            "server_id": .string(settings.name), "server_name": .string(settings.name), "version": "2.10.0",
+            "hypha": .string(Engine.version), "proto": .number(1), "headers": .bool(true),
+            "max_payload": .number(Self.maximumEvent), "jetstream": .bool(false),
+            "client_ip": remote.map { .string("\(SocketAddress(high: $0.high, low: $0.low, port: 0))") },
+            "connect_urls": addresses.isEmpty ? nil : .texts(addresses), "auth_required": isRequired,
+            "tls_required": isRequired,
+        ])
+        return Array("INFO ".utf8) + info.encoded() + [13, 10]
     }
 
     private func tellAddresses() {
@@ -210,21 +209,17 @@ final class NATSClients {
         settings.wantsHeaders = options["headers"] == .bool(true)
         settings.wantsNoResponders = settings.wantsHeaders && options["no_responders"] == .bool(true)
         let token = ["auth_token", "pass", "jwt"].lazy.compactMap { options[$0]?.string }.first { !$0.isEmpty }
-        do throws(Refusal) {
-            let credential = try side.proof(connection, token: token)
-            // Input on subjects goes to the node's own core, which a tenant's client must never reach.
-            if case .tenant = credential {
-                refuse(connection, "Authorization Violation")
-                return false
-            }
+        switch try? side.proof(connection, token: token) {
+        // Input on subjects goes to the node's own core, which a tenant's client must never reach.
+        case nil, .tenant?:
+            refuse(connection, "Authorization Violation")
+            return false
+        case let credential?:
             clients[connection]?.credential = credential
             if let name = settings.name { clients[connection]?.name = name }
             clients[connection]?.isOpen = true
             side.feed(.subjects(.opened(SessionID(connection.rawValue), settings, credential: credential)), RawSpan())
             return true
-        } catch {
-            refuse(connection, "Authorization Violation")
-            return false
         }
     }
 
@@ -254,10 +249,8 @@ final class NATSClients {
             guard let number = number(of: bytes.extracting(id), connection) else { return nil }
             clients[connection]?.subjects[number] = nil
             // With a message limit, the subscription stays active until it is reached.
-            if after == 0 {
-                if let name = clients[connection]?.names.removeValue(forKey: number) {
-                    clients[connection]?.numbers[name] = nil
-                }
+            if after == 0, let name = clients[connection]?.names.removeValue(forKey: number) {
+                clients[connection]?.numbers[name] = nil
             }
             return .unsubscribe(number: number, after: after)
         }

@@ -11,7 +11,7 @@ final class Certificates {
     /// The names and URLs of the cluster's nodes. The authority permits their single-label names, so that one login is
     /// valid for all.
     var members: [(name: String, url: String?)] = []
-    private var options: ServeCommand
+    var options: ServeCommand
     private let log: Log
     /// The hosts that were last reported as missing from the certificate.
     private var reported: [String] = []
@@ -27,11 +27,7 @@ final class Certificates {
         (self.options, self.secrets, self.log) = (options, secrets, log)
     }
 
-    /// Whether the certificate is due for renewal.
     var isDue: Bool { renewAt.map { $0 <= WallClock.milliseconds() } ?? false }
-
-    /// Applies new names and files.
-    func use(_ options: ServeCommand) { self.options = options }
 
     /// A new certificate; nil if no client needs one.
     func renewed() throws -> TLSIdentity? { renewAt == nil ? nil : try identity() }
@@ -76,7 +72,7 @@ final class Certificates {
         let identity = try newIdentity()
         var trusted = authorities.joined()
         if !options.clientAuthorities.isEmpty {
-            do { trusted += try Surroundings.current.readFile(options.clientAuthorities).get() } catch {
+            do { trusted += try Surroundings.current.readFile(options.clientAuthorities) } catch {
                 throw Problem("--client-ca \(options.clientAuthorities): \(error)")
             }
         }

@@ -8,25 +8,15 @@ import Transport
 /// The cluster's keys on this machine: the file `keys` in the data directory, which only its owner may read. Backups
 /// leave it out.
 struct KeyStore {
-    private static let name = "keys"
-    private static let heading = """
-        # The keys of a Hypha cluster. Whoever has one can do everything in it.
-
-        """
+    private static let heading = "# The keys of a Hypha cluster. Whoever has one can do everything in it.\n"
 
     /// The data directory; empty for a node in memory, which keeps no keys.
     let directory: String
-    private var path: String { "\(directory)/\(Self.name)" }
-
-    /// The keys that a node starts with, and whether it has just generated the key.
-    struct Found {
-        var secrets: Cluster.Secrets?
-        var isNew = false
-    }
+    private var path: String { "\(directory)/keys" }
 
     /// The stored keys; nil if there are none, or they cannot be read.
     var secrets: Cluster.Secrets? {
-        guard case .success(let text) = Surroundings.current.readFile(path),
+        guard let text = try? Surroundings.current.readFile(path),
             let (ring, sealing) = try? Self.read(text, path), let first = sealing,
             let library = try? OpenSSL.shared.get()
         else { return nil }
@@ -34,15 +24,12 @@ struct KeyStore {
     }
 
     /// The keys for a node with these options: its stored keys and the one that was given. A LAN node without any
-    /// generates a key or, if it joins a cluster, asks for that cluster's key.
-    func open(_ options: ServeCommand) throws -> Found {
+    /// generates a key (`isNew`) or, if it joins a cluster, asks for that cluster's key.
+    func open(_ options: ServeCommand) throws -> (secrets: Cluster.Secrets?, isNew: Bool) {
         var ring = KeyRing()
         var sealing: ClusterKey.ID?
         if !directory.isEmpty, access(path, F_OK) == 0 {
-            switch Surroundings.current.readFile(path) {
-            case .success(let text): (ring, sealing) = try Self.read(text, path)
-            case .failure(let problem): throw Problem("cannot read \(path): \(problem.reason)")
-            }
+            (ring, sealing) = try Self.read(Surroundings.current.text(of: path), path)
         }
         var source = KeySource()
         source.keyFile = options.keyFile
@@ -81,19 +68,19 @@ struct KeyStore {
             }
             ring.add(key)
         }
-        guard let newest = ring.live.first else { return Found() }
+        guard let newest = ring.live.first else { return (nil, false) }
         let library = try OpenSSL.shared.get()
         var secrets = Cluster.Secrets(ring, sealing: sealing ?? newest.id, cipher: SystemCipher(library: library))
         secrets.isOptional = options.isKeyOptional
         try save(secrets)
-        return Found(secrets: secrets, isNew: isNew)
+        return (secrets, isNew)
     }
 
     /// Saves the keys for the next start, synchronously.
     func save(_ secrets: Cluster.Secrets) throws(Problem) {
         let text = Self.heading + Self.text(secrets)
         // Unchanged keys need no space, so a node can start on a full disk.
-        guard !directory.isEmpty, (try? Surroundings.current.readFile(path).get()) != text else { return }
+        guard !directory.isEmpty, (try? Surroundings.current.readFile(path)) != text else { return }
         let temporary = path + ".new"
         unlink(temporary)
         let file = Glibc.open(temporary, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
@@ -109,11 +96,9 @@ struct KeyStore {
 
     /// One line for each key, the active one first; then dropped keys and evicted members.
     private static func text(_ secrets: Cluster.Secrets) -> String {
-        let live = secrets.ring.live
-        let order = live.filter { $0.id == secrets.sealing } + live.filter { $0.id != secrets.sealing }
         let dropped = secrets.ring.keys.filter(\.isDropped)
         return
-            (order.map { "\($0.text) \($0.createdMs)" }
+            (secrets.liveKeys.map { "\($0.text) \($0.createdMs)" }
             + dropped.map { "dropped \($0.id) \($0.createdMs) \(Base64URL.encode($0.content))" }
             + secrets.ring.evicted.map { "evicted \($0)" }).map { $0 + "\n" }.joined()
     }
@@ -141,4 +126,9 @@ struct KeyStore {
         }
         return (ring, first)
     }
+}
+
+extension Cluster.Secrets {
+    /// The keys that were not dropped, with the sealing key first.
+    var liveKeys: [ClusterKey] { ring.live.filter { $0.id == sealing } + ring.live.filter { $0.id != sealing } }
 }

@@ -103,8 +103,8 @@ struct Credentials {
     mutating func check(_ token: String) throws(Refusal) -> Credential {
         if webTokens.areUsed, !token.hasPrefix("hy"), token.contains(".") {
             refreshWebTokens()
-            do throws(Refusal) { return try webTokens.check(token) } catch {
-                throw Self.refusal("the token is refused: \(error.message)")
+            do throws(Problem) { return try webTokens.check(token) } catch {
+                throw Self.refusal("the token is refused: \(error)")
             }
         }
         if token.hasPrefix(OperatorToken.prefix) {
@@ -140,10 +140,8 @@ struct Credentials {
     static func draw(_ fingerprint: String?, tenant: String) throws(Refusal) -> NewToken {
         let id = SystemCipher.randomBytes(6).hex
         let secret = Base64URL.encode(SystemCipher.randomBytes(32))
-        return NewToken(
-            id: id,
-            text:
-                "\(tokenPrefix)\(tenant.isEmpty ? "" : tenant + ".")\(id)_\(secret)\(fingerprint.map { ".\($0)" } ?? "")",
-            digest: try digest(secret))
+        let name = tenant.isEmpty ? id : "\(tenant).\(id)"
+        let text = "\(tokenPrefix)\(name)_\(secret)" + (fingerprint.map { ".\($0)" } ?? "")
+        return NewToken(id: id, text: text, digest: try digest(secret))
     }
 }

@@ -24,8 +24,9 @@ struct FailedProofs {
         guard !accepted.contains(credential) else { return }
         if let host, let known = counts[host], now < known.since + Self.minute, known.count >= Self.mostInAMinute {
             let seconds = (known.since + Self.minute - now) / 1_000_000 + 1
-            let message = "too many false tokens came from \(HostPort("\(host)")?.host ?? "there"); retry in \(seconds) s"
- throw Refusal(error: NodeError(.rateLimited, message),                header: ("Retry-After", "\(seconds)"))
+            let message =
+                "too many false tokens came from \(HostPort("\(host)")?.host ?? "there"); retry in \(seconds) s"
+            throw Refusal(error: NodeError(.rateLimited, message), header: ("Retry-After", "\(seconds)"))
         }
         asked[connection] = credential
     }
@@ -44,9 +45,8 @@ struct FailedProofs {
     mutating func note(_ host: SocketAddress?, at now: UInt64) {
         guard let host, !host.isLoopback else { return }
         if counts.count >= Self.mostRemembered { counts.removeAll() }
-        let known = counts[host]
-        let isOver = known.map { now >= $0.since + Self.minute } ?? true
-        counts[host] = isOver ? (now, 1) : (known!.since, known!.count + 1)
+        let current = counts[host].flatMap { now < $0.since + Self.minute ? $0 : nil } ?? (since: now, count: 0)
+        counts[host] = (current.since, current.count + 1)
     }
 
     mutating func abandoned(_ connection: ConnectionID) { asked[connection] = nil }

@@ -57,9 +57,7 @@ extension HTTPHead {
             "Hypha-Clock is no clock of an answer (\(problem)); send it back unchanged, several with commas "
                 + "between them, or leave the header out")
     }
-}
 
-extension HTTPHead {
     /// The agent that `Hypha-Agent` or else `?agent=` names. A malformed one is refused, because a request without an
     /// agent may have an operator's rights.
     func agent(_ bytes: RawSpan, _ parameters: RequestParameters) throws(Refusal) -> Name? {

@@ -57,9 +57,8 @@ struct Tickets: Sendable {
             let library = try? OpenSSL.shared.get(),
             keys.contains(where: { library.mac($0, text).equalsInConstantTime(seal) }),
             let content = try? JSONValue(text), content["path"]?.string == path,
-            content["until"]?.double ?? 0 > Double(WallClock.milliseconds())
+            content["until"]?.double ?? 0 > Double(WallClock.milliseconds()), let proof = Self.proof(content)
         else { return nil }
-        guard let proof = Self.proof(content) else { return nil }
         guard let tenant = content["tenant"]?.string else { return proof }
         return .tenant(tenant, proof, issuedMs: content["issued"]?.whole ?? 0)
     }

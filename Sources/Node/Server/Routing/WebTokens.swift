@@ -64,7 +64,7 @@ struct WebTokens: Sendable {
         guard !version.isEmpty else { throw Problem("\(file): no such file") }
         let (library, text): (OpenSSL, String)
         do {
-            (library, text) = (try OpenSSL.shared.get(), try Surroundings.current.readFile(file).get())
+            (library, text) = (try OpenSSL.shared.get(), try Surroundings.current.readFile(file))
         } catch {
             throw Problem("\(file): \(error)")
         }
@@ -104,33 +104,28 @@ struct WebTokens: Sendable {
     }
 
     /// Returns the identity of a token's bearer. Throws the reason if the token is invalid.
-    func check(_ token: String) throws(Refusal) -> Credential {
+    func check(_ token: String) throws(Problem) -> Credential {
         guard token.utf8.count <= Self.maximumBytes else {
-            throw Refusal(.invalidRequest, "it has more than \(Self.maximumBytes) bytes")
+            throw Problem("it has more than \(Self.maximumBytes) bytes")
         }
         let parts = token.split(separator: ".", omittingEmptySubsequences: false).map { Array($0.utf8) }
         guard parts.count == 3, let head = Self.object(parts[0]), let claims = Self.object(parts[1]),
             let signature = Self.bytes(parts[2])
-        else { throw Refusal(.invalidRequest, "it is no JSON Web Token, or has a member twice") }
-        guard head["crit"] == nil else {
-            throw Refusal(.invalidRequest, "crit: it demands extensions that are not known here")
-        }
+        else { throw Problem("it is no JSON Web Token, or has a member twice") }
+        guard head["crit"] == nil else { throw Problem("crit: it demands extensions that are not known here") }
         guard let name = head["alg"]?.string, let algorithm = SignatureKey.Algorithm(rawValue: name) else {
-            throw Refusal(
-                .invalidRequest,
+            throw Problem(
                 "alg: expected HS256, RS256, ES256 or EdDSA, found \(head["alg"]?.string?.shown ?? "nothing")")
         }
-        guard head["kid"].map({ $0.string != nil }) ?? true else {
-            throw Refusal(.invalidRequest, "kid: expected a text")
-        }
+        guard head["kid"].map({ $0.string != nil }) ?? true else { throw Problem("kid: expected a text") }
         let id = head["kid"]?.string
         let named = keys.filter { id == nil || $0.id == id }
-        guard !named.isEmpty else { throw Refusal(.invalidRequest, "kid: no key \(id?.shown ?? "") is trusted here") }
+        guard !named.isEmpty else { throw Problem("kid: no key \(id?.shown ?? "") is trusted here") }
         let fitting = named.filter { $0.key.algorithm == algorithm }
-        guard !fitting.isEmpty else { throw Refusal(.invalidRequest, "alg: the key is not for \(name)") }
+        guard !fitting.isEmpty else { throw Problem("alg: the key is not for \(name)") }
         let signed = parts[0] + [UInt8(ascii: ".")] + parts[1]
         guard let signer = fitting.first(where: { $0.key.verify(signature, of: signed) }) else {
-            throw Refusal(.invalidRequest, "its signature is false")
+            throw Problem("its signature is false")
         }
         return try read(claims, signer: signer.fingerprint)
     }
@@ -147,41 +142,38 @@ struct WebTokens: Sendable {
         return .object(fields.filter { $0.value != .null || $0.key == "crit" }.map { ($0.key.text, $0.value) })
     }
 
-    private func read(_ claims: JSONValue, signer: String) throws(Refusal) -> Credential {
-        func moment(_ name: String) throws(Refusal) -> UInt64? {
+    private func read(_ claims: JSONValue, signer: String) throws(Problem) -> Credential {
+        func moment(_ name: String) throws(Problem) -> UInt64? {
             guard let value = claims[name] else { return nil }
             guard let seconds = value.double, seconds >= 0, seconds < 1e11 else {
-                throw Refusal(.invalidRequest, "\(name): expected seconds since 1970")
+                throw Problem("\(name): expected seconds since 1970")
             }
             return UInt64(seconds * 1_000)
         }
         let now = WallClock.milliseconds()
-        guard let until = try moment("exp") else { throw Refusal(.invalidRequest, "exp: required, as it must end") }
-        guard until > now else { throw Refusal(.invalidRequest, "exp: it has expired") }
-        guard try moment("nbf") ?? 0 <= now + Self.skewMs else {
-            throw Refusal(.invalidRequest, "nbf: it does not count yet")
-        }
+        guard let until = try moment("exp") else { throw Problem("exp: required, as it must end") }
+        guard until > now else { throw Problem("exp: it has expired") }
+        guard try moment("nbf") ?? 0 <= now + Self.skewMs else { throw Problem("nbf: it does not count yet") }
         guard settings.issuer.isEmpty || claims["iss"]?.string == settings.issuer else {
-            throw Refusal(.invalidRequest, "iss: another issuer than --jwt-issuer")
+            throw Problem("iss: another issuer than --jwt-issuer")
         }
         let audiences = claims["aud"]?.elements?.compactMap(\.string) ?? [claims["aud"]?.string ?? ""]
         guard settings.audience.isEmpty || audiences.contains(settings.audience) else {
-            throw Refusal(.invalidRequest, "aud: it is not for --jwt-audience")
+            throw Problem("aud: it is not for --jwt-audience")
         }
         guard let subject = claims["sub"]?.string, (1...255).contains(subject.utf8.count) else {
-            throw Refusal(.invalidRequest, "sub: required, the name of who sends it")
+            throw Problem("sub: required, the name of who sends it")
         }
         var roles = ["agent"]
         if let given = claims["roles"] {
             roles = given.elements?.compactMap(\.string) ?? []
             guard let count = given.elements?.count, roles.count == count else {
-                throw Refusal(.invalidRequest, "roles: expected an array of texts")
+                throw Problem("roles: expected an array of texts")
             }
         }
         let proof = Credential.statement(.init(subject: subject, roles: roles, untilMs: until, signers: [signer]))
         guard let tenant = claims["tenant"] else { return proof }
-        guard let name = tenant.string else { throw Refusal(.invalidRequest, "tenant: expected a text") }
-        let issuedMs = try moment("iat") ?? 0
-        return .tenant(name, proof, issuedMs: issuedMs)
+        guard let name = tenant.string else { throw Problem("tenant: expected a text") }
+        return .tenant(name, proof, issuedMs: try moment("iat") ?? 0)
     }
 }

@@ -2,7 +2,6 @@ import Client
 import Commands
 import Engine
 
-/// `hypha data check`: one line for each file, and a verdict.
 struct DataCheckCommand: Command {
     var directory = ""
 
@@ -14,14 +13,13 @@ struct DataCheckCommand: Command {
         ])
     static var operands: [Operand<Self>] { [Operand("DIR", \.directory, "A node's directory or a backup of one")] }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let (report, _) = try DataReport.read(directory)
         say(checkText(report, directory: directory))
-        return report.isWhole ? 0 : 1
+        guard report.isWhole else { throw ExitCode.failure }
     }
 }
 
-/// `hypha data show`: the owner and size of a directory's data.
 struct DataShowCommand: Command {
     var directory = ""
     var json = false
@@ -33,14 +31,12 @@ struct DataShowCommand: Command {
     static var flags: [Flag<Self>] { [.toggle("json", \.json, "Print JSON, one value on a line")] }
     static var operands: [Operand<Self>] { [Operand("DIR", \.directory, "A node's directory or a backup of one")] }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let (report, purpose) = try DataReport.read(directory)
         say(json ? line(showJSON(report, purpose)) : showText(report, purpose))
-        return 0
     }
 }
 
-/// `hypha data backup`: makes a checked copy that no node runs on.
 struct DataBackupCommand: Command {
     var directory = ""
     var target = ""
@@ -59,7 +55,7 @@ struct DataBackupCommand: Command {
         ]
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let report = try DirectoryCopy.make(of: directory, at: target, as: .backup, acceptsLoss: false)
         say(
             """
@@ -67,11 +63,9 @@ struct DataBackupCommand: Command {
             to make a node's directory of it: \(programName) data restore \(shellQuoted(target)) NEWDIR
 
             """)
-        return 0
     }
 }
 
-/// `hypha data restore`: makes a checked copy for a node with an id of its own.
 struct DataRestoreCommand: Command {
     var source = ""
     var directory = ""
@@ -97,7 +91,7 @@ struct DataRestoreCommand: Command {
         ]
     }
 
-    func run() throws -> Int32 {
+    func run() throws {
         let report = try DirectoryCopy.make(of: source, at: directory, as: .renew, acceptsLoss: acceptsLoss)
         for damage in report.allDamage { complain("damaged: \(damage)") }
         say(
@@ -106,6 +100,5 @@ struct DataRestoreCommand: Command {
             a node started on it takes a new id: \(programName) serve --data \(shellQuoted(directory))
 
             """)
-        return 0
     }
 }

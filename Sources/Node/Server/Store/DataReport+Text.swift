@@ -10,8 +10,7 @@ extension DataReport {
     /// too.
     static func read(_ path: String) throws -> (DataReport, LockMark.State?) {
         let secrets = KeyStore(directory: path).secrets
-        let (own, purpose) = try readOne(path, secrets)
-        var report = own
+        var (report, purpose) = try readOne(path, secrets)
         for realm in try TenantDirectories.realms(in: path) {
             let keys = TenantDirectories.secrets(of: realm, from: secrets)
             let (tenant, _) = try readOne(TenantDirectories.path(of: realm, in: path), keys)
@@ -30,21 +29,15 @@ extension DataReport {
 
     /// The files of the node and of its tenants, with their paths inside the data directory.
     var allFiles: [(path: String, file: DataReport.File)] {
-        var all: [(path: String, file: DataReport.File)] = []
-        for file in files { all.append((path: file.file.name, file: file)) }
-        for (realm, report) in tenants {
-            for file in report.files {
-                all.append((path: "\(TenantDirectories.name)/\(realm)/\(file.file.name)", file: file))
+        files.map { ($0.file.name, $0) }
+            + tenants.flatMap { realm, report in
+                report.files.map { ("\(TenantDirectories.name)/\(realm)/\($0.file.name)", $0) }
             }
-        }
-        return all
     }
 
     /// The damage in the directories of the node and of its tenants.
     var allDamage: [String] {
-        var all = damage
-        for (realm, report) in tenants { all += report.damage.map { "\(TenantDirectories.name)/\(realm): \($0)" } }
-        return all
+        damage + tenants.flatMap { realm, report in report.damage.map { "\(TenantDirectories.name)/\(realm): \($0)" } }
     }
 
     /// No file is damaged, and none is missing.
@@ -104,20 +97,18 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
 /// The output of `hypha data show --json`.
 func showJSON(_ report: DataReport, _ purpose: LockMark.State?) -> JSONValue {
     func number(_ value: some BinaryInteger) -> JSONValue { .number("\(value)") }
-    func text(_ value: String?) -> JSONValue { value.map(JSONValue.string) ?? .null }
     let files = report.files.map { file in
         JSONValue.members([
             "name": .string(file.file.name), "bytes": number(file.size), "records": number(file.records),
-            "entries": number(file.entries), "problem": text(file.problem), "note": text(file.note),
+            "entries": number(file.entries), "problem": .optional(file.problem), "note": .optional(file.note),
         ])
     }
-    var tenants: [(key: String, value: JSONValue)] = []
-    for (realm, tenant) in report.tenants { tenants.append((key: realm, value: showJSON(tenant, purpose))) }
     return [
-        "cluster": .string(report.cluster), "replica": text(report.replica.map { "\($0)" }),
-        "epoch": number(report.epoch), "purpose": text(purpose?.rawValue), "events": number(report.events),
+        "cluster": .string(report.cluster), "replica": .optional(report.replica.map { "\($0)" }),
+        "epoch": number(report.epoch), "purpose": .optional(purpose?.rawValue), "events": number(report.events),
         "documents": number(report.documents), "signals": number(report.signals),
         "logs": .object(report.logs.map { ("\($0.replica)", number($0.head)) }), "files": .array(files),
-        "damage": .array(report.allDamage.map(JSONValue.string)), "tenants": .object(tenants),
+        "damage": .texts(report.allDamage),
+        "tenants": .object(report.tenants.map { ($0.realm, showJSON($0.report, purpose)) }),
     ]
 }

@@ -12,18 +12,19 @@ enum DirectoryCopy {
     static func make(
         of source: String, at target: String, as purpose: LockMark.State, acceptsLoss: Bool
     ) throws(Problem) -> DataReport {
-        var made: [Made] = []
-        do throws(Problem) {
+        // Each step removes one path that the copy has created.
+        var undo: [() -> Void] = []
+        do {
             let secrets = KeyStore(directory: source).secrets
-            var report = try copyFiles(of: source, to: target, secrets, noting: &made)
+            var report = try copyFiles(of: source, to: target, secrets, undo: &undo)
             var copies = [target]
             let realms = try TenantDirectories.realms(in: source)
-            if !realms.isEmpty { made.append(.directory("\(target)/\(TenantDirectories.name)")) }
+            if !realms.isEmpty { undo.append { rmdir("\(target)/\(TenantDirectories.name)") } }
             for realm in realms {
                 let to = TenantDirectories.path(of: realm, in: target)
                 let tenant = try copyFiles(
                     of: TenantDirectories.path(of: realm, in: source), to: to,
-                    TenantDirectories.secrets(of: realm, from: secrets), noting: &made)
+                    TenantDirectories.secrets(of: realm, from: secrets), undo: &undo)
                 report.tenants.append((realm: realm, report: tenant))
                 copies.append(to)
             }
@@ -36,36 +37,25 @@ enum DirectoryCopy {
             }
             return report
         } catch {
-            for item in made.reversed() {
-                switch item {
-                case .file(let path): unlink(path)
-                case .directory(let path): rmdir(path)
-                }
-            }
-            throw error
+            for step in undo.reversed() { step() }
+            throw Problem("\(error)")
         }
-    }
-
-    /// A path that a copy has created, and that is removed if the copy fails.
-    private enum Made {
-        case file(String)
-        case directory(String)
     }
 
     /// Copies the data files of one directory, and reports on the copy. It stays marked as unfinished.
     private static func copyFiles(
-        of source: String, to target: String, _ secrets: Cluster.Secrets?, noting made: inout [Made]
-    ) throws(Problem) -> DataReport {
+        of source: String, to target: String, _ secrets: Cluster.Secrets?, undo: inout [() -> Void]
+    ) throws -> DataReport {
         let from = try DirectoryPath.open(source)
         defer { close(from) }
         if DirectoryLock.state(from) == .copying {
             throw Problem("the copy into \(source) was never finished; take another one")
         }
-        let reader = try refusing { () throws(StoreError) in try DirectoryReader(from, path: source) }
-        let files = try refusing { () throws(StoreError) in try reader.files() }
+        let reader = try DirectoryReader(from, path: source)
+        let files = try reader.files()
         guard !files.isEmpty else { throw Problem("\(source) holds no data of a node") }
 
-        if access(target, F_OK) != 0 { made.append(.directory(target)) }
+        if access(target, F_OK) != 0 { undo.append { rmdir(target) } }
         try DirectoryPath.make(target)
         let to = try DirectoryPath.open(target)
         defer { close(to) }
@@ -73,26 +63,21 @@ enum DirectoryCopy {
             throw Problem("\(target) is not empty; name a directory that is new or empty")
         }
         // If this process dies half-way, the copy must not look complete.
-        made.append(.file("\(target)/\(DirectoryLock.name)"))
+        undo.append { unlink("\(target)/\(DirectoryLock.name)") }
         try DirectoryLock.mark(to, target, .copying)
         for file in files {
-            made.append(.file("\(target)/\(file.name)"))
+            undo.append { unlink("\(target)/\(file.name)") }
             try copy(file, of: reader, to, target)
         }
-        return try refusing { () throws(StoreError) in
-            var copied = try DirectoryReader(to, path: target)
-            return try DataReport.of(&copied, secrets)
-        }
+        var copied = try DirectoryReader(to, path: target)
+        return try DataReport.of(&copied, secrets)
     }
 
     private static func refusal(
         _ report: DataReport, _ source: String, _ target: String, _ purpose: LockMark.State
     ) -> Problem {
-        var damage = ""
-        for (path, file) in report.allFiles {
-            if let problem = file.problem { damage += "\n  \(path): \(problem)" }
-        }
-        if damage.isEmpty { damage = report.allDamage.map { "\n  \($0)" }.joined() }
+        let inFiles = report.allFiles.compactMap { path, file in file.problem.map { "\(path): \($0)" } }
+        let damage = (inFiles.isEmpty ? report.allDamage : inFiles).map { "\n  \($0)" }.joined()
         let whole = "\(source) is damaged, and so would be its copy:" + damage
         guard purpose == .renew else { return Problem(whole) }
         return Problem(
@@ -100,19 +85,15 @@ enum DirectoryCopy {
                 + "\(shellQuoted(source)) \(shellQuoted(target))")
     }
 
-    private static func copy(
-        _ file: DataFile, of reader: DirectoryReader, _ to: Int32, _ target: String
-    ) throws(Problem) {
+    private static func copy(_ file: DataFile, of reader: DirectoryReader, _ to: Int32, _ target: String) throws {
         let path = "\(target)/\(file.name)"
         let descriptor = openat(to, file.name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
         guard descriptor >= 0 else { throw DirectoryPath.refusal("make", path, errno) }
         defer { close(descriptor) }
-        let size = try refusing { () throws(StoreError) in try reader.size(of: file) }
+        let size = try reader.size(of: file)
         var offset: UInt64 = 0
         while offset < size {
-            let bytes = try refusing { () throws(StoreError) in
-                try reader.read(file, from: offset, count: chunk)
-            }
+            let bytes = try reader.read(file, from: offset, count: chunk)
             if bytes.isEmpty { break }
             // The space that a node reserves after its log is zeros. A hole in the copy also reads as zeros.
             if bytes.allSatisfy({ $0 == 0 }) {
@@ -126,13 +107,5 @@ enum DirectoryCopy {
         }
         guard ftruncate(descriptor, off_t(offset)) == 0 else { throw DirectoryPath.refusal("write", path, errno) }
         guard fsync(descriptor) == 0 else { throw DirectoryPath.refusal("sync", path, errno) }
-    }
-
-    private static func refusing<Value>(_ work: () throws(StoreError) -> Value) throws(Problem) -> Value {
-        do throws(StoreError) {
-            return try work()
-        } catch {
-            throw Problem(error.message)
-        }
     }
 }

@@ -27,7 +27,9 @@ final class DirectoryLock {
         let directory = try DirectoryPath.open(path)
         var file: Int32 = -1
         do throws(Problem) {
-            try Self.checkAccess(directory, path)
+            if faccessat(directory, ".", R_OK | W_OK | X_OK, 0) != 0 {
+                throw DirectoryPath.refusal("write to", path, errno)
+            }
             file = openat(directory, Self.name, O_RDWR | O_CREAT | O_CLOEXEC, 0o600)
             guard file >= 0 else { throw DirectoryPath.refusal("open", "\(path)/\(Self.name)", errno) }
             try Self.lock(file, directory, path)
@@ -41,7 +43,8 @@ final class DirectoryLock {
             throw error
         }
         (self.directory, self.file) = (directory, file)
-        try write(synced: true)
+        try Self.write(mark, pid: getpid(), file, path)
+        try Self.sync(file, directory, path)
     }
 
     deinit {
@@ -54,7 +57,7 @@ final class DirectoryLock {
     func wasRenewed() throws(Problem) {
         guard mark.state == .renew else { return }
         mark.state = .live
-        try write(synced: false)
+        try Self.write(mark, pid: getpid(), file, path)
     }
 
     /// Marks a directory of copied files, which no other process uses.
@@ -63,9 +66,7 @@ final class DirectoryLock {
         guard file >= 0 else { throw DirectoryPath.refusal("make", "\(path)/\(name)", errno) }
         defer { close(file) }
         try write(LockMark(state: state, file: file), pid: 0, file, path)
-        guard fsync(file) == 0, fsync(directory) == 0 else {
-            throw DirectoryPath.refusal("sync", "\(path)/\(name)", errno)
-        }
+        try sync(file, directory, path)
     }
 
     /// The purpose of a directory, read without locking it; nil if the lock file is missing or damaged.
@@ -77,11 +78,6 @@ final class DirectoryLock {
     }
 
     // MARK: -
-
-    private static func checkAccess(_ directory: Int32, _ path: String) throws(Problem) {
-        guard faccessat(directory, ".", R_OK | W_OK | X_OK, 0) != 0 else { return }
-        throw DirectoryPath.refusal("write to", path, errno)
-    }
 
     private static func lock(_ file: Int32, _ directory: Int32, _ path: String) throws(Problem) {
         // Lock the directory too: the lock file may have been removed while a node runs.
@@ -153,12 +149,8 @@ final class DirectoryLock {
         return "\(programName) data restore \(shellQuoted(bare)) \(shellQuoted(bare + "-restored"))"
     }
 
-    private func write(synced: Bool) throws(Problem) {
-        try Self.write(mark, pid: getpid(), file, path)
-        guard synced else { return }
-        if fsync(file) != 0 || fsync(directory) != 0 {
-            throw DirectoryPath.refusal("sync", "\(path)/\(Self.name)", errno)
-        }
+    private static func sync(_ file: Int32, _ directory: Int32, _ path: String) throws(Problem) {
+        if fsync(file) != 0 || fsync(directory) != 0 { throw DirectoryPath.refusal("sync", "\(path)/\(name)", errno) }
     }
 
     private static func write(_ mark: LockMark, pid: Int32, _ file: Int32, _ path: String) throws(Problem) {

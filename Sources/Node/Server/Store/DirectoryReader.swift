@@ -190,7 +190,7 @@ final class DirectoryReader: DataDirectory {
         while offset < original.size {
             let bytes = try read(original.file, from: offset, count: 1 << 20)
             if bytes.isEmpty { break }
-            guard writeFile(bytes, to: descriptor), offset <= original.size else {
+            guard writeFile(bytes, to: descriptor) else {
                 let code = errno
                 unlinkat(directory, name, 0)
                 throw refusal("write", name, code)
@@ -208,7 +208,6 @@ final class DirectoryReader: DataDirectory {
     }
 }
 
-/// Lists directories.
 enum DirectoryNames {
     /// The names in a directory without `.` and `..`, in no order.
     static func list(_ directory: Int32, path: String) throws(StoreError) -> [String] {

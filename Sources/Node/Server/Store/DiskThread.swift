@@ -20,13 +20,8 @@ final class DiskThread: Sendable {
         var hasEnded = false
     }
 
-    /// The state shared by both threads.
-    private final class Shared: Sendable {
-        let state = Mutex(State())
-        let signal = Semaphore()
-    }
-
-    private let shared = Shared()
+    private let state = Mutex(State())
+    private let signal = Semaphore()
     private let clock: @Sendable () -> UInt64
 
     /// Starts the thread, which owns `writer` and calls `wake` after each result. `clock` counts microseconds.
@@ -34,30 +29,26 @@ final class DiskThread: Sendable {
         _ writer: DiskWriter<Calls>, clock: @escaping @Sendable () -> UInt64, wake: @escaping @Sendable () -> Void
     ) {
         self.clock = clock
-        BackgroundThread.start { [shared] in
+        BackgroundThread.start { [self] in
             var writer = writer
-            while Self.work(shared, &writer, clock, wake) {}
+            while work(&writer, wake) {}
             writer.close()
-            shared.state.withLock { $0.hasEnded = true }
+            state.withLock { $0.hasEnded = true }
         }
     }
 
     /// Waits for jobs and does them; false after the last one.
-    private static func work<Calls: FileCalls>(
-        _ shared: Shared, _ writer: inout DiskWriter<Calls>, _ clock: () -> UInt64, _ wake: () -> Void
-    ) -> Bool {
-        shared.signal.wait()
-        let (jobs, isClosing) = shared.state.withLock { state in
-            let jobs = state.jobs
-            state.jobs = []
-            state.taken = jobs.count
-            return (jobs, state.isClosing)
+    private func work(_ writer: inout DiskWriter<some FileCalls>, _ wake: () -> Void) -> Bool {
+        signal.wait()
+        let (jobs, isClosing) = state.withLock { state in
+            state.taken = state.jobs.count
+            return (exchange(&state.jobs, with: []), state.isClosing)
         }
         for job in jobs {
             let now = clock()
-            shared.state.withLock { $0.busySince = max(1, now) }
+            state.withLock { $0.busySince = max(1, now) }
             let result = writer.perform(job)
-            shared.state.withLock { state in
+            state.withLock { state in
                 if let result { state.results.append(result) }
                 state.health = writer.health
                 state.taken -= 1
@@ -70,23 +61,17 @@ final class DiskThread: Sendable {
 
     /// Adds a job, and returns at once.
     func add(_ job: DiskJob) {
-        shared.state.withLock { $0.jobs.append(job) }
-        shared.signal.signal()
+        state.withLock { $0.jobs.append(job) }
+        signal.signal()
     }
 
     /// The results since the last call, in the order of their jobs.
-    func takeResults() -> [DiskResult] {
-        shared.state.withLock { state in
-            let results = state.results
-            state.results = []
-            return results
-        }
-    }
+    func takeResults() -> [DiskResult] { state.withLock { exchange(&$0.results, with: []) } }
 
     /// The disk's statistics so far, and the duration of its current job.
     func health() -> DiskHealth {
         let now = clock()
-        return shared.state.withLock { state in
+        return state.withLock { state in
             var health = state.health
             health.waitingJobs = state.jobs.count + state.taken
             if state.busySince != 0, now > state.busySince { health.busyMicroseconds = now - state.busySince }
@@ -97,11 +82,8 @@ final class DiskThread: Sendable {
     /// Waits at most one second for the remaining jobs, at the end of the process. If the disk hangs, these jobs are
     /// lost, but nothing that depends on them was acknowledged.
     func close() {
-        shared.state.withLock { $0.isClosing = true }
-        shared.signal.signal()
-        for _ in 0..<250 {
-            if shared.state.withLock({ $0.hasEnded }) { return }
-            usleep(4_000)
-        }
+        state.withLock { $0.isClosing = true }
+        signal.signal()
+        for _ in 0..<250 where !state.withLock(\.hasEnded) { usleep(4_000) }
     }
 }

@@ -64,10 +64,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
 
     /// `directory` is the path for messages. `clock` counts microseconds.
     init(_ calls: Calls, directory: String, room: Room = Room(), clock: @escaping @Sendable () -> UInt64) {
-        self.calls = calls
-        self.directory = directory
-        self.room = room
-        self.clock = clock
+        (self.calls, self.directory, self.room, self.clock) = (calls, directory, room, clock)
     }
 
     /// Syncs the last segment of an earlier process. Called before the directory is read: a node must not build on
@@ -167,14 +164,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
 
     /// Makes a file with these bytes and syncs it and its name. Nil if there is no space; then there is no such file.
     private mutating func beginFile(_ name: String, _ bytes: [UInt8]) throws(Refusal) -> Open? {
-        let file: Int32
-        do throws(Refusal) {
-            file = try create(name)
-        } catch {
-            guard error.code.isFull else { throw error }
-            return nil
-        }
-        var open = Open(name: name, file: file)
+        guard var open = try createIfRoom(name) else { return nil }
         if try append(bytes, to: &open) {
             do throws(Refusal) {
                 try syncDirectory()
@@ -183,7 +173,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
                 guard error.code.isFull else { throw error }
             }
         }
-        calls.close(file)
+        calls.close(open.file)
         try retrying("unlink", name) { () throws(SystemCode) in try calls.remove(name) }
         return nil
     }
@@ -222,13 +212,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         // There is no segment yet, so probe with a temporary file.
         let name = "room.tmp"
         try? calls.remove(name)
-        var trial: Open
-        do throws(Refusal) {
-            trial = Open(name: name, file: try create(name))
-        } catch {
-            guard error.code.isFull else { throw error }
-            return false
-        }
+        guard var trial = try createIfRoom(name) else { return false }
         defer {
             calls.close(trial.file)
             try? calls.remove(name)
@@ -259,8 +243,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
                 canReserve = false
             }
         }
-        var free = 0
-        try retrying("statvfs", open.name) { () throws(SystemCode) in free = try calls.freeBytes() }
+        let free = try retrying("statvfs", open.name) { () throws(SystemCode) in try calls.freeBytes() }
         guard free >= wanted - open.end else { return false }
         open.reserved = wanted
         return true
@@ -275,7 +258,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
             let name = DataFile.snapshot(number).name + ".tmp"
             try? calls.remove(name)
             do throws(Refusal) {
-                draft!.open = Open(name: name, file: try create(name))
+                draft!.open = try create(name)
             } catch {
                 draft!.problem = words(error)
             }
@@ -351,10 +334,15 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
 
     // MARK: - Calls
 
-    private func create(_ name: String) throws(Refusal) -> Int32 {
-        var file: Int32 = -1
-        try retrying("open", name) { () throws(SystemCode) in file = try calls.create(name) }
-        return file
+    private func create(_ name: String) throws(Refusal) -> Open {
+        Open(name: name, file: try retrying("open", name) { () throws(SystemCode) in try calls.create(name) })
+    }
+
+    private func createIfRoom(_ name: String) throws(Refusal) -> Open? {
+        do throws(Refusal) { return try create(name) } catch {
+            guard error.code.isFull else { throw error }
+            return nil
+        }
     }
 
     private mutating func write(_ bytes: [UInt8], to open: Open) throws(Refusal) {
@@ -393,7 +381,9 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         open.reserved = end
     }
 
-    private func retrying(_ call: String, _ name: String, _ work: () throws(SystemCode) -> Void) throws(Refusal) {
+    private func retrying<Value>(
+        _ call: String, _ name: String, _ work: () throws(SystemCode) -> Value
+    ) throws(Refusal) -> Value {
         while true {
             do throws(SystemCode) {
                 return try work()

@@ -11,7 +11,6 @@ final class DurableStore {
     private let lock: DirectoryLock
     private let log: Log
     private var thread: DiskThread?
-    private var mayNeedRenewal = true
 
     /// Locks the directory, or throws if it cannot be used.
     init(_ path: String, log: Log) throws(Problem) {
@@ -62,8 +61,7 @@ final class DurableStore {
     /// The results since the last call.
     func takeResults() -> [DiskResult] {
         let results = thread?.takeResults() ?? []
-        if mayNeedRenewal, results.contains(where: { if case .committed = $0 { true } else { false } }) {
-            mayNeedRenewal = false
+        if lock.renews, results.contains(where: { if case .committed = $0 { true } else { false } }) {
             do throws(Problem) {
                 try lock.wasRenewed()
             } catch {

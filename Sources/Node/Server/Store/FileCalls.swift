@@ -43,7 +43,7 @@ struct SystemFiles: FileCalls {
     let directory: Int32
 
     func create(_ name: String) throws(SystemCode) -> Int32 {
-        Int32(try checked(Int(openat(directory, name, O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0o600))))
+        try checked(openat(directory, name, O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0o600))
     }
 
     func write(_ file: Int32, _ bytes: RawSpan, at offset: Int) throws(SystemCode) -> Int {
@@ -56,22 +56,20 @@ struct SystemFiles: FileCalls {
         if code != 0 { throw SystemCode(number: code) }
     }
 
-    func truncate(_ file: Int32, to count: Int) throws(SystemCode) {
-        _ = try checked(Int(ftruncate(file, off_t(count))))
-    }
+    func truncate(_ file: Int32, to count: Int) throws(SystemCode) { try checked(ftruncate(file, off_t(count))) }
 
-    func sync(_ file: Int32) throws(SystemCode) { _ = try checked(Int(fdatasync(file))) }
+    func sync(_ file: Int32) throws(SystemCode) { try checked(fdatasync(file)) }
 
-    func syncDirectory() throws(SystemCode) { _ = try checked(Int(fsync(directory))) }
+    func syncDirectory() throws(SystemCode) { try checked(fsync(directory)) }
 
     func rename(_ old: String, to new: String) throws(SystemCode) {
-        _ = try checked(Int(renameat(directory, old, directory, new)))
+        try checked(renameat(directory, old, directory, new))
     }
 
-    func remove(_ name: String) throws(SystemCode) { _ = try checked(Int(unlinkat(directory, name, 0))) }
+    func remove(_ name: String) throws(SystemCode) { try checked(unlinkat(directory, name, 0)) }
 
     func resync(_ name: String) throws(SystemCode) {
-        let file = Int32(try checked(Int(openat(directory, name, O_RDWR | O_CLOEXEC))))
+        let file = try checked(openat(directory, name, O_RDWR | O_CLOEXEC))
         defer { close(file) }
         try sync(file)
         // Only advice: the system may keep the cache.
@@ -82,11 +80,11 @@ struct SystemFiles: FileCalls {
 
     func freeBytes() throws(SystemCode) -> Int {
         var about = statvfs()
-        _ = try checked(Int(fstatvfs(directory, &about)))
+        try checked(fstatvfs(directory, &about))
         return Int(clamping: UInt64(about.f_bavail) * UInt64(about.f_frsize))
     }
 
-    private func checked(_ result: Int) throws(SystemCode) -> Int {
+    @discardableResult private func checked<Value: SignedInteger>(_ result: Value) throws(SystemCode) -> Value {
         if result < 0 { throw SystemCode(number: errno) }
         return result
     }

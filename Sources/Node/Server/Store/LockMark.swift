@@ -44,6 +44,24 @@ struct LockMark: Equatable {
         return Array("\(marks) check=\(Self.check(marks))\npid=\(pid)\n".utf8)
     }
 
+    /// The process that a lock file names, if any.
+    static func pid(in bytes: [UInt8]) -> Int32? {
+        let lines = bytes.split(separator: 0x0a).map { String(decoding: $0, as: UTF8.self) }
+        return lines.count == 2 ? value(lines[1][...], "pid").flatMap { Int32($0) } : nil
+    }
+
+    private static func value(_ word: Substring, _ name: String) -> Substring? {
+        word.hasPrefix("\(name)=") ? word.dropFirst(name.utf8.count + 1) : nil
+    }
+
+    /// The checksum of the text before it.
+    static func check(_ text: String) -> String {
+        let digits = String(XXH64.hash(Array(text.utf8).span.bytes), radix: 16)
+        return String(repeating: "0", count: 16 - digits.utf8.count) + digits
+    }
+}
+
+extension LockMark {
     /// Reads the text of a lock file.
     init(_ bytes: [UInt8]) throws(Unreadable) {
         guard let line = bytes.split(separator: 0x0a, maxSplits: 1, omittingEmptySubsequences: false).first,
@@ -62,27 +80,5 @@ struct LockMark: Equatable {
             let born = Self.value(words[4], "born").flatMap({ UInt64($0) })
         else { throw .damaged }
         self.init(state: state, inode: inode, born: born)
-    }
-
-    init(state: State, inode: UInt64, born: UInt64) {
-        self.state = state
-        self.inode = inode
-        self.born = born
-    }
-
-    /// The process that a lock file names, if any.
-    static func pid(in bytes: [UInt8]) -> Int32? {
-        let lines = bytes.split(separator: 0x0a).map { String(decoding: $0, as: UTF8.self) }
-        return lines.count == 2 ? value(lines[1][...], "pid").flatMap { Int32($0) } : nil
-    }
-
-    private static func value(_ word: Substring, _ name: String) -> Substring? {
-        word.hasPrefix("\(name)=") ? word.dropFirst(name.utf8.count + 1) : nil
-    }
-
-    /// The checksum of the text before it.
-    static func check(_ text: String) -> String {
-        let digits = String(XXH64.hash(Array(text.utf8).span.bytes), radix: 16)
-        return String(repeating: "0", count: 16 - digits.utf8.count) + digits
     }
 }
