@@ -118,8 +118,7 @@ struct ExecutionTests {
                 let view = ClusterView(
                     me: node, decides: true, present: [node], majority: Majority(reachable: 1, needed: 1), nowMs: now)
                 var decider = ExecutionDecider(execution, view)
-                var effects: [ExecutionDecider.Effect] = []
-                decider.check(.init(workers: workers), into: &effects)
+                let effects = decider.check(.init(workers: workers))
                 guard !effects.isEmpty else { break }
                 for effect in effects {
                     switch effect {

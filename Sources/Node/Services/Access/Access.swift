@@ -63,7 +63,7 @@ package struct Access: Service {
         _ claim: Claim, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
         if let caller = Self.localOperator(claim, anonymous: tx.settings.anonymous) { return caller }
-        let rights = try rights(of: claim, tx, atMs: tx.nowMs)
+        let rights = try rights(of: claim, tx)
         signers.noteUse(of: claim.credential, tx)
         var caller = Caller(claim.agent, credential: claim.credential, rights: rights)
         guard let grants = rights.grants, !grants.all.isEmpty else { return caller }
@@ -80,10 +80,8 @@ package struct Access: Service {
         return caller
     }
 
-    private mutating func rights(
-        of claim: Claim, _ tx: borrowing Transaction, atMs now: UInt64
-    ) throws(NodeError) -> Rights {
-        let credential = claim.credential
+    private mutating func rights(of claim: Claim, _ tx: borrowing Transaction) throws(NodeError) -> Rights {
+        let (credential, now) = (claim.credential, tx.nowMs)
         if let found = known[credential], found.untilMs > now { return found }
         let found: Rights
         switch credential {
@@ -93,9 +91,7 @@ package struct Access: Service {
             // The server starts a tenant's core only after this core has loaded its state.
             let exists = Self.identities(tx.documents).contains { $0.name == name && issuedMs >= $0.notBeforeMs }
             if exists || tx.cluster.isCatchingUp {
-                throw NodeError(
-                    .unavailable,
-                    "this node has not started the tenant \(name.shown); retry, or ask another node")
+                throw .unavailable("this node has not started the tenant \(name.shown); retry, or ask another node")
             }
             throw refusal(
                 "is for the tenant \(name.shown), which is unknown here or was created again after the token's `iat`; if "
@@ -235,8 +231,7 @@ package struct Access: Service {
         for (id, caller) in tx.clients.waitingCallers where caller.credential != nil {
             do throws(NodeError) {
                 guard try identifyAgain(caller, tx).grants != caller.grants else { continue }
-                throw NodeError(
-                    .forbidden,
+                throw .forbidden(
                     "the grants of \(caller.rights.subject.shown) changed while the request waited; send it again")
             } catch {
                 counters.ended += 1

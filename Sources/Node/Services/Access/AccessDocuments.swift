@@ -56,8 +56,8 @@ struct Token: JSONView {
     static func document(_ id: Name) -> String { DocumentKind.access.name(Name(prefix + id.text)) }
 
     static func all(_ documents: DocumentMap) throws(NodeError) -> [Token] {
-        try Access.names(prefix, documents).map { (id) throws(NodeError) in try Token(id, documents) }.compactMap(
-            \.self)
+        let tokens = try Access.names(prefix, documents).map { (id) throws(NodeError) in try Token(id, documents) }
+        return tokens.compactMap(\.self)
     }
 
     /// Nil if there is no such token.

@@ -53,7 +53,6 @@ package struct Author: Hashable, JSONRecord {
         }
     }
 
-    /// The display name.
     package var name: Name { subject.isEmpty ? "operator" : subject }
 
     /// Whether the author is an operator whose access cannot be revoked.
@@ -81,13 +80,11 @@ package struct Authors: Sendable {
     /// Returns the author as a caller with its current rights.
     ///
     /// - Throws: 403 if its access was revoked.
-    package mutating func caller(_ author: Author, _ tx: borrowing Transaction, nowMs: UInt64) throws(NodeError)
-        -> Caller
-    {
+    package mutating func caller(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Caller {
         guard !author.isPermanentOperator else { return .node(as: author.agent) }
         if let found = known[author] { return try found.get() }
         let found = Result { () throws(NodeError) in
-            guard try !Self.isRevoked(author, tx, nowMs: nowMs) else {
+            guard try !Self.isRevoked(author, tx) else {
                 throw NodeError(.forbidden, "the access of its author \(author.name.shown) was revoked")
             }
             let rights = try Access.rights(
@@ -99,12 +96,10 @@ package struct Authors: Sendable {
         return try found.get()
     }
 
-    private static func isRevoked(_ author: Author, _ tx: borrowing Transaction, nowMs: UInt64) throws(NodeError)
-        -> Bool
-    {
+    private static func isRevoked(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
         if let signers = author.signers { return signers.contains { SignerRecord.isRemoved($0, tx) } }
         guard let id = author.token else { return false }
-        let untilMs = author.untilMs ?? .max
+        let (untilMs, nowMs) = (author.untilMs ?? .max, tx.nowMs)
         // A token's document is deleted a week after the token ends. If it is gone before expiry, it was revoked.
         if try Token(id, tx.documents).map({ $0.revokedMs != nil }) ?? (untilMs > nowMs) { return true }
         guard untilMs <= nowMs else { return false }

@@ -31,8 +31,6 @@ package struct RateLimiter: Sendable {
     /// The number of refusals since the start.
     private(set) var refused = 0
 
-    /// Counts requests.
-    ///
     /// - Throws: 429, with the seconds until a retry can succeed. Refused requests are not counted.
     package mutating func charge(requests: Int, bytes: Int, to rights: Rights, now: Instant) throws(NodeError) {
         let limits = rights.limits
@@ -53,10 +51,8 @@ package struct RateLimiter: Sendable {
         }
         account.requests += requests
         account.bytes += bytes
-        let (mostRequests, mostBytes) = (
-            limits.requests ?? Self.requestsPerMs * Int(limits.withinMs),
-            limits.bytes ?? Self.bytesPerMs * Int(limits.withinMs)
-        )
+        let mostRequests = limits.requests ?? Self.requestsPerMs * Int(limits.withinMs)
+        let mostBytes = limits.bytes ?? Self.bytesPerMs * Int(limits.withinMs)
         guard account.requests <= mostRequests, account.bytes <= mostBytes else {
             let limit = account.requests > mostRequests ? "\(mostRequests) requests" : "\(mostBytes) bytes"
             throw refusal(

@@ -79,10 +79,10 @@ package struct RefusalAudit: Sendable {
         }
         return due.compactMap { origin in
             guard let (count, reason) = origins[origin], count > 0 else { return nil }
-            return (
-                origin.type,
-                .object([(origin.field, .string(origin.name)), ("count", .number(count)), ("last", .string(reason))])
-            )
+            let fields: JSONValue = [
+                origin.field: .string(origin.name), "count": .number(count), "last": .string(reason),
+            ]
+            return (origin.type, fields)
         }
     }
 }

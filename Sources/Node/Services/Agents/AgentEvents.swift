@@ -14,7 +14,6 @@ package struct AgentEvents {
         produced = (definition["producedEvents"]?.elements ?? []).compactMap(\.string).map { Name($0) }
     }
 
-    /// Adds the events of a capability.
     package mutating func add(capability: JSONValue) {
         let event = capability["consumedEvent"] ?? capability["consumed_event"]
         if let event, let name = Self.name(of: event) { consumed.append(name) }

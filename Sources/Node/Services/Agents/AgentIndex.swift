@@ -16,7 +16,6 @@ package enum AgentTerm: UInt8, Sendable {
 /// An inverted index from each term to the agents that have it, sorted by id. Nodes that have read the same documents
 /// have the same index.
 struct AgentIndex: Sendable {
-    /// The maximum number of agents.
     static let maximum = 1_000_000
 
     private struct Entry: Sendable {
@@ -24,7 +23,6 @@ struct AgentIndex: Sendable {
         var terms: [UInt32] = []
         /// When the agent was last known to be alive, in milliseconds since the Unix epoch (`AgentView.aliveMs`).
         var aliveMs: UInt64 = 0
-        /// Whether the agent's document exists.
         var exists = false
     }
 

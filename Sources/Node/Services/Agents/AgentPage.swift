@@ -17,7 +17,7 @@ extension AgentView {
 
     func page(_ tx: borrowing Transaction) -> String {
         let name = self[.profile].first { $0.name == "name" }.flatMap { $0.value.span.bytes.jsonText }
-        let title = Self.escaped(name.flatMap { $0.isEmpty ? nil : $0 } ?? id.bytes)
+        let title = Self.escaped(name.flatMap { $0.isEmpty ? nil : Name(bytes: $0).text } ?? id.text)
         let online = onlineStatus(tx)
         let profile = self[.profile].map { "<dt>\(Self.escaped($0.name.text))</dt><dd>\(Self.shown($0.value))</dd>" }
         let resources = self[.resource].map { "<li>\(Self.escaped($0.name.text))</li>" }
@@ -39,17 +39,11 @@ extension AgentView {
 
     /// Renders a string as text, or as a link if it is a URL. Other values are rendered as JSON.
     private static func shown(_ value: [UInt8]) -> String {
-        let text = plain(value)
+        let text = String(decoding: value.span.bytes.jsonText ?? value, as: UTF8.self)
         let isLink = text.utf8.starts(with: "https://".utf8) || text.utf8.starts(with: "http://".utf8)
         guard isLink, !text.utf8.contains(where: { $0 <= 0x20 }) else { return escaped(text) }
         return "<a rel=\"nofollow noopener noreferrer\" href=\"\(escaped(text))\">\(escaped(text))</a>"
     }
-
-    private static func plain(_ value: [UInt8]) -> String {
-        String(decoding: value.span.bytes.jsonText ?? value, as: UTF8.self)
-    }
-
-    private static func escaped(_ text: [UInt8]) -> String { escaped(String(decoding: text, as: UTF8.self)) }
 
     /// Escapes text for an HTML element or a quoted attribute.
     private static func escaped(_ text: String) -> String {

@@ -50,7 +50,6 @@ package struct AgentView: Sendable {
     package subscript(field: AgentField) -> [Member] { members[field] ?? [] }
     /// The value of a field, as JSON.
     package func value(_ field: AgentField) -> [UInt8]? { values[field] }
-    /// The value of a string field.
     package func text(_ field: AgentField) -> String? {
         values[field].flatMap { $0.span.bytes.jsonText }.map { String(decoding: $0, as: UTF8.self) }
     }

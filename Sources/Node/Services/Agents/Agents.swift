@@ -175,8 +175,7 @@ extension Caller {
     /// Throws if the caller is an agent other than `agent`.
     package func check(is agent: Name) throws(NodeError) {
         guard let caller = self.agent, caller != agent else { return }
-        throw NodeError(
-            .forbidden,
+        throw .forbidden(
             "\(caller.shown) asks about what belongs to \(agent.shown); only that agent itself may, and operators, "
                 + "whose requests name no agent (no Hypha-Agent)")
     }

@@ -71,7 +71,7 @@ package struct Attention: Service {
             throw .conflict(
                 "\(agent.shown) attends to nothing yet, so there is nothing whose state could be saved; ask without it")
         }
-        let next = queue.ordered(at: tx.nowMs).first { $0.dialogue.id != queue.focus?.id }?.dialogue
+        let next = queue.ordered(at: tx.nowMs).first { $0.id != queue.focus?.id }
         if let next { changes.append(AttentionQueue.focusField.set(next.id)) }
         guard !changes.isEmpty else { return nil }
         let name = DocumentKind.attention.name(agent)
@@ -101,7 +101,7 @@ package struct Attention: Service {
             return AttentionView(
                 agent: agent, queue: queue,
                 focused: showsFocus ? .some(queue.focus.map { show($0, showsState: true) }) : nil,
-                dialogues: queue.ordered(at: nowMs).map { show($0.dialogue, showsState: !showsFocus) })
+                dialogues: queue.ordered(at: nowMs).map { show($0, showsState: !showsFocus) })
         }
     }
 }

@@ -11,7 +11,6 @@ extension DocumentKind {
 /// The parsed document `attention/<agent>`. Its field `focus` is the id of a dialogue, and each `dialogue/<id>` is a
 /// `Dialogue`.
 struct AttentionQueue: Sendable {
-    /// The maximum number of dialogues per agent.
     static let maximum = 1_000
 
     struct Dialogue: JSONRecord, Equatable {
@@ -43,11 +42,7 @@ struct AttentionQueue: Sendable {
         /// The dialogue's priority, 0 to 10: up to 4 points for importance, 3 for a deadline within the next day, 2 for
         /// the relation, and 1 for having waited an hour.
         func priority(at nowMs: UInt64) -> Double {
-            let urgency =
-                deadlineMs.map { deadline -> Double in
-                    guard deadline > nowMs else { return 1 }
-                    return max(0, 1 - Double(deadline - nowMs) / Self.horizonMs)
-                } ?? 0
+            let urgency: Double = deadlineMs.map { max(0, 1 - Double($0 - min($0, nowMs)) / Self.horizonMs) } ?? 0
             let age = nowMs > lastMs ? min(1, Double(nowMs - lastMs) / Self.patienceMs) : 0
             return 10 * (0.4 * importance / 10 + 0.3 * urgency + 0.2 * relation + 0.1 * age)
         }
@@ -95,12 +90,10 @@ struct AttentionQueue: Sendable {
 
     subscript(id: Name) -> Dialogue? { dialogues.first { $0.id == id } }
 
-    /// The dialogues with their priorities, most urgent first. Ties are broken by longest wait, then by id.
-    func ordered(at nowMs: UInt64) -> [(dialogue: Dialogue, priority: Double)] {
-        dialogues.map { ($0, $0.priority(at: nowMs)) }.enumerated()
-            .sorted {
-                (-$0.element.1, $0.element.0.lastMs, $0.offset) < (-$1.element.1, $1.element.0.lastMs, $1.offset)
-            }
-            .map(\.element)
+    /// The dialogues, most urgent first. Ties are broken by longest wait, then by id.
+    func ordered(at nowMs: UInt64) -> [Dialogue] {
+        func rank(_ dialogue: Dialogue) -> (Double, UInt64) { (-dialogue.priority(at: nowMs), dialogue.lastMs) }
+        // The sort is stable, and `dialogues` is sorted by id.
+        return dialogues.sorted { rank($0) < rank($1) }
     }
 }

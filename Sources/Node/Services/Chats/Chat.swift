@@ -29,7 +29,6 @@ struct Chat: Sendable {
 
     static let maximumParticipants = 65_536
 
-    /// Whether the chat's document exists.
     private(set) var exists = false
     private(set) var type = ChatType.group
     private(set) var join = ChatJoin.invite
@@ -42,7 +41,6 @@ struct Chat: Sendable {
     private(set) var createdMs: UInt64 = 0
 
     private(set) var participants = ByteMap<Participant>()
-    /// The owner's participant number.
     private(set) var owner: Int?
     /// The member that acts as admin if the chat has neither an owner nor an admin.
     private(set) var actingAdmin: Int?
@@ -91,7 +89,11 @@ struct Chat: Sendable {
         return participant == actingAdmin || role == .owner ? .admin : role
     }
 
-    func role(of agent: Name) -> ChatRole? { participant(agent).flatMap { role(of: $0) } }
+    func member(_ agent: Name) -> Chats.Member? { participant(agent).flatMap { at in role(of: at).map { (at, $0) } } }
+    func role(of agent: Name) -> ChatRole? { member(agent)?.role }
+    func membership(of agent: Name) -> Participant.Membership? { participant(agent).flatMap { self[$0].membership } }
+    /// Whether an agent was removed from the chat, as opposed to leaving or retiring.
+    func hasRemoved(_ agent: Name) -> Bool { membership(of: agent)?.absence == .removed }
 
     private mutating func findLeaders() {
         (owner, actingAdmin, memberCount) = (nil, nil, 0)

@@ -47,7 +47,6 @@ struct ChatDraft: EventDraft {
     /// The chat's id as canonical text.
     private let chat: [UInt8]
     let sender: Name
-    /// The recipient.
     let to: JSONScanner.Value?
     private let type: JSONScanner.Value?
     private let content: JSONScanner.Value
@@ -63,7 +62,6 @@ struct ChatDraft: EventDraft {
             && json.extracting(view.agent).isEqual(to: sender.canonical)
     }
 
-    /// Parses and validates a request body.
     init(_ bytes: RawSpan, chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
         fields = try ChatFields(bytes)
         try fields.refuseOthers(bytes)

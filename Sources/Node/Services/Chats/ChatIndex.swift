@@ -27,7 +27,6 @@ struct ChatIndex: Sendable {
     /// Deliveries that no receipt covers yet: packed times by chat and participant.
     var pendingReceipts: [Int: [Int: UInt64]] = [:]
 
-    /// The number of existing chats.
     var count: Int { order.count }
 
     subscript(chat: Int) -> Chat {
@@ -168,7 +167,6 @@ struct ChatIndex: Sendable {
         filedThrough = tx.events.index.end
     }
 
-    /// Marks a chat's receipts as stale.
     mutating func noteReceipts(_ id: Name) {
         if let chat = all.index(of: id.bytes.span.bytes) { all.values[chat].hasStaleReceipts = true }
     }

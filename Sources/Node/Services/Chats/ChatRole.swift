@@ -21,33 +21,20 @@ enum ChatRole: String, CaseIterable, Comparable, JSONRepresentable {
     }
 }
 
-/// An action that requires a permission in a chat.
-enum ChatAction: Sendable {
-    case read, write, invite, remove
+/// An action that requires a permission in a chat. Its raw value follows "may not" in error messages.
+enum ChatAction: String, Sendable {
+    case read = "read there"
+    case write = "write there"
+    case invite = "bring in others"
+    case remove = "remove members"
     /// Give a member another role, up to admin.
-    case setRole
+    case setRole = "change roles"
     /// Change the topic and the join policy.
-    case edit
-    case delete
-    /// Make another member the owner.
-    case handOver
+    case edit = "change the chat"
+    case delete = "delete the chat"
+    case handOver = "make somebody else the owner"
     /// See messages that agents sent after they had been removed.
-    case seeRemoved
-
-    /// The phrase that follows "may not" in error messages.
-    var phrase: String {
-        switch self {
-        case .read: "read there"
-        case .write: "write there"
-        case .invite: "bring in others"
-        case .remove: "remove members"
-        case .setRole: "change roles"
-        case .edit: "change the chat"
-        case .delete: "delete the chat"
-        case .handOver: "make somebody else the owner"
-        case .seeRemoved: "see messages of removed members"
-        }
-    }
+    case seeRemoved = "see messages of removed members"
 }
 
 /// A chat's join policy.

@@ -72,7 +72,6 @@ struct ChatTimeline: Sendable {
 
     // MARK: - Changing
 
-    /// Inserts an entry in stamp order.
     mutating func insert(_ entry: Entry, _ log: borrowing LogReader) {
         drop(before: log.positions.lowerBound)
         count += 1
@@ -112,7 +111,6 @@ struct ChatTimeline: Sendable {
         return log.stamp(at: a.position) < log.stamp(at: b.position)
     }
 
-    /// Sets a message's duplicate flag.
     mutating func set(_ position: Int, _ time: UInt64, isCopy: Bool) {
         guard let (chunk, entry) = find(position, time) else { return }
         chunks[chunk].entries[entry].isCopy = isCopy
@@ -132,11 +130,7 @@ struct ChatTimeline: Sendable {
 
     /// Invalidates the summaries from a packed time on, because a participant's membership history has changed.
     mutating func recount(from time: UInt64) {
-        var chunk = firstChunk(reaching: time)
-        while chunk < chunks.count {
-            chunks[chunk].summary = nil
-            chunk += 1
-        }
+        for chunk in firstChunk(reaching: time)..<chunks.count { chunks[chunk].summary = nil }
     }
 
     /// Removes leading chunks whose messages the log has all dropped.
@@ -182,28 +176,16 @@ struct ChatTimeline: Sendable {
 
     /// Calls `body` with the entries up to a packed time (nil: all), the newest first, until it returns false.
     func descending(from time: UInt64?, _ body: (Entry) -> Bool) {
-        var chunk = chunks.count - 1
-        if let time { chunk = chunks.partitionPoint { $0.entries[0].time > time } - 1 }
-        while chunk >= 0 {
-            var at = chunks[chunk].entries.count
-            while at > 0 {
-                at -= 1
-                let entry = chunks[chunk].entries[at]
-                if let time, entry.time > time { continue }
-                guard body(entry) else { return }
-            }
-            chunk -= 1
+        let time = time ?? .max
+        for chunk in chunks[..<chunks.partitionPoint { $0.entries[0].time > time }].reversed() {
+            for entry in chunk.entries.reversed() where entry.time <= time && !body(entry) { return }
         }
     }
 
     /// Calls `body` with the entries from a packed time on, the oldest first, until it returns false.
     func ascending(from time: UInt64, _ body: (Entry) -> Bool) {
-        var chunk = firstChunk(reaching: time)
-        while chunk < chunks.count {
-            for entry in chunks[chunk].entries where entry.time >= time {
-                guard body(entry) else { return }
-            }
-            chunk += 1
+        for chunk in chunks[firstChunk(reaching: time)...] {
+            for entry in chunk.entries where entry.time >= time && !body(entry) { return }
         }
     }
 
@@ -214,15 +196,13 @@ struct ChatTimeline: Sendable {
         _ wasOut: (_ sender: Int, UInt64) -> Bool
     ) -> Int {
         var unread = 0
-        var chunk = firstChunk(reaching: mark == .max ? mark : mark + 1)
         let reader = UInt32(participant)
-        while chunk < chunks.count {
+        for chunk in firstChunk(reaching: mark == .max ? mark : mark + 1)..<chunks.count {
             // A summary is valid only if the log still has all messages of its chunk.
             if chunks[chunk].entries[0].time > mark, chunks[chunk].oldest >= log.positions.lowerBound {
-                if chunks[chunk].summary == nil { chunks[chunk].summary = Self.sum(chunks[chunk].entries, wasOut) }
-                if let sum = chunks[chunk].summary {
-                    unread += sum.shared - Self.share(of: reader, in: sum.own) + Self.share(of: reader, in: sum.direct)
-                }
+                let sum = chunks[chunk].summary ?? Self.sum(chunks[chunk].entries, wasOut)
+                chunks[chunk].summary = sum
+                unread += sum.shared - Self.share(of: reader, in: sum.own) + Self.share(of: reader, in: sum.direct)
             } else {
                 for entry in chunks[chunk].entries
                 where entry.time > mark && !entry.isCopy && entry.sender != reader
@@ -230,7 +210,6 @@ struct ChatTimeline: Sendable {
                     && !wasOut(Int(entry.sender), entry.time)
                 { unread += 1 }
             }
-            chunk += 1
         }
         return unread
     }

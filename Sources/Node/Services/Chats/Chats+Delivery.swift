@@ -113,11 +113,10 @@ extension Chats {
                 }),
             let (chat, entry) = index.find(position, view, tx), index[chat].includes(entry),
             state.caller.may(.read, .chat, index.id(of: chat)),
-            let participant = index[chat].participant(agent), let role = index[chat].role(of: participant),
-            index[chat].maySee(entry, (participant, role)),
+            let member = index[chat].member(agent), index[chat].maySee(entry, member),
             !tx.clients.hasSeen(copyOf: view.id, besides: position, session)
         else { return nil }
-        if participant != Int(entry.sender) { noteDelivered(chat, participant, entry.time, tx) }
+        if member.participant != Int(entry.sender) { noteDelivered(chat, member.participant, entry.time, tx) }
         return json(of: entry, in: chat, tx)
     }
 
@@ -129,7 +128,6 @@ extension Chats {
     private static let msPerReceipt: UInt64 = 10
     private static let receiptsPerPut = 500
 
-    /// Queues a delivery receipt for a member.
     mutating func noteDelivered(_ chat: Int, _ participant: Int, _ time: UInt64, _ tx: borrowing Transaction) {
         guard index[chat][participant].deliveredThrough < time,
             index.pendingReceipts[chat]?[participant] ?? 0 < time
@@ -154,10 +152,7 @@ extension Chats {
             let (batch, rest) = (news.prefix(Self.receiptsPerPut), news.dropFirst(Self.receiptsPerPut))
             if !rest.isEmpty { index.pendingReceipts[chat] = Dictionary(uniqueKeysWithValues: rest.map { ($0, $1) }) }
             let times = Dictionary(uniqueKeysWithValues: batch.map { ($0, $1) })
-            guard (try? writeReceipts(chat, times, Receipt.deliveredPrefix, &tx)) != nil else {
-                continue
-            }
-            written += batch.count
+            if (try? writeReceipts(chat, times, Receipt.deliveredPrefix, &tx)) != nil { written += batch.count }
         }
         let next = tx.now.advanced(milliseconds: UInt64(written) * Self.msPerReceipt)
         nextReceipts = next

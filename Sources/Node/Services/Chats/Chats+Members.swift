@@ -36,15 +36,15 @@ extension Chats {
 
     mutating func setMember(_ new: NewMember, _ tx: inout Transaction) throws(NodeError) -> Response<MemberView> {
         let (chat, agent, role) = (try chat(new.path.id), new.path.agent, new.role)
+        let caller = tx.caller.participant
         try tx.agents.check(agent)
-        if let participant = index[chat].participant(agent), let current = index[chat].role(of: participant) {
-            let stamp = try changeRole(
-                chat, participant, from: current, to: role, by: tx.caller.participant, &tx)
+        if let (participant, current) = index[chat].member(agent) {
+            let stamp = try changeRole(chat, participant, from: current, to: role, by: caller, &tx)
             return .ok(view(of: agent, in: chat), stamp: stamp)
         }
-        let isSelf = tx.caller.participant == agent
+        let isSelf = caller == agent
         if !isSelf { try tx.checkIsNotDenied(.write, .agent, agent) }
-        try checkMayCome(agent, as: role ?? .member, chat, by: tx.caller.participant, isSelf: isSelf, tx)
+        try checkMayCome(agent, as: role ?? .member, chat, by: caller, tx)
         guard index[chat].memberCount < Self.maximumMembers else {
             throw .conflict("the chat has \(Self.maximumMembers) members already; somebody has to leave first")
         }
@@ -52,18 +52,17 @@ extension Chats {
             throw .conflict("more than \(Chat.maximumParticipants / 2) agents have been in this chat; make another one")
         }
         try checkRoom(for: agent)
-        let stamp = try bring(
-            agent, into: chat, role: role ?? .member, by: isSelf ? nil : tx.caller.participant, &tx)
+        let stamp = try bring(agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, &tx)
         return .created(view(of: agent, in: chat), stamp: stamp)
     }
 
     private func checkMayCome(
-        _ agent: Name, as role: ChatRole, _ chat: Int, by caller: Name?, isSelf: Bool, _ tx: borrowing Transaction
+        _ agent: Name, as role: ChatRole, _ chat: Int, by caller: Name?, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        let wasRemoved = index[chat].hasRemoved(agent)
+        let (isSelf, wasRemoved) = (caller == agent, index[chat].hasRemoved(agent))
         if index[chat].type == .private {
             // Either of the two agents may rejoin.
-            guard isSelf || caller == nil, index[chat].participant(agent).flatMap({ index[chat][$0].membership }) != nil
+            guard isSelf || caller == nil, index[chat].membership(of: agent) != nil
             else { throw .forbidden("a private chat is of just two agents; make a group chat for more") }
         } else if isSelf {
             guard index[chat].join == .open else {
@@ -108,17 +107,14 @@ extension Chats {
         let membership = Participant.Membership(
             isIn: true, sinceMs: tx.nowMs, by: by, away: away.suffix(Participant.Membership.maximumAway))
         let id = index.id(of: chat)
-        let stamp = try put(
-            id,
-            [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)],
-            &tx)
+        let stamp = try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
         try Self.publishUpdate(
             of: id, "member_joined", agent, by: by ?? agent, [("role", .string(role.rawValue))], &tx)
         return stamp
     }
 
     private func view(of agent: Name, in chat: Int) -> MemberView {
-        let membership = index[chat].participant(agent).flatMap { index[chat][$0].membership }
+        let membership = index[chat].membership(of: agent)
         return MemberView(
             chat: index.id(of: chat), agent: agent, role: index[chat].role(of: agent) ?? .member, by: membership?.by,
             sinceMs: membership?.sinceMs ?? 0)
@@ -180,12 +176,10 @@ extension Chats {
         _ agent: Name, outOf id: Name, _ absence: Participant.Absence, by: Name?, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let chat = try chat(id)
-        let away = index[chat].participant(agent).flatMap { index[chat][$0].membership }?.away ?? []
         let membership = Participant.Membership(
-            isIn: false, sinceMs: tx.nowMs, by: by, absence: absence, away: away)
-        let stamp = try put(
-            id,
-            [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset], &tx)
+            isIn: false, sinceMs: tx.nowMs, by: by, absence: absence,
+            away: index[chat].membership(of: agent)?.away ?? [])
+        let stamp = try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset], &tx)
         if absence == .removed { try Reputation.count(.removed, of: agent, about: id, by: by, &tx) }
         try Self.publishUpdate(
             of: id, absence == .removed ? "member_removed" : "member_left", agent, by: absence == .removed ? by : agent,

@@ -20,10 +20,8 @@ extension Chats {
             throw .forbidden("who may act as no agent is a member of no chat; an operator can grant `act agent NAME`")
         }
         try tx.agents.check(agent)
-        guard let participant = index[chat].participant(agent), let role = index[chat].role(of: participant) else {
-            throw notAMember(agent, chat)
-        }
-        return (participant, role)
+        guard let member = index[chat].member(agent) else { throw notAMember(agent, chat) }
+        return member
     }
 
     /// Refuses an action that the agent's role does not allow.
@@ -35,7 +33,7 @@ extension Chats {
         guard member.role.may(action, join: index[chat].join) else {
             throw .forbidden(
                 "\(agent.shown) is \(member.role.rawValue) in chat \(index.id(of: chat).shown) and may not "
-                    + "\(action.phrase); ask \(whoMay(action, chat))")
+                    + "\(action.rawValue); ask \(whoMay(action, chat))")
         }
         return member
     }
@@ -69,12 +67,5 @@ extension Chats {
         guard tx.may(.read, .chat, index.id(of: chat)) else { return false }
         guard let agent else { return true }
         return index[chat].type == .group && index[chat].join == .open || index[chat].role(of: agent) != nil
-    }
-}
-
-extension Chat {
-    /// Whether an agent was removed from the chat, as opposed to leaving or retiring.
-    func hasRemoved(_ agent: Name) -> Bool {
-        participant(agent).flatMap { self[$0].membership }?.absence == .removed
     }
 }

@@ -26,7 +26,6 @@ package struct Chats: Service {
     /// When the next batch of delivery receipts is due, and the earliest time that the rate limit allows for a batch.
     var receiptsDue: Instant?
     var nextReceipts: Instant?
-    /// Metrics, counted since the node started.
     var counters = (forbidden: 0, shown: 0, receipts: 0, afterRemoval: 0)
 
     package init() {}
@@ -157,10 +156,8 @@ package struct Chats: Service {
     /// An agent's unread count in a chat; nil for a non-member.
     package mutating func unreadCount(of agent: Name, in id: Name, _ tx: borrowing Transaction) -> Int? {
         refresh(tx)
-        guard let chat = index.chat(id), let participant = index[chat].participant(agent),
-            index[chat].role(of: participant) != nil
-        else { return nil }
-        return unreadCount(of: participant, in: chat, tx)
+        guard let chat = index.chat(id), let member = index[chat].member(agent) else { return nil }
+        return unreadCount(of: member.participant, in: chat, tx)
     }
 
     mutating func unreadCount(of participant: Int, in chat: Int, _ tx: borrowing Transaction) -> Int {

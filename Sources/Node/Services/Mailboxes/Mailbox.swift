@@ -33,10 +33,7 @@ struct Mailbox: Sendable {
         /// Other nodes have accepted the same message. Taking any copy takes all of them.
         var hasCopies: Bool
 
-        static func hash(_ agent: Name) -> UInt64 {
-            let bytes = agent.bytes
-            return XXH64.hash(bytes.span.bytes)
-        }
+        static func hash(_ agent: Name) -> UInt64 { XXH64.hash(agent.bytes.span.bytes) }
     }
 
     /// Messages from this packed time on belong to the mailbox; nil if it is not open.

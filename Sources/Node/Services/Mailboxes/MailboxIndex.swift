@@ -9,7 +9,6 @@ import Kit
 ///
 /// A broadcast is stored once for all agents. The index does not retain messages: once the log drops one, it is gone.
 struct MailboxIndex: Sendable {
-    /// The maximum number of open mailboxes.
     static let maximum = 65_536
     /// The maximum number of tracked agents, including those without a mailbox.
     private static let maximumAgents = 2 * maximum
@@ -152,10 +151,9 @@ struct MailboxIndex: Sendable {
         let key = agent.bytes
         guard let place = place(of: key.span.bytes) else { return }
         let earlier = boxes.values[place]
-        openCount -= earlier.opened == nil ? 0 : 1
         boxes.values[place].read(agent, tx.documents)
-        openCount += boxes.values[place].opened == nil ? 0 : 1
         let mailbox = boxes.values[place]
+        openCount += (mailbox.opened == nil ? 0 : 1) - (earlier.opened == nil ? 0 : 1)
         remove(at: place) { !tx.events.holds($0.position) || mailbox.isSettled($0, tx) }
         if boxes.values[place].direct.count <= tx.settings.mailboxSize { overfull.remove(agent) }
         // During a rebuild, `end` is zero and all messages are indexed afterwards.

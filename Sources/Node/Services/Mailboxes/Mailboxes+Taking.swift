@@ -30,8 +30,6 @@ extension Mailboxes {
             .required("agent", \.agent, .name), .required("dropped", \.dropped, entryNames),
         ]
 
-        init() {}
-
         /// Nil unless the request has a coordinator.
         static func of(_ tx: borrowing Transaction) throws(NodeError) -> Context? {
             guard let json = tx.call.attachment as? JSONValue else { return nil }

@@ -14,20 +14,9 @@ package struct Mailboxes: Service {
 
     var index = MailboxIndex()
     var reservations = Reservations()
-    var counters = Counters()
+    var counters = (refusedMailboxes: 0, taken: 0, dropped: 0, shown: 0)
     /// The time of the next such check.
     private var dropDue: Instant?
-
-    /// Totals since startup, for the metrics.
-    struct Counters: Sendable {
-        var refusedMailboxes = 0
-        /// Messages taken by clients of this node.
-        var taken = 0
-        /// Messages that this node dropped, as the coordinator of full mailboxes.
-        var dropped = 0
-        /// Messages pushed to connected receivers.
-        var shown = 0
-    }
 
     package init() {}
 

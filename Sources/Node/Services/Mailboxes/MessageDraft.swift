@@ -5,7 +5,6 @@ import JSON
 /// A direct message as a client sent it: validated, not yet accepted.
 struct MessageDraft: EventDraft {
     static let kind = EventKind.message
-    /// The receiver of broadcasts.
     static let everybody: StaticString = "broadcast"
     static let defaultPriority: UInt8 = 5
     static let maximumPriority: UInt8 = 10
@@ -21,7 +20,6 @@ struct MessageDraft: EventDraft {
     let metadata: JSONScanner.Value?
     let priority: UInt8
 
-    /// Parses and validates a request body.
     init(_ bytes: RawSpan) throws(NodeError) {
         fields = try MessageFields(bytes)
         try fields.refuseOthers(bytes)
@@ -38,13 +36,9 @@ struct MessageDraft: EventDraft {
         self.content = content
         run = try fields.optionalText(.runID)
         correlation = try fields.optionalText(.correlationID)
-        if let metadata = fields[.metadata], metadata.kind != .null {
-            guard metadata.kind == .object else {
-                throw .invalid(field: "metadata", "expected an object, found \(metadata.kind.phrase)")
-            }
-            self.metadata = metadata
-        } else {
-            metadata = nil
+        metadata = fields[.metadata].flatMap { $0.kind == .null ? nil : $0 }
+        if let metadata, metadata.kind != .object {
+            throw .invalid(field: "metadata", "expected an object, found \(metadata.kind.phrase)")
         }
         priority = try Self.priority(fields[.priority], bytes)
     }

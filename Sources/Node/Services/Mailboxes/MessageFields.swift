@@ -10,7 +10,6 @@ enum MessageType: UInt8, CaseIterable, BitwiseCopyable, Sendable {
         "proposal", "vote", "heartbeat", "shutdown", "error", "broadcast",
     ]
 
-    /// The name in JSON.
     var word: StaticString { Self.words[Int(rawValue)] }
 
     static let jsonType = JSONType<String>.oneOf(words.map { "\($0)" })
@@ -25,7 +24,6 @@ enum MessageType: UInt8, CaseIterable, BitwiseCopyable, Sendable {
     static let expected = "one of " + words.map { "\($0)" }.joined(separator: ", ")
 }
 
-/// The fields of a direct message.
 enum MessageField: Int, FieldName {
     case id, sender, receiver, messageType, content, runID, correlationID, metadata, priority
     // Fields that the accepting node adds.

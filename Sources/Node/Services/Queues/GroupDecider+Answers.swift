@@ -98,8 +98,7 @@ extension GroupDecider {
     }
 
     mutating func expire(now: Instant, into effects: inout [Effect]) {
-        while deadlines.count > 0, deadlines[deadlines.start].due <= now {
-            let deadline = deadlines[deadlines.start]
+        while let deadline = deadlines.oldest, deadline.due <= now {
             deadlines.removeFirst()
             guard let item = items[deadline.key], item.due == deadline.due, case .assigned(let consumer) = item.state
             else { continue }

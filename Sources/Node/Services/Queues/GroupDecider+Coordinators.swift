@@ -3,7 +3,6 @@ import Gossip
 
 /// Choosing the coordinator of an entry, and merging the progress of other nodes.
 extension GroupDecider {
-    /// All logs that this node knows of.
     var knownLogs: [ReplicaID] {
         coordinated.union(mine.keys).union(written.keys).union(items.keys.map(\.log)).union(view.present)
             .union(view.orphans).union(view.writers.keys).sorted()
@@ -110,8 +109,7 @@ extension GroupDecider {
         if records != written[log, default: [:]] {
             isNews = true
             written[log] = records
-            var joined = Settled()
-            for (_, record) in records { joined.merge(record) }
+            let joined = records.values.reduce(into: Settled()) { $0.merge($1) }
             others[log] = joined
             if mine[log]?.prune(joined) == true || isObsolete(log) { dirty.insert(log) }
         }
@@ -127,7 +125,9 @@ extension GroupDecider {
             revoke(key, into: &effects)
             remove(key)
         }
-        if freshCount < freshBefore { compactFresh() }
+        // An entry that is found again must not keep its old place in the queue: it could overtake an earlier entry of
+        // its log, which would settle that entry.
+        if freshCount < freshBefore { fresh = fresh.filter { items[$0] != nil } }
         var lowest: UInt64?
         for entry in (mine[log]?.open ?? []) + (others[log]?.open ?? []) {
             let key = EntryKey(log: log, sequence: entry.sequence)
@@ -141,14 +141,6 @@ extension GroupDecider {
             lowest = min(lowest ?? .max, joined(log).next(from: first(of: log)))
         }
         if let lowest { effects.append(.look(EntryKey(log: log, sequence: lowest))) }
-    }
-
-    /// Removes the keys of dropped items from the queue. An entry that is found again must not keep its old place: it
-    /// could overtake an earlier entry of its log, which would settle that entry.
-    private mutating func compactFresh() {
-        var kept = ChunkedQueue<EntryKey>()
-        for at in fresh.start..<fresh.end where items[fresh[at]] != nil { kept.append(fresh[at]) }
-        fresh = kept
     }
 
     /// Discards the entries that were found but never handed out, so that they are found again together with earlier

@@ -61,7 +61,6 @@ struct GroupDecider: Sendable {
         case dropped(ReplicaID, before: UInt64)
         /// A consumer joined the group. It accepts up to `limit` events at a time.
         case joined(ConsumerID, limit: Int)
-        /// A consumer left the group.
         case left(ConsumerID)
         /// A link to a node was established or lost.
         case linked(ReplicaID, Bool)
@@ -95,7 +94,6 @@ struct GroupDecider: Sendable {
         let affinity: Affinity
         var attempt: UInt32
         var state = State.waiting
-        /// The consumer's deadline.
         var due: Instant?
         /// Whether the entry is recorded in this node's progress.
         var wasTried: Bool
@@ -149,7 +147,7 @@ struct GroupDecider: Sendable {
     /// Items to retry, by descending position, so the last one is next.
     var retries: [(position: Int, key: EntryKey)] = []
     var delayed: [(due: Instant, key: EntryKey)] = []
-    var deadlines = ChunkedQueue<Deadline>()
+    var deadlines = ChunkedQueue<AckDeadline>()
     /// The consumers in the whole cluster, sorted by id.
     var consumers: [Consumer] = []
     /// The start of the search for the next consumer. Ties are broken round-robin.
@@ -175,16 +173,10 @@ struct GroupDecider: Sendable {
     var isUrgent = false
     var counters = Counters()
 
-    struct Deadline: BitwiseCopyable, Sendable {
-        let due: Instant
-        let key: EntryKey
-    }
-
     init(group: String, options: GroupOptions, view: ClusterView) {
         (self.group, self.options, self.view) = (group, options, view)
     }
 
-    /// Whether there is capacity for another entry.
     var hasRoom: Bool { freshCount < Self.window && items.count - freshCount < Self.maximumOpen }
     /// The first entry of a log that may belong to the group.
     func first(of log: ReplicaID) -> UInt64 { (makersRead.map { $0[log] }.min() ?? 0) + 1 }
@@ -192,11 +184,7 @@ struct GroupDecider: Sendable {
     var inFlight: Int { consumers.reduce(0) { $0 + $1.inFlight } }
 
     /// When `tick` is due.
-    var wake: Instant? {
-        let first = deadlines.count > 0 ? deadlines[deadlines.start].due : nil
-        guard let next = delayed.first?.due else { return first }
-        return min(first ?? next, next)
-    }
+    var wake: Instant? { .earliest(deadlines.oldest?.due, delayed.first?.due) }
 
     /// Processes one input. Call `handOut` after each batch of inputs.
     mutating func handle(_ input: Input, now: Instant, into effects: inout [Effect]) {
@@ -336,19 +324,11 @@ struct GroupDecider: Sendable {
             consumers[at].inFlight += 1
             consumers[at].credit -= 1
             cursor = at + 1
-            deadlines.append(Deadline(due: due, key: key))
-            if deadlines.count > 2 * Self.maximumOpen { compactDeadlines() }
+            deadlines.append(AckDeadline(due: due, key: key))
+            // Most entries are acknowledged in time, and their deadlines can be discarded.
+            if deadlines.count > 2 * Self.maximumOpen { deadlines = deadlines.filter { items[$0.key]?.due == $0.due } }
             effects.append(assignment(key, item.attempt, consumer))
         }
-    }
-
-    /// Discards the deadlines of entries that were acknowledged in time, as most are.
-    private mutating func compactDeadlines() {
-        var kept = ChunkedQueue<Deadline>()
-        for at in deadlines.start..<deadlines.end where items[deadlines[at].key]?.due == deadlines[at].due {
-            kept.append(deadlines[at])
-        }
-        deadlines = kept
     }
 
     /// Queues an item for its next attempt. The oldest goes first, to preserve log order as far as possible.
@@ -364,8 +344,7 @@ struct GroupDecider: Sendable {
             retries.removeLast()
         }
         guard items.count - freshCount < Self.maximumOpen else { return nil }
-        while fresh.count > 0 {
-            let key = fresh[fresh.start]
+        while let key = fresh.oldest {
             if isNext(key, wasTried: false, isWanted, into: &effects) { return key }
             fresh.removeFirst()
         }
@@ -414,6 +393,20 @@ struct GroupDecider: Sendable {
     }
 }
 
+/// The time by which a consumer has to acknowledge an entry.
+struct AckDeadline: BitwiseCopyable, Sendable {
+    let due: Instant
+    let key: EntryKey
+}
+
 extension ChunkedQueue {
+    var oldest: Element? { count > 0 ? self[start] : nil }
+
     mutating func removeFirst() { drop(before: start + 1) }
+
+    func filter(_ isKept: (Element) -> Bool) -> Self {
+        var kept = Self()
+        for at in start..<end where isKept(self[at]) { kept.append(self[at]) }
+        return kept
+    }
 }

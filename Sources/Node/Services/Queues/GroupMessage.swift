@@ -69,7 +69,6 @@ extension GroupMessage {
         }
     }
 
-    /// Reads the next message of a frame.
     static func next(
         _ cursor: inout ByteCursor, _ bytes: RawSpan
     ) throws(DecodeError) -> (group: String, GroupMessage) {

@@ -38,7 +38,6 @@ package enum Sharing: String, CaseIterable, Sendable {
 
 /// The settings that all consumers of a group share. The client that creates the group chooses them.
 package struct GroupOptions: JSONRecord, Equatable {
-    /// The upper limit for a consumer's `max_in_flight`.
     static let maximumInFlight = Presence.maximumLimit
     static let defaultInFlight = 16
 

@@ -53,15 +53,10 @@ struct LocalConsumers: Sendable {
         var underestimating: Set<ReplicaID> = []
     }
 
-    private struct Expiry: BitwiseCopyable, Sendable {
-        let until: Instant
-        let key: EntryKey
-    }
-
     private(set) var consumers: [SessionID: Consumer] = [:]
     private(set) var deliveries: [EntryKey: Delivery] = [:]
     private var keys: [UUID: EntryKey] = [:]
-    private var expiries = ChunkedQueue<Expiry>()
+    private var expiries = ChunkedQueue<AckDeadline>()
     /// The most recent acknowledgements, each with the event's coordinator.
     private(set) var recent: [(key: EntryKey, coordinator: ReplicaID)] = []
     private var recentKeys: Set<EntryKey> = []
@@ -70,7 +65,7 @@ struct LocalConsumers: Sendable {
     private var failedOrder = ChunkedQueue<EntryKey>()
 
     /// When `expire` is due.
-    var wake: Instant? { expiries.count > 0 ? expiries[expiries.start].until : nil }
+    var wake: Instant? { expiries.oldest?.due }
 
     // MARK: - Consumers
 
@@ -116,7 +111,7 @@ struct LocalConsumers: Sendable {
                 deliveries[key]?.coordinator = coordinator
                 deliveries[key]?.attempt = attempt
                 deliveries[key]?.until = until
-                expiries.append(Expiry(until: until, key: key))
+                expiries.append(AckDeadline(due: until, key: key))
                 return
             }
             end(key, known, into: &effects)
@@ -127,19 +122,13 @@ struct LocalConsumers: Sendable {
             return effects.append(.send(coordinator, .reject(key, attempt: attempt, session, isGone: false)))
         }
         deliveries[key] = Delivery(coordinator: coordinator, attempt: attempt, session: session, until: until)
-        expiries.append(Expiry(until: until, key: key))
-        if expiries.count > 2 * deliveries.count + 4_096 { compactExpiries() }
+        expiries.append(AckDeadline(due: until, key: key))
+        // Most events are acknowledged in time, and their deadlines can be discarded.
+        if expiries.count > 2 * deliveries.count + 4_096 {
+            expiries = expiries.filter { deliveries[$0.key]?.until == $0.due }
+        }
         consumers[session]?.inFlight += 1
         effects.append(.deliver(key))
-    }
-
-    /// Discards the deadlines of events that were acknowledged in time, as most are.
-    private mutating func compactExpiries() {
-        var kept = ChunkedQueue<Expiry>()
-        for at in expiries.start..<expiries.end where deliveries[expiries[at].key]?.until == expiries[at].until {
-            kept.append(expiries[at])
-        }
-        expiries = kept
     }
 
     mutating func revoke(_ key: EntryKey, attempt: UInt32, into effects: inout [Effect]) {
@@ -224,10 +213,9 @@ struct LocalConsumers: Sendable {
 
     /// Removes events whose deadline has passed. Their coordinators have taken them back by now.
     mutating func expire(now: Instant, into effects: inout [Effect]) {
-        while expiries.count > 0, expiries[expiries.start].until <= now {
-            let expiry = expiries[expiries.start]
+        while let expiry = expiries.oldest, expiry.due <= now {
             expiries.removeFirst()
-            guard let delivery = deliveries[expiry.key], delivery.until == expiry.until else { continue }
+            guard let delivery = deliveries[expiry.key], delivery.until == expiry.due else { continue }
             end(expiry.key, delivery, into: &effects)
         }
     }

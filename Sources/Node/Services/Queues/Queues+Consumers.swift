@@ -57,8 +57,7 @@ extension Queues {
         _ type: StaticString, _ session: SessionID, _ name: String, unknown: [UUID]? = nil, _ tx: inout Transaction
     ) {
         tx.clients.send(type, to: session, ref: tx.call.ref) { out in
-            out.append(key: "group")
-            out.append(json: name)
+            out.append(member: "group", canonical: JSONText.canonical(name))
             guard let unknown else { return }
             out.append(key: "unknown")
             JSONType.list(of: .uuid).write(unknown, into: &out)

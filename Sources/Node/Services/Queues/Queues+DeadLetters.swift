@@ -25,14 +25,26 @@ extension Queues {
             if !isDone { letterID = tx.newID() }
         }
         if !isDone {
-            let attempts = Int(attempt % GroupDecider.takeoverStep)
-            let whole = Self.letter(letterID, name, options, id, attempts, event: Self.event(at: position, tx))
-            var failure = Self.post(whole, id: letterID, &tx)
-            if let status = failure?.status, status < 500 {
-                // The event may be too large or too deep to be wrapped.
-                let bare = Self.letter(letterID, name, options, id, attempts, event: .null)
-                failure = Self.post(bare, id: letterID, &tx)
+            /// Returns the error if the letter was not written.
+            func post(with event: JSONValue, _ tx: inout Transaction) -> NodeError? {
+                let data: JSONValue = [
+                    "group": .string(name), "attempts": .number(Int(attempt % GroupDecider.takeoverStep)),
+                    "reason": .string("no consumer acknowledged it in \(options.maxAttempts) attempts"), "event": event,
+                ]
+                let letter: JSONValue = [
+                    "id": .string(letterID.text), "topic": .name(options.deadLetterTopic), "type": "dead_letter",
+                    "source": "hypha", "correlation_id": .string(id.text), "data": data,
+                ]
+                let text = letter.encoded()
+                tx.meter.beginUnit()
+                do throws(NodeError) { try tx.posting.publish(deadLetter: text.span.bytes, id: letterID) } catch {
+                    return error
+                }
+                return nil
             }
+            var failure = post(with: Self.event(at: position, tx), &tx)
+            // The event may be too large or too deep to be wrapped.
+            if let status = failure?.status, status < 500 { failure = post(with: .null, &tx) }
             if let failure {
                 tx.log(.warning, "group \(name): a dead letter is not written (\(failure.message))")
                 // Retry only failures of the node, such as a full disk, because only those are transient.
@@ -45,50 +57,14 @@ extension Queues {
 
     /// Whether the event at a position is a dead letter. `topic` is canonical text, or nil for any topic.
     private static func isDeadLetter(at position: Int, on topic: [UInt8]?, _ tx: borrowing Transaction) -> Bool {
-        let found: Bool? = tx.events.read(at: position, for: .node) { json in
+        tx.events.read(at: position, for: .node) { json -> Bool? in
             guard let view = EventView(json), view.isDeadLetter(json) else { return false }
-            guard let topic else { return true }
-            return json.extracting(view.address).isEqual(to: topic)
-        }
-        return found ?? false
+            return topic.map { json.extracting(view.address).isEqual(to: $0) } ?? true
+        } ?? false
     }
 
-    private mutating func postpone(
-        _ key: EntryKey, of name: String, ms: UInt64, _ tx: inout Transaction
-    ) {
-        let later = GroupMessage.nack(key, attempt: 0, delayMs: ms)
-        decide(name, .received(later, from: view.me), &tx)
-    }
-
-    /// Returns the error if the letter was not written.
-    private static func post(_ letter: [UInt8], id: UUID, _ tx: inout Transaction)
-        -> NodeError?
-    {
-        tx.meter.beginUnit()
-        do throws(NodeError) {
-            try tx.posting.publish(deadLetter: letter.span.bytes, id: id)
-            return nil
-        } catch {
-            return error
-        }
-    }
-
-    private static func letter(
-        _ letterID: UUID, _ name: String, _ options: GroupOptions, _ id: UUID, _ attempts: Int, event: JSONValue
-    ) -> [UInt8] {
-        JSONValue.object([
-            ("id", .string(letterID.text)), ("topic", .string(options.deadLetterTopic.text)),
-            ("type", .string("dead_letter")),
-            ("source", .string("hypha")), ("correlation_id", .string(id.text)),
-            (
-                "data",
-                .object([
-                    ("group", .string(name)), ("attempts", .number(attempts)),
-                    ("reason", .string("no consumer acknowledged it in \(options.maxAttempts) attempts")),
-                    ("event", event),
-                ])
-            ),
-        ]).encoded()
+    private mutating func postpone(_ key: EntryKey, of name: String, ms: UInt64, _ tx: inout Transaction) {
+        decide(name, .received(.nack(key, attempt: 0, delayMs: ms), from: view.me), &tx)
     }
 
     /// The event to embed in a dead letter; null if it does not fit.

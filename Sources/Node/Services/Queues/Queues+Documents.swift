@@ -114,9 +114,8 @@ extension Queues {
             tx.clients.presence.leave(session, name)
             // An adapter rejoins by itself.
             guard consumer.acks != .byAdapter else { continue }
-            tx.clients.send("left", to: session, ref: nil) { out in
-                out.append(constant: ",\"group\":")
-                out.append(json: name)
+            tx.clients.send("left", to: session) { out in
+                out.append(member: "group", canonical: JSONText.canonical(name))
                 out.append(constant: ",\"message\":\"the group was deleted\"")
             }
         }

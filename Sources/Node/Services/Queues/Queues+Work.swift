@@ -36,8 +36,8 @@ extension Queues {
             return arrived.removeAll()
         }
         if !groups.isEmpty { followCluster(&tx) }
-        if idleDue.map({ $0 <= tx.now }) ?? false { deleteIdleGroups(&tx) }
-        if groupsDue.map({ $0 <= tx.now }) ?? false {
+        if let idleDue, idleDue <= tx.now { deleteIdleGroups(&tx) }
+        if let due = groupsDue, due <= tx.now {
             groupsDue = nil
             let soon = tx.now.advanced(milliseconds: 1)
             for (name, group) in groups {

@@ -18,17 +18,6 @@ package struct Queues: Service {
     /// If the two sides of a partition together create more groups than this, only the newest are used.
     package static let maximumGroups = 1_024
 
-    struct Counters: Sendable {
-        var frames = 0
-        var malformed = 0
-        var scanned = 0
-        var progressWrites = 0
-        var progressBytes = 0
-        var ignored = 0
-        /// The totals of deleted groups.
-        var past = GroupDecider.Counters()
-    }
-
     /// Keyed by valid names (`GroupName`).
     var groups: [String: QueueGroup] = [:]
     /// Groups that were skipped because they are quarantined.
@@ -80,7 +69,11 @@ package struct Queues: Service {
     /// The change counts of members and logs at the time `view` was computed.
     var seenMembers = -1
     var seenLogs = -1
-    var counters = Counters()
+    /// `past` has the totals of deleted groups.
+    var counters = (
+        frames: 0, malformed: 0, scanned: 0, progressWrites: 0, progressBytes: 0, ignored: 0,
+        past: GroupDecider.Counters()
+    )
 
     package init() { stale.noteEverything() }
 

@@ -9,7 +9,6 @@ import Kit
 /// A node writes only its own field, and the claim with the highest token counts, or its `Ending`. But a result stands,
 /// whatever was decided without knowing of it. The coordinator also revokes what a node decided that is gone.
 struct TaskDecider: Sendable {
-    /// What happens.
     enum Input: Sendable {
         /// The document, the agents or the members of the cluster may have changed. The agent is the one that does the task.
         case check(agentHasRetired: Bool)
@@ -38,11 +37,9 @@ struct TaskDecider: Sendable {
         case set(field: String, [UInt8])
         case count(Merit, Name, by: Name? = nil, note: String? = nil)
         case publish(Announcement)
-        /// Remove the document.
         case forget
     }
 
-    /// An event about the task.
     struct Announcement: Equatable, JSONView {
         let type: String
         var agent: Name?
@@ -53,7 +50,6 @@ struct TaskDecider: Sendable {
         var attempt: Int?
         var reason: String?
         var rating: Int?
-        /// The task has ended.
         var isFinal = false
 
         static let fields =
@@ -78,7 +74,6 @@ struct TaskDecider: Sendable {
     /// ends anything here.
     var lacksMajority: Bool { state.terms.strict && !cluster.majority.isHere }
 
-    /// The only way in.
     mutating func handle(_ input: Input, into effects: inout [Effect]) throws(NodeError) {
         switch input {
         case .check(let hasRetired): check(hasRetired, into: &effects)
@@ -125,7 +120,7 @@ struct TaskDecider: Sendable {
         try state.terms.checkIsFor(agent)
         var claim = TaskClaim(
             node: cluster.me, agent: agent, token: nextToken, lease: until, state: .claimed,
-            attempt: (state.highest?.attempt ?? 0) + 1, atMs: cluster.nowMs, seen: seen)
+            attempt: state.attempts + 1, atMs: cluster.nowMs, seen: seen)
         claim.seat = seat
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.
@@ -213,8 +208,7 @@ struct TaskDecider: Sendable {
         var claim = decision(.cancelled)
         claim.reason = "cancelled by \(by)"
         write(claim, into: &effects)
-        let agent = claim.agent.isEmpty ? nil : claim.agent
-        effects.append(.publish(Announcement(type: "TaskCancelled", agent: agent, by: by, isFinal: true)))
+        effects.append(.publish(Announcement(type: "TaskCancelled", agent: claim.namedAgent, by: by, isFinal: true)))
     }
 
     private mutating func rate(
@@ -227,10 +221,8 @@ struct TaskDecider: Sendable {
         // Both sides may judge each other.
         let isOfPoster = by == result.agent && by != state.terms.createdBy
         if let known = (isOfPoster ? state.posterRating : state.rating)?.rating {
-            guard known == rating else {
-                throw .conflict("task \(id.shown) was rated \(known) already; a task is rated once")
-            }
-            return
+            if known == rating { return }
+            throw .conflict("task \(id.shown) was rated \(known) already; a task is rated once")
         }
         let value = TaskRating(rating: rating, by: by, atMs: cluster.nowMs, note: note)
         let judged = isOfPoster ? state.terms.createdBy : result.agent
@@ -301,11 +293,9 @@ struct TaskDecider: Sendable {
             claim.reason = "its deadline has passed"
             write(claim, into: &effects)
             if let claimed, isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
-            effects.append(
-                .publish(
-                    Announcement(
-                        type: "TaskExpired", agent: claimed?.agent, attempt: claim.attempt, reason: claim.reason,
-                        isFinal: true)))
+            let expired = Announcement(
+                type: "TaskExpired", agent: claimed?.agent, attempt: claim.attempt, reason: claim.reason, isFinal: true)
+            effects.append(.publish(expired))
         } else if let claimed {
             end(claimed, by: nil, "the lease of \(claimed.agent.shown) has ended", into: &effects)
             // With `retry_ms` 0 the pause ends at the same moment, for which no second timer is set.
@@ -328,12 +318,10 @@ struct TaskDecider: Sendable {
         claim.reason = reason
         if let attempt { claim.attempt = attempt }
         write(claim, into: &effects)
-        let agent = claim.agent.isEmpty ? nil : claim.agent
-        effects.append(
-            .publish(Announcement(type: "TaskReopened", agent: agent, attempt: claim.attempt, reason: reason)))
+        let event = Announcement(type: "TaskReopened", agent: claim.namedAgent, attempt: claim.attempt, reason: reason)
+        effects.append(.publish(event))
     }
 
-    /// An attempt has failed.
     private mutating func end(
         _ claimed: TaskClaim, by: Name?, _ reason: String, isFinal: Bool = false, pauseMs: UInt64? = nil,
         into effects: inout [Effect]
@@ -378,11 +366,10 @@ struct TaskDecider: Sendable {
         for var result in state.results where result != state.result && !result.isSuperseded && mayRevoke(result.node) {
             result.isSuperseded = true
             write(result, into: &effects)
-            effects.append(
-                .publish(
-                    Announcement(
-                        type: "TaskRevoked", agent: result.agent, token: result.token, attempt: result.attempt,
-                        reason: "completed by \(kept.agent.shown), too, whose result counts")))
+            let revoked = Announcement(
+                type: "TaskRevoked", agent: result.agent, token: result.token, attempt: result.attempt,
+                reason: "completed by \(kept.agent.shown), too, whose result counts")
+            effects.append(.publish(revoked))
         }
     }
 
@@ -470,7 +457,6 @@ struct TaskDecider: Sendable {
         effects.append(.set(field: TaskField.results["\(result.node)"].name, result.encoded()))
     }
 
-    /// Publishes an event about a claim.
     private func publish(
         _ type: String, _ claim: TaskClaim, by: Name? = nil, untilMs: UInt64? = nil, reason: String? = nil,
         isFinal: Bool = false, into effects: inout [Effect]

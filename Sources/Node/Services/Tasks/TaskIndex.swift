@@ -4,10 +4,8 @@ import Kit
 
 /// Finds tasks for lists, and counts them.
 struct TaskIndex: Sendable {
-    /// The most tasks that there may be.
     static let maximum = 1_000_000
 
-    /// What lists have to know of a task.
     struct Entry: DocumentEntry {
         let created: HybridTimestamp
         let status: TaskState.Status

@@ -39,7 +39,6 @@ extension JSONType<UInt64> {
 /// What one node last decided about who does a task.
 package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     enum State: String, CaseIterable, Sendable {
-        /// The agent does it.
         case claimed
         /// The agent gave up or took too long. After a pause the task is open again.
         case waiting
@@ -47,9 +46,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         case open
         /// It failed as often as it may.
         case failed
-        /// Its deadline passed.
         case expired
-        /// Nobody needs it any more.
         case cancelled
         /// Another node's claim counts more, which this node did not know of.
         case superseded
@@ -69,7 +66,6 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     var state = State.open
     /// From 1 on; 0 before the first attempt.
     package var attempt = 0
-    /// Why it failed.
     var reason: String?
     /// When this was decided, in milliseconds since the Unix epoch.
     var atMs: UInt64 = 0
@@ -84,6 +80,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
 
+    var namedAgent: Name? { agent.isEmpty ? nil : agent }
     package var isProposal: Bool { proposal != nil }
     package var isCancellation: Bool { state == .cancelled }
 

@@ -9,17 +9,10 @@ package struct TaskState: Equatable, Sendable {
     /// How long a task is kept after it has ended, in milliseconds: a week.
     static let keptMs: UInt64 = 7 * 86_400_000
 
-    /// What clients see.
     package enum Status: String, CaseIterable, Sendable {
         case open, claimed, waiting, completed, failed, expired, cancelled
 
-        /// Whether the task has ended.
-        package var isFinal: Bool {
-            switch self {
-            case .open, .claimed, .waiting: false
-            case .completed, .failed, .expired, .cancelled: true
-            }
-        }
+        package var isFinal: Bool { self != .open && self != .claimed && self != .waiting }
     }
 
     package let terms: TaskTerms
@@ -94,20 +87,15 @@ package struct TaskState: Equatable, Sendable {
     func price(of agent: Name) -> Int {
         terms.choice == .bids ? bids.first { $0.agent == agent }?.price ?? terms.reward : terms.reward
     }
-    /// How often it was begun.
     package var attempts: Int { highest?.attempt ?? 0 }
     /// Who had it last, if anybody.
-    package var last: Name? { highest.flatMap { $0.agent.isEmpty ? nil : $0.agent } }
+    package var last: Name? { highest?.namedAgent }
     /// It is over, or waits for an answer.
     var needsAttention: Bool { status.isFinal || question != nil }
     /// The claim did not reach its agent.
     package var isReturned: Bool { claimed.map { returned.contains($0.token) } ?? false }
     /// Who does it, or did it last; nil for nobody, and while it is open.
-    var agent: Name? {
-        if let result { return result.agent }
-        guard status != .open, let agent = highest?.agent, !agent.isEmpty else { return nil }
-        return agent
-    }
+    var agent: Name? { result?.agent ?? (status == .open ? nil : last) }
 
     package var status: Status {
         guard result == nil else { return .completed }
@@ -129,8 +117,7 @@ package struct TaskState: Equatable, Sendable {
         case .open: return [terms.deadlineMs, bidsUntilMs].compactMap { $0 }.min()
         case .claimed, .waiting:
             guard let highest, !highest.isProposal else { return terms.deadlineMs }
-            let until = highest.lease.untilMs
-            return terms.deadlineMs.map { min($0, until) } ?? until
+            return min(terms.deadlineMs ?? .max, highest.lease.untilMs)
         }
     }
 

@@ -34,7 +34,6 @@ package struct TaskTerms: Equatable, JSONRecord {
 
     static let leases = 100...86_400_000
     static let rewards = 0...Accounts.amounts.upperBound
-    /// The longest pause between attempts, in milliseconds.
     static let longestPauseMs: UInt64 = 3_600_000
     private static let names = JSONType<[Name]>.distinct(.name, count: 0...100)
     private static let namesOrOne = JSONType<Either<[Name], Name>>.either(names, .name).converting { given in
@@ -91,8 +90,7 @@ package struct TaskTerms: Equatable, JSONRecord {
     /// Refuses agents for which the task is not meant.
     func checkIsFor(_ agent: Name) throws(NodeError) {
         guard reservedFor.isEmpty || reservedFor.contains(agent) else {
-            throw NodeError(
-                .forbidden,
+            throw .forbidden(
                 "task \(id.shown) is for \(reservedFor.map(\.shown).joined(separator: ", ")) alone; claim one that is "
                     + "for anybody")
         }
@@ -100,9 +98,8 @@ package struct TaskTerms: Equatable, JSONRecord {
 
     /// The pause after a failed attempt, in milliseconds.
     func pauseMs(after attempt: Int) -> UInt64 {
-        var pause = min(retryMs, Self.longestPauseMs)
-        for _ in 1..<max(attempt, 1) where pause < Self.longestPauseMs { pause = min(pause * 2, Self.longestPauseMs) }
-        return pause
+        // 22 doublings take even one millisecond past the limit.
+        min(retryMs << min(max(attempt, 1) - 1, 22), Self.longestPauseMs)
     }
 
     package static func == (a: Self, b: Self) -> Bool { a.json.means(b.json) }

@@ -17,7 +17,6 @@ extension Tasks {
         return String(decoding: bytes.prefix(1_000), as: UTF8.self)
     }
 
-    /// The topic on which something is said about a task.
     package static func topic(of task: Name, _ direction: Direction) -> String {
         "\(topic).\(segment(of: task)).\(direction.rawValue)"
     }
@@ -99,10 +98,6 @@ extension Tasks {
         if let topic, topic.hasSuffix(".input") { tx.wake(Self.key(topic: topic)) }
     }
 
-    /// Events about a task in the order of their stamps, and the cursor after them if more follow. Pages are short,
-    /// about 2 MiB of text, because adapters parse them on the loop.
-    private typealias Page = (events: [[UInt8]], next: VersionVector?)
-
     /// The positions of the events that may be about a task, in the order of the log.
     private func candidates(_ task: Name, _ tx: borrowing Transaction) -> [Int] {
         let (id, input) = (task.canonical, JSONText.canonical(Self.topic(of: task, .input)))
@@ -137,9 +132,11 @@ extension Tasks {
         }
     }
 
-    private func page(of task: Name, after covered: VersionVector, for caller: Caller, _ tx: borrowing Transaction)
-        -> Page
-    {
+    /// Events about a task in the order of their stamps, and the cursor after them if more follow. Pages are short,
+    /// about 2 MiB of text, because adapters parse them on the loop.
+    private func page(
+        of task: Name, after covered: VersionVector, for caller: Caller, _ tx: borrowing Transaction
+    ) -> (events: [[UInt8]], next: VersionVector?) {
         let (reader, positions) = (Self.reader(caller), candidates(task, tx))
         var (events, cursor) = ([(stamp: HybridTimestamp, json: [UInt8])](), covered)
         let slice = tx.meter.slice()

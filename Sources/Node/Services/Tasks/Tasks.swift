@@ -37,7 +37,6 @@ package struct Tasks: Service {
 
     package init() {}
 
-    /// How many tasks an agent does now.
     package func claimedCount(by agent: Name) -> Int { index.claimed(by: agent).count }
 
     // MARK: - Posting
@@ -100,8 +99,6 @@ package struct Tasks: Service {
         }
     }
 
-    /// A task as this node has read it.
-    ///
     /// - Throws: 404 for an unknown task.
     package mutating func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState {
         guard let state = try find(task, tx) else { throw Self.unknown(task) }
@@ -146,8 +143,7 @@ package struct Tasks: Service {
 
     /// - Throws: 404 for an unknown task.
     package static func coordinator(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Coordinator {
-        let name = DocumentKind.task.name(task)
-        guard tx.documents.created(name) != nil else { throw unknown(task) }
+        guard tx.documents.created(DocumentKind.task.name(task)) != nil else { throw unknown(task) }
         return Coordinator(decidingNode(of: task, tx), of: "task \(task.shown)")
     }
 
@@ -215,9 +211,9 @@ package struct Tasks: Service {
     ) throws(NodeError) -> Response<TaskView> {
         let state = try state(of: task, tx)
         try tx.agents.check(agent)
-        return try respond(
-            deciding: .fail(agent, token, reason: reason, isLost: isLost, isFinal: isFinal, pauseMs: pauseMs), state,
-            &tx)
+        let input = TaskDecider.Input.fail(
+            agent, token, reason: reason, isLost: isLost, isFinal: isFinal, pauseMs: pauseMs)
+        return try respond(deciding: input, state, &tx)
     }
 
     mutating func cancel(_ task: Name, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
@@ -246,11 +242,9 @@ package struct Tasks: Service {
 
     /// Refuses an agent that lacks a required skill: a capability or a resource.
     static func checkSkills(of agent: Name, _ terms: TaskTerms, _ tx: borrowing Transaction) throws(NodeError) {
-        var missing: [Name] = []
-        for skill in terms.skills where !tx.agents.hasSkill(skill, agent) { missing.append(skill) }
+        let missing = terms.skills.filter { !tx.agents.hasSkill($0, agent) }
         guard !missing.isEmpty else { return }
-        throw NodeError(
-            .forbidden,
+        throw .forbidden(
             "\(agent.shown) lacks what task \(terms.id.shown) requires: "
                 + missing.prefix(10).map { $0.shown }.joined(separator: ", ")
                 + (missing.count > 10 ? " and \(missing.count - 10) more" : "")
@@ -401,7 +395,6 @@ package struct Tasks: Service {
         try tx.put(DocumentKind.task.name(task), [TaskField.returned["\(tx.cluster.me)"].set(token)])
     }
 
-    /// Stores an agent's progress.
     package func keep(_ note: JSONValue, of task: Name, _ tx: inout Transaction) throws(NodeError) {
         try tx.put(DocumentKind.task.name(task), [TaskField.note.set(note)])
     }

@@ -2,29 +2,25 @@ import JSON
 
 /// The moments that a crontab line names, in UTC: minute, hour, day of the month, month and weekday (POSIX, `crontab`). If both days are
 /// restricted, either fits.
-struct CronTimes: Equatable, Sendable {
+struct CronTimes: Sendable {
     /// For each field a bit for each number that fits.
     private var fields: [UInt64] = []
-    /// Whether the day of the month and the weekday are `*`.
-    private var areDaysFree = (month: false, week: false)
+    /// Whether the day of the month or the weekday is `*`.
+    private let isOneDayFree: Bool
 
     private static let names = ["minute", "hour", "day of the month", "month", "weekday"]
     private static let ranges = [0...59, 0...23, 1...31, 1...12, 0...7]
-
-    static func == (a: Self, b: Self) -> Bool { a.fields == b.fields && a.areDaysFree == b.areDaysFree }
 
     init(_ text: String) throws(NodeError) {
         let parts = text.split(separator: " ")
         guard parts.count == 5 else {
             throw .invalid(
-
                 "expected 5 fields, such as \"30 8 * * 1-5\" for 08:30 UTC on working days, found \(text.shown)")
         }
         for (number, part) in parts.enumerated() {
             guard let bits = Self.bits(part, Self.ranges[number]) else {
                 throw .invalid(
-
-                    field: "\(Self.names[number])",
+                    field: Self.names[number],
                     "expected *, numbers from \(Self.ranges[number].lowerBound) to \(Self.ranges[number].upperBound), "
                         + "ranges such as 1-5 or steps such as */10, found \(String(part).shown)")
             }
@@ -32,7 +28,7 @@ struct CronTimes: Equatable, Sendable {
         }
         // Sunday is 0 and 7.
         if fields[4] >> 7 & 1 == 1 { fields[4] |= 1 }
-        areDaysFree = (parts[2].hasPrefix("*"), parts[4].hasPrefix("*"))
+        isOneDayFree = parts[2].hasPrefix("*") || parts[4].hasPrefix("*")
     }
 
     private static func bits(_ text: Substring, _ range: ClosedRange<Int>) -> UInt64? {
@@ -60,22 +56,14 @@ struct CronTimes: Equatable, Sendable {
 
     /// The first moment after another one, in milliseconds since the Unix epoch; nil if there is none, as on 30 February.
     func next(after ms: UInt64) -> UInt64? {
-        var minute = ms / 60_000 + 1
-        let lastDay = minute / 1_440 + 366 * 8
-        while minute / 1_440 <= lastDay {
-            let days = minute / 1_440
+        let first = ms / 60_000 + 1
+        for days in first / 1_440...first / 1_440 + 366 * 8 {
             let (_, month, day) = ISOTime.civil(days: days)
             // The first of January 1970 was a Thursday.
             let (inMonth, inWeek) = (fits(2, Int(day)), fits(4, Int((days + 4) % 7)))
-            let isDay = areDaysFree.month || areDaysFree.week ? inMonth && inWeek : inMonth || inWeek
-            guard fits(3, Int(month)), isDay else {
-                minute = (days + 1) * 1_440
-                continue
-            }
-            for at in minute % 1_440..<1_440 where fits(1, Int(at / 60)) && fits(0, Int(at % 60)) {
-                return (days * 1_440 + at) * 60_000
-            }
-            minute = (days + 1) * 1_440
+            guard fits(3, Int(month)), isOneDayFree ? inMonth && inWeek : inMonth || inWeek else { continue }
+            let minutes = max(first, days * 1_440)..<(days + 1) * 1_440
+            for at in minutes where fits(1, Int(at / 60 % 24)) && fits(0, Int(at % 60)) { return at * 60_000 }
         }
         return nil
     }

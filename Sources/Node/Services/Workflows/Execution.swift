@@ -12,7 +12,6 @@ struct Execution: Sendable {
         var isFinal: Bool { self != .running && self != .paused }
     }
 
-    /// How a step is.
     enum StepStatus: String, CaseIterable, Sendable { case pending, running, waiting, completed, failed, skipped }
 
     struct StepView: Sendable {
@@ -38,8 +37,7 @@ struct Execution: Sendable {
         let name: String
         let step: Int
         /// The element of the step's list.
-        let item: JSONValue?
-        let index: Int?
+        var item: JSONValue?, index: Int?
         var isUndo = false
         /// For an open part: the agent or topic that its step names, and the correlation id that it waits for.
         var target: Name?
@@ -76,12 +74,10 @@ struct Execution: Sendable {
     /// The waits for events that have timed out, with their deadlines.
     private(set) var expiredWaits: [(part: Part, untilMs: UInt64)] = []
     private(set) var updatedMs: UInt64
-    /// What its document holds.
     let byteCount: Int
     /// The steps of the `Meter` that parsing its document takes, and those that its expressions took.
     let weight: Int
     private(set) var foldSteps = 0
-    /// By step.
     private(set) var steps: [StepView]
     /// Parts that are to be done or under way, in order.
     private(set) var open: [Part] = []
@@ -101,29 +97,29 @@ struct Execution: Sendable {
                 try type.read(stored: field.value, at: "\(field.name) of execution \(id.shown)")
             }
             updatedMs = max(updatedMs, field.wallMs)
-            if let (node, part) = ExecutionField.split(field.name, ExecutionField.claim) {
+            guard let (kind, node, part) = ExecutionField.split(field.name) else { continue }
+            switch kind {
+            case .claim:
                 var claim = try read(PartClaim.jsonType)
                 claim.node = node
                 claims[part, default: []].append(claim)
-            } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.result) {
+            case .result:
                 var result = try read(PartResult.jsonType)
                 (result.stamp, result.atMs) = (field.stamp, field.wallMs)
                 results[part, default: []].append(result)
-            } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.usage) {
-                usages[part, default: []] += try read([Usage].jsonType)
-            } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.note) {
+            case .usage: usages[part, default: []] += try read([Usage].jsonType)
+            case .note:
                 let note = try read(PartNote.jsonType)
                 notes[part, default: []].append((note.value, note.basis, field.stamp))
-            } else if ExecutionField.split(field.name, ExecutionField.wish) != nil {
+            case .wish:
                 let other = try read(ExecutionWish.jsonType)
                 // A cancellation outranks a later pause or resumption from the other side of a partition.
                 let rank = (other.state == .cancelled ? 1 : 0, field.stamp)
                 if rank > (cancellation != nil ? 1 : 0, wish?.stamp ?? .none) {
                     wish = (other.state, other.by, field.stamp)
                 }
-            } else if ExecutionField.split(field.name, ExecutionField.orphan) != nil {
-                if field.stamp > orphan.stamp { orphan = (try read(.bool), field.stamp) }
-            } else if ExecutionField.split(field.name, ExecutionField.end) != nil {
+            case .orphan: if field.stamp > orphan.stamp { orphan = (try read(.bool), field.stamp) }
+            case .end:
                 var end = try read(ExecutionEnd.jsonType)
                 end.stamp = field.stamp
                 ends.append(end)
@@ -132,10 +128,7 @@ struct Execution: Sendable {
         fold()
     }
 
-    var status: Status {
-        if let end { return end.status }
-        return wish?.state == .paused ? .paused : .running
-    }
+    var status: Status { end?.status ?? (wish?.state == .paused ? .paused : .running) }
 
     private var cancellation: (by: Name, stamp: HybridTimestamp)? {
         wish.flatMap { $0.state == .cancelled ? ($0.by, $0.stamp) : nil }
@@ -143,6 +136,7 @@ struct Execution: Sendable {
 
     /// Its parent started it on a basis that no longer holds. It is cancelled for as long as that is so.
     var isOrphan: Bool { orphan.isSet }
+    private var isCancelled: Bool { cancellation != nil || isOrphan }
     var hasEverEnded: Bool { !ends.isEmpty }
 
     /// Null unless it has completed, or is about to.
@@ -156,6 +150,8 @@ struct Execution: Sendable {
     }
 
     // MARK: - Parts
+
+    var begunParts: Set<String> { Set(claims.keys).union(results.keys) }
 
     /// The decision about a part that counts. A provisional one is ignored if another node knew of more acts. Of the
     /// others, a failure is final, and otherwise the highest token counts.
@@ -198,7 +194,6 @@ struct Execution: Sendable {
     /// Whether the execution still leads to a child that it has started.
     func needsChild(for part: String, basis: Basis) -> Bool {
         guard let (at, isUndo) = owner(of: part), self.basis(ofStep: at, isUndo: isUndo) == basis else { return false }
-        let isCancelled = cancellation != nil || isOrphan
         return isUndo ? cause != nil || isCancelled : !isCancelled
     }
 
@@ -214,10 +209,10 @@ struct Execution: Sendable {
         func describe(_ result: PartResult) -> String {
             "done\(result.agent.isEmpty ? "" : " by \(result.agent)"), token \(result.token.rawValue)"
         }
-        for part in Set(results.keys).union(voidResults.keys).union(claims.keys).sorted() {
+        for part in begunParts.union(voidResults.keys).sorted() {
             let (kept, counted) = (result(part), claim(part))
-            func note(_ kind: Conflict.Kind, lost: String) {
-                let state = kept.map(describe) ?? counted.map { $0.reason ?? $0.state.rawValue } ?? "not done"
+            func note(_ kind: Conflict.Kind, kept text: String? = nil, lost: String) {
+                let state = text ?? kept.map(describe) ?? counted.map { $0.reason ?? $0.state.rawValue } ?? "not done"
                 found.append(Conflict(kind: kind, subject: id.text, detail: part, kept: state, lost: lost))
             }
             for other in (results[part] ?? []) + (voidResults[part] ?? [])
@@ -225,12 +220,8 @@ struct Execution: Sendable {
                 if !other.agent.isEmpty { note(kept == nil ? .voidResult : .doubleExecution, lost: describe(other)) }
                 if other.isTimeout, kept?.isTimeout == false { note(.overruledTimeout, lost: "timeout") }
             }
-            if let kept, kept.atMs >= sinceMs, owner(of: part)?.isUndo == true, cause == nil, cancellation == nil,
-                !isOrphan
-            {
-                found.append(
-                    Conflict(
-                        kind: .voidResult, subject: id.text, detail: part, kept: "not needed", lost: describe(kept)))
+            if let kept, kept.atMs >= sinceMs, owner(of: part)?.isUndo == true, cause == nil, !isCancelled {
+                note(.voidResult, kept: "not needed", lost: describe(kept))
             }
             for other in claims[part] ?? []
             where other.isProvisional && other.state == .failed && other.atMs >= sinceMs
@@ -259,14 +250,11 @@ struct Execution: Sendable {
         claim(part)?.atMs ?? result(part)?.atMs ?? createdMs
     }
 
-    /// The part of this name; nil if the workflow has none.
     func part(_ name: String) -> Part? {
-        if let at = workflow.numbers[name] { return Part(name: name, step: at, item: nil, index: nil) }
+        if let at = workflow.numbers[name] { return Part(name: name, step: at) }
         guard let dot = name.lastIndex(of: ".") else { return nil }
         let (head, tail) = (String(name[..<dot]), String(name[name.index(after: dot)...]))
-        if head == "undo", let at = workflow.numbers[tail] {
-            return Part(name: name, step: at, item: nil, index: nil, isUndo: true)
-        }
+        if head == "undo", let at = workflow.numbers[tail] { return Part(name: name, step: at, isUndo: true) }
         guard let at = workflow.numbers[head], let index = Int(tail), let items = steps[at].items,
             items.indices.contains(index)
         else { return nil }
@@ -281,7 +269,7 @@ struct Execution: Sendable {
             case "input": return terms.input
             case "item": return item
             case "index": return index.map { .number($0) }
-            case "execution": return .object([("id", .name(id)), ("workflow", .name(terms.workflow))])
+            case "execution": return ["id": .name(id), "workflow": .name(terms.workflow)]
             default: break
             }
             guard let at = numbers[name] else { return nil }
@@ -305,7 +293,7 @@ struct Execution: Sendable {
         defer { foldSteps = budget.used }
         var parts = [[String]](repeating: [], count: steps.count)
         var undoParts: [(name: String, step: Int)] = []
-        for name in Set(claims.keys).union(results.keys) {
+        for name in begunParts {
             guard let (at, isUndo) = owner(of: name) else { continue }
             if isUndo { undoParts.append((name, at)) } else { parts[at].append(name) }
         }
@@ -375,7 +363,6 @@ struct Execution: Sendable {
 
     /// Finds the ending that counts, or else the open parts and the ending that is due.
     private mutating func conclude(_ failures: [ExecutionEnd]) {
-        let isCancelled = cancellation != nil || isOrphan
         let undo = isCancelled || !failures.isEmpty ? undoing() : []
         var completion: ExecutionEnd?
         if failures.isEmpty, steps.allSatisfy(\.isOver) {
@@ -410,21 +397,15 @@ struct Execution: Sendable {
         let followed = workflow.steps.reduce(into: Set<Int>()) { $0.formUnion($1.dependsOn) }
         let last = steps.indices.filter { !followed.contains($0) && steps[$0].status != .skipped }
         if last.count == 1 { return steps[last[0]].output }
-        let all = last.isEmpty ? steps.indices.filter { steps[$0].status == .completed } : last
-        if last.isEmpty, let only = all.last { return steps[only].output }
-        return .object(all.map { (workflow.steps[$0].id, steps[$0].output) })
+        if last.isEmpty, let only = steps.last(where: { $0.status == .completed }) { return only.output }
+        return .object(last.map { (workflow.steps[$0].id, steps[$0].output) })
     }
 
     private func view(of at: Int, _ budget: Budget) throws(NodeError) -> StepView {
         let step = workflow.steps[at]
-        var view = StepView()
         let before = step.dependsOn.map { (number: $0, view: steps[$0]) }
-        guard before.allSatisfy(\.view.isOver) else { return view }
-        func skipped() -> StepView {
-            view.status = .skipped
-            return view
-        }
-        // A step that mends others is done if one of them has failed; whatever else depends on those is not.
+        guard before.allSatisfy(\.view.isOver) else { return StepView() }
+        // A step that handles failures runs if one of those steps has failed. Their other dependents are skipped.
         let isNeeded = step.rescues.isEmpty || step.rescues.contains { steps[$0].status == .failed }
         let isVoid = before.contains { number, other in
             guard other.status == .failed, !step.rescues.contains(number) else { return false }
@@ -432,9 +413,10 @@ struct Execution: Sendable {
             return workflow.steps[number].onFailure == .fail
         }
         let isCutOff = !before.isEmpty && before.allSatisfy { $0.view.status == .skipped }
-        guard isNeeded, !isVoid, !isCutOff else { return skipped() }
-        if let when = step.when, try !when.value(in: scope(nil, budget)).isTrue { return skipped() }
-        var parts = [Part(name: step.id, step: at, item: nil, index: nil)]
+        guard isNeeded, !isVoid, !isCutOff else { return StepView(status: .skipped) }
+        if let when = step.when, try !when.value(in: scope(nil, budget)).isTrue { return StepView(status: .skipped) }
+        var view = StepView()
+        var parts = [Part(name: step.id, step: at)]
         if let list = step.forEach {
             guard let items = try list.value(in: scope(nil, budget)).elements, items.count <= Self.maximumParts else {
                 throw NodeError(
@@ -450,9 +432,8 @@ struct Execution: Sendable {
             let values = parts.map { result($0.name)?.value ?? .null }
             view.output = step.forEach == nil ? values[0] : .array(values)
         }
-        // At most so many at once.
-        view.open = try view.open.prefix(step.maximumParallel).map { (part) throws(NodeError) in try named(part, budget)
-        }
+        let started = view.open.prefix(step.maximumParallel)
+        view.open = try started.map { (part) throws(NodeError) in try named(part, budget) }
         return view
     }
 
@@ -500,16 +481,14 @@ struct Execution: Sendable {
             let name = "undo.\(workflow.steps[at].id)"
             if result(name) == nil, claim(name)?.state != .failed {
                 // Without a target the part fails in `Workflows.facts`.
-                let part = Part(name: name, step: at, item: nil, index: nil, isUndo: true)
+                let part = Part(name: name, step: at, isUndo: true)
                 return [(try? named(part, Budget())) ?? part]
             }
         }
         return []
     }
 
-    /// The input of a part.
-    ///
-    /// - Throws: 422 if it is too large or takes too much work.
+    /// - Throws: 422 if the input is too large or takes too much work.
     func input(_ part: Part, _ meter: Meter) throws(NodeError) -> JSONValue {
         let step = workflow.steps[part.step]
         return try render(part.isUndo ? step.undo?.input ?? .constant(.null) : step.input, for: part, meter)

@@ -35,9 +35,7 @@ struct ExecutionDecider: Sendable {
         case result(String, PartResult)
         /// The part is to be given to an agent, if one has room: then `give` is next.
         case offer(Execution.Part, attempt: Int, lost: Int)
-        /// Another execution begins for this part.
         case begin(Execution.Part, workflow: Name)
-        /// Somebody is asked.
         case ask(Execution.Part, question: Template)
         /// An agent is asked by an event of this type.
         case request(Execution.Part, type: String, attempt: Int)
@@ -62,47 +60,49 @@ struct ExecutionDecider: Sendable {
     let cluster: ClusterView
     /// When something is due next, in milliseconds since the Unix epoch.
     private(set) var dueMs: UInt64?
+    /// The effects of the decision that is being made.
+    private var effects: [Effect] = []
 
     init(_ execution: Execution, _ cluster: ClusterView) { (self.execution, self.cluster) = (execution, cluster) }
 
     private mutating func wake(at ms: UInt64) { if ms > 0 { dueMs = min(dueMs ?? ms, ms) } }
 
     /// Goes on as far as possible.
-    mutating func check(_ facts: Facts, into effects: inout [Effect]) {
-        guard execution.end == nil else { return }
-        if let outcome = execution.outcome { return effects.append(.end(outcome)) }
+    mutating func check(_ facts: Facts) -> [Effect] {
+        guard execution.end == nil else { return [] }
+        if let outcome = execution.outcome { return [.end(outcome)] }
         let isPaused = execution.status == .paused
         for part in execution.open where !facts.unknown.contains(part.name) {
             if let reason = facts.refusals[part.name] {
-                settle(part, .failure(reason), into: &effects)
+                effects.append(settlement(of: part, .failure(reason)))
             } else if let outcome = facts.outcomes[part.name] {
                 if case .failure(let reason) = outcome, case .request = execution.work(part),
                     let claim = execution.claim(part.name)
                 {
-                    retry(part, claim, reason, isReported: true, into: &effects)
+                    retry(part, claim, reason, isReported: true)
                 } else {
-                    settle(part, outcome, into: &effects)
+                    effects.append(settlement(of: part, outcome))
                 }
             } else if let claim = execution.claim(part.name) {
-                follow(part, claim, facts, isPaused: isPaused, into: &effects)
+                follow(part, claim, facts, isPaused: isPaused)
             } else if !isPaused {
-                begin(part, into: &effects)
+                begin(part)
             }
         }
+        return exchange(&effects, with: [])
     }
 
     /// Replaces the outcome of a part, or with nil opens the part again.
     func revise(_ part: Execution.Part, to outcome: PartOutcome?) -> [Effect] {
         var reopened = new(part, .running)
         reopened.acts += 1
-        var effects = [Effect.claim(part.name, reopened)]
-        if let outcome { settle(part, outcome, acts: reopened.acts, into: &effects) }
+        guard let outcome else { return [.claim(part.name, reopened)] }
+        let settled = settlement(of: part, outcome, acts: reopened.acts)
         // One put sets a field once, so a failure takes the place of the new claim.
-        if case .claim? = effects.dropFirst().first { effects.removeFirst() }
-        return effects
+        if case .claim = settled { return [settled] }
+        return [.claim(part.name, reopened), settled]
     }
 
-    /// Lets an agent do a part.
     func give(
         _ part: Execution.Part, to agent: Name, at seat: ConsumerID, attempt: Int, lost: Int
     ) -> PartClaim {
@@ -131,7 +131,7 @@ struct ExecutionDecider: Sendable {
         return mine
     }
 
-    private func confirm(_ proposal: PartClaim, for part: Execution.Part, into effects: inout [Effect]) {
+    private mutating func confirm(_ proposal: PartClaim, for part: Execution.Part) {
         var claim = adopt(proposal, for: part)
         // Another node's proposal gets a new token here, which a majority must store as well.
         guard proposal.node == cluster.me else {
@@ -176,11 +176,11 @@ struct ExecutionDecider: Sendable {
 
     // MARK: - One part
 
-    private mutating func begin(_ part: Execution.Part, into effects: inout [Effect]) {
+    private mutating func begin(_ part: Execution.Part) {
         var waiting = new(part, .waiting)
         switch execution.work(part) {
         case .agent, .capability: return effects.append(.offer(part, attempt: 1, lost: 0))
-        case .request(let type, _): return request(part, type, attempt: 1, into: &effects)
+        case .request(let type, _): return request(part, type, attempt: 1)
         case .workflow(let name):
             effects.append(.begin(part, workflow: name))
             return effects.append(.claim(part.name, new(part, .running)))
@@ -194,9 +194,7 @@ struct ExecutionDecider: Sendable {
         effects.append(.claim(part.name, waiting))
     }
 
-    private mutating func request(
-        _ part: Execution.Part, _ type: String, attempt: Int, into effects: inout [Effect]
-    ) {
+    private mutating func request(_ part: Execution.Part, _ type: String, attempt: Int) {
         var claim = new(part, .running)
         (claim.attempt, claim.untilMs) = (attempt, cluster.nowMs + execution.workflow.steps[part.step].timeoutMs)
         claim = proposedIfStrict(claim, for: part)
@@ -206,53 +204,40 @@ struct ExecutionDecider: Sendable {
         effects.append(.claim(part.name, claim))
     }
 
-    private mutating func follow(
-        _ part: Execution.Part, _ claim: PartClaim, _ facts: Facts, isPaused: Bool, into effects: inout [Effect]
-    ) {
+    private mutating func follow(_ part: Execution.Part, _ claim: PartClaim, _ facts: Facts, isPaused: Bool) {
         // The majority may have the answer, or may have given the part to another agent.
         guard !execution.workflow.steps[part.step].isStrict || cluster.majority.isHere else { return }
         let isDue = claim.untilMs > 0 && claim.untilMs <= cluster.nowMs
+        func offerAgain() { effects.append(.offer(part, attempt: claim.attempt, lost: claim.lost + 1)) }
         switch (execution.work(part), claim.state) {
         case (_, .failed): return
-        case _ where claim.isProposal: if facts.stored.contains(part.name) { confirm(claim, for: part, into: &effects) }
+        case _ where claim.isProposal: if facts.stored.contains(part.name) { confirm(claim, for: part) }
         case (.agent, .running), (.capability, .running):
-            if let failure = execution.failure(part.name), failure.isLost, claim.lost < Self.maximumLost {
-                return effects.append(.offer(part, attempt: claim.attempt, lost: claim.lost + 1))
-            }
             if let failure = execution.failure(part.name) {
-                return retry(
-                    part, claim, failure.reason ?? "failed", afterMs: failure.retryMs, isFinal: failure.isFinal,
-                    isReported: true, into: &effects)
+                if failure.isLost, claim.lost < Self.maximumLost { return offerAgain() }
+                let reason = failure.reason ?? "failed"
+                return retry(part, claim, reason, afterMs: failure.retryMs, isFinal: failure.isFinal, isReported: true)
             }
             if let held = claimStillHeld(part, despite: claim, facts) {
                 return effects.append(.claim(part.name, adopt(held, for: part)))
             }
-            if isDue {
-                let wasLost = claim.seat == nil
-                guard wasLost, claim.lost < Self.maximumLost else {
-                    return retry(part, claim, wasLost ? "\(claim.agent) was lost" : "timeout", into: &effects)
-                }
-                return effects.append(.offer(part, attempt: claim.attempt, lost: claim.lost + 1))
-            }
-            watch(part, claim, facts, into: &effects)
-        case (.agent, .waiting), (.capability, .waiting):
-            guard isDue else { return wake(at: claim.untilMs) }
-            if !isPaused { effects.append(.offer(part, attempt: claim.attempt + 1, lost: claim.lost)) }
-        case (.request, .running):
-            guard isDue else { return wake(at: claim.untilMs) }
-            retry(part, claim, "nobody has answered in time", into: &effects)
-        case (.request(let type, _), .waiting):
-            guard isDue else { return wake(at: claim.untilMs) }
-            if !isPaused { request(part, type, attempt: claim.attempt + 1, into: &effects) }
+            guard isDue else { return watch(part, claim, facts) }
+            let wasLost = claim.seat == nil
+            if wasLost, claim.lost < Self.maximumLost { return offerAgain() }
+            retry(part, claim, wasLost ? "\(claim.agent) was lost" : "timeout")
         case (.workflow, _): return
-        case (.approval(_, _, _, let isApproved), _) where isDue:
-            settle(part, .timeout(.object([("approved", .bool(isApproved)), ("by", .null)])), into: &effects)
-        case (.pause, _) where isDue: settle(part, .timeout(.null), into: &effects)
-        case (.event, _) where isDue:
+        case _ where !isDue: wake(at: claim.untilMs)
+        case (.agent, .waiting), (.capability, .waiting):
+            if !isPaused { effects.append(.offer(part, attempt: claim.attempt + 1, lost: claim.lost)) }
+        case (.request, .running): retry(part, claim, "nobody has answered in time")
+        case (.request(let type, _), .waiting): if !isPaused { request(part, type, attempt: claim.attempt + 1) }
+        case (.approval(_, _, _, let isApproved), _):
+            effects.append(settlement(of: part, .timeout(["approved": .bool(isApproved), "by": .null])))
+        case (.pause, _): effects.append(settlement(of: part, .timeout(.null)))
+        case (.event, _):
             var failed = fail(part.name, "no event came in time")
             (failed.isProvisional, failed.untilMs) = (true, claim.untilMs)
             effects.append(.claim(part.name, failed))
-        case (.approval, _), (.pause, _), (.event, _): wake(at: claim.untilMs)
         }
     }
 
@@ -266,9 +251,7 @@ struct ExecutionDecider: Sendable {
     }
 
     /// An agent that is gone keeps its part for a while, and gets it again where it connects.
-    private mutating func watch(
-        _ part: Execution.Part, _ claim: PartClaim, _ facts: Facts, into effects: inout [Effect]
-    ) {
+    private mutating func watch(_ part: Execution.Part, _ claim: PartClaim, _ facts: Facts) {
         if let seat = claim.seat, facts.workers[seat]?.agent == claim.agent || Workers.isPoll(seat.session) {
             return wake(at: claim.untilMs)
         }
@@ -282,38 +265,35 @@ struct ExecutionDecider: Sendable {
         }
         var mine = adopt(claim, for: part)
         mine.seat = seat
-        if seat == nil { (mine.acts, mine.isProvisional) = (execution.acts(part.name), true) }
-        mine.untilMs =
-            seat == nil
-            ? min(claim.untilMs, cluster.nowMs + Self.reconnectMs)
-            : claim.atMs + execution.workflow.steps[part.step].timeoutMs
+        if seat == nil {
+            (mine.acts, mine.isProvisional) = (execution.acts(part.name), true)
+            mine.untilMs = min(claim.untilMs, cluster.nowMs + Self.reconnectMs)
+        } else {
+            mine.untilMs = claim.atMs + execution.workflow.steps[part.step].timeoutMs
+        }
         wake(at: mine.untilMs)
         effects.append(.claim(part.name, seat == nil ? mine : proposedIfStrict(mine, for: part)))
     }
 
     private mutating func retry(
         _ part: Execution.Part, _ claim: PartClaim, _ reason: String, afterMs: UInt64? = nil, isFinal: Bool = false,
-        isReported: Bool = false, into effects: inout [Effect]
+        isReported: Bool = false
     ) {
         let retry = execution.workflow.steps[part.step].retry
         let isOver = isFinal || claim.attempt >= retry.attempts
         var next = new(part, isOver ? .failed : .waiting)
-        (next.agent, next.attempt, next.lost, next.reason) = (
-            claim.agent, claim.attempt, claim.lost, fail(part.name, reason).reason
-        )
+        (next.agent, next.attempt, next.lost) = (claim.agent, claim.attempt, claim.lost)
+        next.reason = fail(part.name, reason).reason
         if isReported { next.acts += 1 } else { next.isProvisional = true }
         if !isOver { next.untilMs = cluster.nowMs + (afterMs ?? retry.delayMs(after: claim.attempt)) }
         wake(at: next.untilMs)
         effects.append(.claim(part.name, next))
     }
 
-    private func settle(
-        _ part: Execution.Part, _ outcome: PartOutcome, acts: Int? = nil, into effects: inout [Effect]
-    ) {
+    private func settlement(of part: Execution.Part, _ outcome: PartOutcome, acts: Int? = nil) -> Effect {
         let token = execution.claim(part.name)?.token ?? new(part, .running).token
         let acts = acts ?? execution.acts(part.name)
-        var result = PartResult(token: token, agent: "", value: nil)
-        result.basis = execution.resultBasis(part.name)
+        var result = PartResult(token: token, basis: execution.resultBasis(part.name))
         switch outcome {
         case .value(let value): result.value = value
         case .timeout(let value): (result.value, result.isTimeout) = (value, true)
@@ -322,9 +302,9 @@ struct ExecutionDecider: Sendable {
         case .child(let end, _, let ending):
             var failed = fail(part.name, end.error ?? end.status.rawValue)
             (failed.childEnding, failed.acts, failed.isProvisional) = (ending, acts, true)
-            return effects.append(.claim(part.name, failed))
-        case .failure(let reason): return effects.append(.claim(part.name, fail(part.name, reason)))
+            return .claim(part.name, failed)
+        case .failure(let reason): return .claim(part.name, fail(part.name, reason))
         }
-        effects.append(.result(part.name, result))
+        return .result(part.name, result)
     }
 }

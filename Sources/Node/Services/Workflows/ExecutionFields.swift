@@ -34,27 +34,30 @@ extension HybridTimestamp {
 ///
 /// A part is a step, `step.3` for the fourth element of its list, or `undo.step`. Claims, results, notes and endings count
 /// only while their `Basis` holds.
-enum ExecutionField {
+enum ExecutionField: String {
+    case claim, result, note, usage, wish, orphan, end
+
     static let terms = "terms"
-    static let claim = "claim/"
-    static let result = "result/"
-    static let note = "note/"
-    static let usage = "usage/"
-    static let wish = "wish/"
-    static let orphan = "orphan/"
-    static let end = "end/"
 
     /// The name of the field that this node writes now.
-    static func own(_ prefix: String, _ part: String? = nil, _ tx: borrowing Transaction) -> String {
-        "\(prefix)\(prefix == claim ? tx.cluster.me : tx.cluster.myLog)" + (part.map { "/\($0)" } ?? "")
+    func own(_ part: String?, _ tx: borrowing Transaction) -> String {
+        "\(rawValue)/\(self == .claim ? tx.cluster.me : tx.cluster.myLog)" + (part.map { "/\($0)" } ?? "")
     }
 
-    /// Takes `<prefix><writer>[/<part>]` apart.
-    static func split(_ name: String, _ prefix: String) -> (writer: ReplicaID, part: String)? {
-        guard name.utf8.starts(with: prefix.utf8) else { return nil }
-        let rest = name.dropping(bytes: prefix.utf8.count)
-        guard let writer = ReplicaID(text: String(rest.prefix(16))) else { return nil }
-        return (writer, rest.utf8.count > 17 ? rest.dropping(bytes: 17) : "")
+    /// Writes this node's field of an execution.
+    @discardableResult
+    func put(_ value: [UInt8], part: String? = nil, of id: Name, _ tx: inout Transaction) throws(NodeError)
+        -> HybridTimestamp
+    {
+        try tx.put(DocumentKind.execution.name(id), [.set(field: own(part, tx), value: value)])
+    }
+
+    /// Parses `<kind>/<writer>[/<part>]`.
+    static func split(_ name: String) -> (kind: Self, writer: ReplicaID, part: String)? {
+        let kind = Name(bytes: name.utf8.prefix { $0 != UInt8(ascii: "/") }).text
+        let rest = name.dropping(bytes: kind.utf8.count + 1)
+        guard let kind = Self(rawValue: kind), let writer = ReplicaID(text: String(rest.prefix(16))) else { return nil }
+        return (kind, writer, rest.dropping(bytes: 17))
     }
 }
 
@@ -77,7 +80,6 @@ extension JSONField {
 /// The request with which an execution began.
 struct ExecutionTerms: Equatable, JSONRecord {
     var workflow: Name = ""
-    /// The version of the definition.
     var version = ""
     var input = JSONValue.null
     var by: Name = ""
@@ -100,6 +102,9 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// The most executions that it and its descendants may start. A parent divides its allowance evenly among its
     /// children, so the size of a tree is limited without any node having to count it.
     var descendants = Workflows.maximumDescendants
+
+    /// The caller who defined its own workflow.
+    var definer: Author { definers.last ?? author }
 
     /// The author is the only definer unless others are stored.
     private var storedAuthor: Author {
@@ -213,9 +218,8 @@ struct PartResult: Equatable, JSONRecord {
     /// For a child's output: its `Execution.ending`, and the `PartClaim.acts` of the part. Further acts make it void.
     var childEnding: Basis?
     var acts = 0
-    /// When it was written.
     var stamp = HybridTimestamp.none
-    /// The wall time of `stamp`.
+    /// The wall time of `stamp`, at which it was written.
     var atMs: UInt64 = 0
 
     static let fields: [JSONField<Self>] = [

@@ -111,26 +111,20 @@ struct Expression: Equatable, Sendable {
     }
 
     private static func compare(_ comparison: Comparison, _ left: JSONValue, _ right: JSONValue) -> Bool {
-        switch comparison {
-        case .equal: return left.means(right)
-        case .unequal: return !left.means(right)
-        case .within: return right.elements?.contains { $0.means(left) } ?? false
-        case .less, .atMost, .more, .atLeast: break
-        }
-        let order: Int
-        if let a = left.double, let b = right.double {
-            order = a < b ? -1 : a > b ? 1 : 0
-        } else if let a = left.string, let b = right.string {
-            order = a.utf8.elementsEqual(b.utf8) ? 0 : a.utf8.lexicographicallyPrecedes(b.utf8) ? -1 : 1
-        } else {
-            // What cannot be compared is neither more nor less.
-            return false
+        // Values that cannot be compared are neither more nor less.
+        func isLess(_ a: JSONValue, _ b: JSONValue) -> Bool? {
+            if let a = a.double, let b = b.double { return a < b }
+            guard let a = a.string, let b = b.string else { return nil }
+            return Name(a) < Name(b)
         }
         return switch comparison {
-        case .less: order < 0
-        case .atMost: order <= 0
-        case .more: order > 0
-        default: order >= 0
+        case .equal: left.means(right)
+        case .unequal: !left.means(right)
+        case .within: right.elements?.contains { $0.means(left) } ?? false
+        case .less: isLess(left, right) == true
+        case .more: isLess(right, left) == true
+        case .atMost: isLess(right, left) == false
+        case .atLeast: isLess(left, right) == false
         }
     }
 
@@ -166,15 +160,9 @@ struct Expression: Equatable, Sendable {
             let symbol = symbol.utf8
             guard at < text.count, text[at] == symbol.first, text[at...].starts(with: symbol) else { return false }
             // `in` is a word, and `input` another.
-            if text[at] >= 0x61, at + symbol.count < text.count, Self.isLetter(text[at + symbol.count]) {
-                return false
-            }
+            if text[at] >= 0x61, at + symbol.count < text.count, text[at + symbol.count].isInName { return false }
             at += symbol.count
             return true
-        }
-
-        private static func isLetter(_ byte: UInt8) -> Bool {
-            (0x61...0x7a).contains(byte | 0x20) || byte == UInt8(ascii: "_") || (0x30...0x39).contains(byte)
         }
 
         private mutating func any() throws(Problem) -> Node {
@@ -184,6 +172,12 @@ struct Expression: Equatable, Sendable {
             var nodes = [try all()]
             while take("||") { nodes.append(try all()) }
             return nodes.count == 1 ? nodes[0] : .any(nodes)
+        }
+
+        private mutating func enclosed(until end: String) throws(Problem) -> Node {
+            let node = try any()
+            guard take(end) else { throw problem("expected \(end)") }
+            return node
         }
 
         private mutating func all() throws(Problem) -> Node {
@@ -202,11 +196,10 @@ struct Expression: Equatable, Sendable {
         }
 
         private mutating func unary() throws(Problem) -> Node {
-            var isNegated = false
-            var isNot = false
-            while take("!") { (isNot, isNegated) = (true, !isNegated) }
+            var negations = 0
+            while take("!") { negations += 1 }
             let node = try postfix()
-            return !isNot ? node : isNegated ? .not(node) : .not(.not(node))
+            return negations == 0 ? node : negations % 2 == 1 ? .not(node) : .not(.not(node))
         }
 
         private mutating func postfix() throws(Problem) -> Node {
@@ -219,8 +212,7 @@ struct Expression: Equatable, Sendable {
                 if take(".") {
                     node = .member(node, try word())
                 } else if take("[") {
-                    node = .element(node, try any())
-                    guard take("]") else { throw problem("expected ]") }
+                    node = .element(node, try enclosed(until: "]"))
                 } else {
                     return node
                 }
@@ -230,17 +222,13 @@ struct Expression: Equatable, Sendable {
         private mutating func word() throws(Problem) -> String {
             skipSpace()
             let start = at
-            while at < text.count, Self.isLetter(text[at]) { at += 1 }
-            guard at > start, !(0x30...0x39).contains(text[start]) else { throw problem("expected a name") }
+            while at < text.count, text[at].isInName { at += 1 }
+            guard at > start, !text[start].isDigit else { throw problem("expected a name") }
             return String(decoding: text[start..<at], as: UTF8.self)
         }
 
         private mutating func primary() throws(Problem) -> Node {
-            if take("(") {
-                let node = try any()
-                guard take(")") else { throw problem("expected )") }
-                return node
-            }
+            if take("(") { return try enclosed(until: ")") }
             if take("[") {
                 var nodes: [Node] = []
                 while !take("]") {
@@ -254,15 +242,14 @@ struct Expression: Equatable, Sendable {
             if text[at] == UInt8(ascii: "'") || text[at] == UInt8(ascii: "\"") {
                 return .literal(.string(try quoted()))
             }
-            if text[at] == UInt8(ascii: "-") || (0x30...0x39).contains(text[at]) { return .literal(try number()) }
+            if text[at] == UInt8(ascii: "-") || text[at].isDigit { return .literal(try number()) }
             let name = try word()
             switch name {
             case "true": return .literal(.bool(true))
             case "false": return .literal(.bool(false))
             case "null": return .literal(.null)
             case "size" where take("("), "has" where take("("):
-                let node = try any()
-                guard take(")") else { throw problem("expected )") }
+                let node = try enclosed(until: ")")
                 return name == "size" ? .size(node) : .has(node)
             default:
                 names.insert(name)
@@ -297,6 +284,12 @@ struct Expression: Equatable, Sendable {
             return String(decoding: found, as: UTF8.self)
         }
     }
+}
+
+extension UInt8 {
+    var isDigit: Bool { (0x30...0x39).contains(self) }
+    /// Whether it is an ASCII letter, a digit or `_`.
+    var isInName: Bool { (0x61...0x7a).contains(self | 0x20) || isDigit || self == UInt8(ascii: "_") }
 }
 
 extension JSONValue {

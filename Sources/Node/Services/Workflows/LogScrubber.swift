@@ -14,12 +14,9 @@ enum LogScrubber {
         "credential", "private_key",
     ]
 
-    /// Whether the value of a member or an assignment with this name is a secret.
+    /// Whether the value of a field or an assignment with this name is a secret. A count of `tokens` is none.
     static func isSecret(name: String) -> Bool {
-        let name = name.lowercased()
-        // Counts of tokens are none.
-        guard !name.hasSuffix("tokens") else { return false }
-        return names.contains { name.hasSuffix($0) }
+        names.contains(where: name.lowercased().hasSuffix)
     }
 
     static func clean(_ value: JSONValue) -> JSONValue {
@@ -40,15 +37,6 @@ enum LogScrubber {
         var word: [UInt8] = []
         // The word before names a secret, and only signs or another such word stood between.
         var isExpected = false
-        func isPart(_ byte: UInt8) -> Bool {
-            switch byte {
-            case UInt8(ascii: "0")...UInt8(ascii: "9"), UInt8(ascii: "a")...UInt8(ascii: "z"),
-                UInt8(ascii: "A")...UInt8(ascii: "Z"):
-                true
-            case 0x80...: true
-            default: "_-.@+/~".utf8.contains(byte)
-            }
-        }
         func finish() {
             guard !word.isEmpty else { return }
             let text = String(decoding: word, as: UTF8.self)
@@ -58,7 +46,7 @@ enum LogScrubber {
             word = []
         }
         for byte in text.utf8 {
-            if isPart(byte) {
+            if byte.isInName || byte >= 0x80 || "-.@+/~".utf8.contains(byte) {
                 word.append(byte)
                 continue
             }

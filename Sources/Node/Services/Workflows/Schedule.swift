@@ -10,7 +10,6 @@ extension DocumentKind {
     static let schedule = DocumentKind(rawValue: "schedule")
 }
 
-/// When a workflow is run by itself.
 struct Schedule: JSONRecord {
     /// What happens if the execution before has not ended.
     enum Overlap: String, CaseIterable, Sendable { case skip, allow }

@@ -1,22 +1,16 @@
 import JSON
 
-/// One step of a workflow.
 struct Step: Sendable {
-    /// Who or what does it.
     enum Work: Sendable {
         /// An agent by its name, which may follow from earlier steps.
         case agent(Template)
-        /// Any agent that has this capability.
         case capability(Name)
         /// An agent that takes events of this type from the topic `action-requests`: by its name, or any.
         case request(type: String, agent: Template?)
-        /// Another workflow, by its name.
         case workflow(Name)
         /// Somebody is asked. Only these may answer, if any are named.
         case approval(question: Template, by: [Name], withinMs: UInt64?, otherwise: Bool)
-        /// Time has to pass.
         case pause(ms: UInt64)
-        /// An event has to come on a topic.
         case event(topic: Template, correlation: Template?, withinMs: UInt64?)
 
         /// The agent or the topic that it names.
@@ -31,7 +25,6 @@ struct Step: Sendable {
 
     /// What follows when all attempts have failed.
     enum OnFailure: Equatable, Sendable {
-        /// The execution fails.
         case fail
         /// The steps behind it are done all the same.
         case goOn
@@ -66,12 +59,7 @@ struct Step: Sendable {
     let needs: [String]
 
     /// The agent that does it, if that is known before.
-    var agentName: Name? {
-        switch work {
-        case .agent(.constant(.string(let name))), .request(_, .constant(.string(let name))): Name(name)
-        default: nil
-        }
-    }
+    var agentName: Name? { if case .event = work { nil } else { work.target?.constant.map { Name($0) } } }
 
     var isApproval: Bool { if case .approval = work { true } else { false } }
 
@@ -83,9 +71,9 @@ struct Step: Sendable {
         let given = try StepDefinition(json: value)
         id = given.id
         // Expressions use it.
-        guard id.utf8.allSatisfy({ (0x61...0x7a).contains($0 | 0x20) || (0x30...0x39).contains($0) || $0 == 0x5f }),
-            !(0x30...0x39).contains(id.utf8.first ?? 0)
-        else { throw .invalid(field: "id", "expected letters, digits and _, as in write_report") }
+        guard id.utf8.allSatisfy(\.isInName), id.utf8.first?.isDigit != true else {
+            throw .invalid(field: "id", "expected letters, digits and _, as in write_report")
+        }
         work = try given.action.work()
         input = try Template(given.action.input ?? "{{input}}")
         func expression(_ text: String?, _ field: String) throws(NodeError) -> Expression? {
@@ -106,13 +94,9 @@ struct Step: Sendable {
 
     /// The names that its expressions use.
     var names: Set<String> {
-        var names = input.names.union(when?.names ?? []).union(forEach?.names ?? [])
-        switch work {
-        case .agent(let template), .request(_, let template?): names.formUnion(template.names)
-        case .approval(let question, _, _, _): names.formUnion(question.names)
-        case .event(let topic, let correlation, _): names.formUnion(topic.names.union(correlation?.names ?? []))
-        case .capability, .workflow, .pause, .request: break
-        }
-        return names
+        var templates = [input, work.target]
+        if case .approval(let question, _, _, _) = work { templates.append(question) }
+        if case .event(_, let correlation, _) = work { templates.append(correlation) }
+        return templates.reduce((when?.names ?? []).union(forEach?.names ?? [])) { $0.union($1?.names ?? []) }
     }
 }

@@ -25,7 +25,6 @@ enum Remark: Sendable {
     case log(LogLine)
 }
 
-/// The fields of one kind of report.
 protocol ReportBody: JSONRecord {
     /// The last segment of its path, and its type on `/ws`.
     static var verb: StaticString { get }

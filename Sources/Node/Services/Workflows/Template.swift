@@ -18,14 +18,9 @@ indirect enum Template: Sendable {
         switch value {
         case .null, .bool, .number: self = .constant(value)
         case .string(let text): self = try Self.read(text)
-        case .array(let elements):
-            var parts: [Template] = []
-            for element in elements { parts.append(try Template(element)) }
-            self = .array(parts)
-        case .object(let members):
-            var parts: [(key: String, value: Template)] = []
-            for (key, value) in members { parts.append((key, try Template(value))) }
-            self = .object(parts)
+        case .array(let elements): self = .array(try elements.map(Template.init))
+        case .object(let fields):
+            self = .object(try fields.map { (field) throws(NodeError) in (field.key, try Template(field.value)) })
         }
     }
 
@@ -57,8 +52,6 @@ indirect enum Template: Sendable {
     /// The text, if the template is one without expressions.
     var constant: String? { if case .constant(.string(let text)) = self { text } else { nil } }
 
-    /// The value that it stands for.
-    ///
     /// - Throws: 422 if the value would have more than `limit` bytes, or if the scope's budget is exhausted. Both are
     ///   found before the memory is used.
     func render(in scope: Scope, limit: Int = Budget.maximumBytes) throws(NodeError) -> JSONValue {
@@ -75,22 +68,19 @@ indirect enum Template: Sendable {
         case .constant(let value): return value
         case .value(let expression): return try expression.value(in: scope)
         case .text(let pieces):
-            var values: [JSONValue] = []
-            for piece in pieces {
+            let values = try pieces.map { (piece) throws(NodeError) -> JSONValue in
                 switch piece {
-                case .plain(let text): values.append(.string(text))
-                case .value(let expression): values.append(try expression.value(in: scope))
+                case .plain(let text): .string(text)
+                case .value(let expression): try expression.value(in: scope)
                 }
             }
-            left -=
-                try scope.budget.measure(.array(values), limit: max(0, left) + 2 * values.count + 2) - 2 * values.count
-                - 2
+            let punctuation = 2 * values.count + 2
+            left -= try scope.budget.measure(.array(values), limit: max(0, left) + punctuation) - punctuation
             let text = values.map(\.plain).joined()
             return .string(CombiningMarks.streamSafe(text) ?? text)
         case .array(let elements):
-            var values: [JSONValue] = []
-            for element in elements { values.append(try element.render(scope, textBytes: &left)) }
-            return .array(values)
+            return .array(
+                try elements.map { (element) throws(NodeError) in try element.render(scope, textBytes: &left) })
         case .object(let fields):
             var values: [(key: String, value: JSONValue)] = []
             for (key, field) in fields { values.append((key, try field.render(scope, textBytes: &left))) }

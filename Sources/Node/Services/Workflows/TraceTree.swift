@@ -4,36 +4,25 @@ import Spending
 
 /// One event of a trace, or a part of an execution.
 struct TracedEvent: Sendable {
-    let id: String
-    let type: String
+    /// An `event`, a `workflow`, an `agent` or a model call (`llm`).
+    var kind = "event"
+    let id: String, type: String
     /// The scope or topic.
-    let address: String
+    var address = ""
     let agent: String
     let atMs: UInt64
+    /// Nil while a part runs, and for an event, which ends with its last descendant.
+    var endMs: UInt64?
     /// The ids of the events that led to it.
     let parents: [String]
-    let payload: JSONValue
-    /// What it is: an `event`, a `workflow`, an `agent` or a question to a model (`llm`).
-    var kind = "event"
-    /// When it was over; nil if what it led to says so.
-    var endMs: UInt64?
-    var isOpen = false
-    var output = JSONValue.null
+    var payload = JSONValue.null, output = JSONValue.null
     var error: String?
-    /// What the question to a model took.
     var usage: Usage?
 
-    /// A part of an execution.
-    init(
-        _ kind: String, _ id: String, _ name: String, agent: Name, from atMs: UInt64, to endMs: UInt64?,
-        below parent: String?,
-        input: JSONValue = .null, output: JSONValue = .null, error: String? = nil, usage: Usage? = nil
-    ) {
-        (self.kind, self.id, type, self.agent, self.atMs) = (kind, id, name, agent.text, atMs)
-        (address, parents, payload) = ("", parent.map { [$0] } ?? [], input)
-        (self.endMs, isOpen, self.output, self.error, self.usage) = (endMs, endMs == nil, output, error, usage)
-    }
+    var isOpen: Bool { kind != "event" && endMs == nil }
+}
 
+extension TracedEvent {
     /// Reads a SEMP or bus event as it is stored.
     init?(_ event: JSONValue, atMs: UInt64) {
         guard let id = event["id"]?.string, let type = event["type"]?.string,
@@ -49,13 +38,11 @@ struct TracedEvent: Sendable {
 
 /// The events of a trace, each below the event that led to it.
 package struct TraceTree: JSONView {
-    /// The most events of a trace that are shown.
     static let maximumEvents = 1_000
     /// Deeper ones stand beside their parents: each level takes two of JSON, of which many programs read no more than 128.
     private static let maximumDepth = 60
 
     private let id: String
-    /// The execution that the trace is about, if any.
     private let execution: Name?
     /// In the order of their stamps, so that parents come first.
     private let events: [TracedEvent]
@@ -145,7 +132,7 @@ package struct TraceTree: JSONView {
         return agents.map { agent in
             let spans = events.indices.filter { events[$0].agent == agent }.map(span)
             return [
-                "resource": ["attributes": [Self.attribute("service.name", agent)]],
+                "resource": ["attributes": [attribute("service.name", agent)]],
                 "scopeSpans": [["scope": ["name": "hypha"], "spans": .array(spans)]],
             ]
         }
@@ -153,47 +140,35 @@ package struct TraceTree: JSONView {
 
     private func span(_ index: Int) -> JSONValue {
         let event = events[index]
-        return .object([
-            ("traceId", .string(Self.digits(id, 32))), ("spanId", .string(Self.digits(event.id, 16))),
-            ("parentSpanId", .string(parents[index].map { Self.digits(events[$0].id, 16) } ?? "")),
-            ("name", .string(event.type)), ("kind", .number(1)),
-            ("startTimeUnixNano", .string("\(event.atMs * 1_000_000)")),
-            ("endTimeUnixNano", .string("\(endsMs[index] * 1_000_000)")),
-            ("attributes", .array(attributes(of: event))),
-        ])
+        return [
+            "traceId": .string(Self.digits(id, 32)), "spanId": .string(Self.digits(event.id, 16)),
+            "parentSpanId": .string(parents[index].map { Self.digits(events[$0].id, 16) } ?? ""),
+            "name": .string(event.type), "kind": .number(1), "startTimeUnixNano": .string("\(event.atMs * 1_000_000)"),
+            "endTimeUnixNano": .string("\(endsMs[index] * 1_000_000)"), "attributes": .array(attributes(of: event)),
+        ]
     }
 
     /// With the names of OpenTelemetry's conventions for generative AI.
     private func attributes(of event: TracedEvent) -> [JSONValue] {
         var found = [
-            Self.attribute("hypha.event.id", event.id), Self.attribute("hypha.address", event.address),
-            Self.attribute("hypha.payload", event.payload.plain),
+            attribute("hypha.event.id", event.id), attribute("hypha.address", event.address),
+            attribute("hypha.payload", event.payload.plain),
         ]
-        switch event.kind {
-        case "agent":
+        if event.kind == "agent" {
+            found += [attribute("gen_ai.operation.name", "invoke_agent"), attribute("gen_ai.agent.name", event.agent)]
+        } else if let usage = event.usage {
             found += [
-                Self.attribute("gen_ai.operation.name", "invoke_agent"),
-                Self.attribute("gen_ai.agent.name", event.agent),
+                attribute("gen_ai.operation.name", "chat"), attribute("gen_ai.request.model", usage.model.text),
+                attribute("gen_ai.usage.input_tokens", "\(usage.promptTokens)", as: "intValue"),
+                attribute("gen_ai.usage.output_tokens", "\(usage.completionTokens)", as: "intValue"),
             ]
-        case "llm":
-            found += [
-                Self.attribute("gen_ai.operation.name", "chat"),
-                Self.attribute("gen_ai.request.model", event.usage?.model.text ?? ""),
-                Self.attribute("gen_ai.usage.input_tokens", event.usage?.promptTokens ?? 0),
-                Self.attribute("gen_ai.usage.output_tokens", event.usage?.completionTokens ?? 0),
-            ]
-        default: break
         }
-        if let error = event.error { found.append(Self.attribute("error.type", error)) }
+        if let error = event.error { found.append(attribute("error.type", error)) }
         return found
     }
 
-    private static func attribute(_ key: String, _ value: Int) -> JSONValue {
-        .object([("key", .string(key)), ("value", .object([("intValue", .string("\(value)"))]))])
-    }
-
-    private static func attribute(_ key: String, _ value: String) -> JSONValue {
-        .object([("key", .string(key)), ("value", .object([("stringValue", .string(value))]))])
+    private func attribute(_ key: String, _ value: String, as type: String = "stringValue") -> JSONValue {
+        ["key": .string(key), "value": [type: .string(value)]]
     }
 
     /// An id of so many hexadecimal digits: the text's own if it has as many, as W3C trace ids and UUIDs do, else a hash.

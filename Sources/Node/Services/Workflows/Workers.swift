@@ -37,7 +37,6 @@ struct Workers: Sendable {
             return restrictions.allSatisfy { $0.allows(.write, .agent, agent.canonical.span.bytes) }
         }
 
-        /// For messages.
         var text: String {
             let names = agents.map { "\"\($0.shown)\"" }.joined(separator: " or ")
             let abilities = skills.map { "\"\($0.shown)\"" }.joined(separator: " and ")
@@ -62,9 +61,7 @@ struct Workers: Sendable {
     private var isStale = true
 
     var count: Int { workers.count }
-    /// The names of those that take work.
     var agents: some Collection<Name> { byAgent.keys }
-    /// Whether an agent has something to do.
     func isBusy(_ agent: Name) -> Bool { byAgent[agent]?.contains { workers[$0]?.parts.isEmpty == false } ?? false }
     var waitingCount: Int { wanted.count }
 
@@ -149,8 +146,7 @@ struct Workers: Sendable {
         let me = tx.cluster.me
         let agents = need.agents.isEmpty ? byAgent.keys.sorted() : need.agents
         tx.meter.charge(steps: 4 * agents.count)
-        var seats: [ConsumerID] = []
-        for agent in agents where byAgent[agent] != nil && need.fits(agent, tx) { seats += byAgent[agent] ?? [] }
+        let seats = agents.filter { byAgent[$0] != nil && need.fits($0, tx) }.flatMap { byAgent[$0] ?? [] }
         func room(_ seat: ConsumerID) -> Int { (workers[seat]?.room ?? 0) - (given[seat] ?? 0) }
         let free = seats.filter { room($0) > 0 }
         func rank(_ seat: ConsumerID) -> (Int, Int) { (seat.node == me ? 1 : 0, room(seat)) }
@@ -166,7 +162,6 @@ struct Workers: Sendable {
         }
     }
 
-    /// Lets an execution wait for an agent.
     mutating func wait(_ key: Name, for need: Need) {
         wanted[key, default: []].insert(need)
         guard queued[need, default: []].insert(key).inserted else { return }
@@ -183,9 +178,9 @@ struct Workers: Sendable {
     private mutating func take(for seat: ConsumerID, _ tx: borrowing Transaction) -> [Name] {
         guard let worker = workers[seat], worker.room > 0 else { return [] }
         let needs = queues.keys.filter { $0.fits(worker.agent, tx) }
+            .map { (order: $0.text + "\($0.restrictions.map(\.all))", need: $0) }
         var found: [Name] = []
-        for need in needs.map({ ($0.text + "\($0.restrictions.map(\.all))", $0) }).sorted(by: { $0.0 < $1.0 }).map(\.1)
-        {
+        for (_, need) in needs.sorted(by: { $0.order < $1.order }) {
             var (count, seen) = (0, 0)
             for key in queues[need] ?? [] where count < worker.room {
                 seen += 1

@@ -45,13 +45,8 @@ struct Workflow: Sendable {
                 "steps: the expressions have \(expressionBytes) bytes together, and may have "
                     + "\(Self.maximumExpressionBytes); split the workflow")
         }
-        var steps: [Step] = []
-        for (number, value) in list.enumerated() {
-            do throws(NodeError) {
-                steps.append(try Step(value))
-            } catch {
-                throw error.located(at: "steps[\(number)]")
-            }
+        var steps = try list.indices.map { (at) throws(NodeError) in
+            do throws(NodeError) { return try Step(list[at]) } catch { throw error.located(at: "steps[\(at)]") }
         }
         var numbers: [String: Int] = [:]
         for (number, step) in steps.enumerated() {

@@ -63,12 +63,11 @@ extension Workflows {
         static let fields: [JSONField<Self>] = [.field("max", \.most, .integer(0...Presence.maximumLimit))]
     }
 
-    package static let commands: [Command<Self>] =
-        [
-            Command("work", reply: .acknowledgement("working"), needs: working) {
-                (service: inout Self, capacity: Capacity, tx) in try service.work(atMost: capacity.most, &tx)
-            }
-        ] + reportCommands
+    package static let commands = [workCommand] + reportCommands
+
+    private static let workCommand = Command<Self>("work", reply: .acknowledgement("working"), needs: working) {
+        (service: inout Self, capacity: Capacity, tx) in try service.work(atMost: capacity.most, &tx)
+    }
 
     /// The session of a command, and its agent.
     static func worker(_ tx: borrowing Transaction) throws(NodeError) -> (session: SessionID, agent: Name) {
@@ -139,18 +138,16 @@ extension Workflows {
         var current: Set<Name> = []
         let slice = tx.meter.slice()
         for part in execution.open {
-            // Another node may have lost sight of an agent that is still connected here.
-            if let claim = execution.claim(part.name), claim.state == .running, claim.isProvisional,
-                execution.claims[part.name]?.contains(where: {
-                    $0.seat?.node == tx.cluster.me && $0.acts == claim.acts
-                }) == true
-            {
-                current.insert("\(execution.id):\(part.name)")
-            }
-            guard let claim = execution.claim(part.name), claim.state == .running, let seat = claim.seat,
-                seat.node == tx.cluster.me
-            else { continue }
+            guard let claim = execution.claim(part.name), claim.state == .running else { continue }
             let task: Name = "\(execution.id):\(part.name)"
+            // Another node may have lost sight of an agent that is still connected here.
+            func isHeldHere(_ other: PartClaim) -> Bool {
+                other.seat?.node == tx.cluster.me && other.acts == claim.acts
+            }
+            if claim.isProvisional, execution.claims[part.name, default: []].contains(where: isHeldHere) {
+                current.insert(task)
+            }
+            guard let seat = claim.seat, seat.node == tx.cluster.me else { continue }
             current.insert(task)
             // The claim stays until the coordinator has seen the failure.
             guard execution.failure(part.name) == nil else { continue }
@@ -163,8 +160,7 @@ extension Workflows {
                 continue
             }
             let isWanted = hand(task, claim.token, to: claim.agent, at: seat.session, &tx) {
-                tx in
-                Self.task(task, part, claim, execution, tx)
+                Self.task(task, part, claim, execution, $0)
             }
             if !isWanted { release(part.name, claim, execution, &tx) }
         }
@@ -209,29 +205,21 @@ extension Workflows {
         return true
     }
 
-    /// An agent here has a task no more.
     mutating func withdraw(
         _ task: Name, from session: SessionID, isDone: Bool, _ tx: inout Transaction
     ) {
         sent[session]?[task] = nil
         if sent[session]?.isEmpty ?? false, Workers.isPoll(session) { sent[session] = nil }
         guard !isDone, tx.clients.sessions[session] != nil else { return }
-        tx.clients.send("cancel", to: session, ref: nil) { out in
-            out.append(key: "task")
-            out.append(json: task.text)
-        }
+        tx.clients.send("cancel", to: session) { $0.append(member: "task", canonical: task.canonical) }
     }
 
-    /// Nobody waits here any more for what an agent was given.
-    private func release(
-        _ part: String, _ claim: PartClaim, _ execution: Execution, _ tx: inout Transaction
-    ) {
-        var result = PartResult(token: claim.token, agent: claim.agent, value: nil)
-        (result.reason, result.isLost) = ("\(claim.agent.shown) did not wait any longer", true)
-        result.basis = execution.resultBasis(part)
-        let change = DocumentMap.Change.set(
-            field: ExecutionField.own(ExecutionField.result, part, tx), value: result.stored)
-        _ = try? tx.put(DocumentKind.execution.name(execution.id), [change])
+    /// Returns a part whose agent has stopped waiting here. That does not count as a failed attempt.
+    private func release(_ part: String, _ claim: PartClaim, _ execution: Execution, _ tx: inout Transaction) {
+        let result = PartResult(
+            token: claim.token, agent: claim.agent, reason: "\(claim.agent.shown) did not wait any longer",
+            isLost: true, basis: execution.resultBasis(part))
+        _ = try? ExecutionField.result.put(result.stored, part: part, of: execution.id, &tx)
     }
 
     private static func task(

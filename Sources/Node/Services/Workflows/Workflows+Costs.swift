@@ -30,7 +30,7 @@ extension Workflows {
     ]
 
     /// Counts a call once, however often the gateway reports it.
-    private mutating func count(_ report: CallReport, _ tx: inout Transaction) throws -> Response<Confirmation> {
+    private mutating func count(_ report: CallReport, _ tx: inout Transaction) throws -> Response<MessageView> {
         let (call, usage) = (report.call, report.call.usage == Usage() ? nil : report.call.usage)
         let fields: [(key: String, value: JSONValue)] = [
             ("topic", .string(Spending.topic)), ("type", "asked"),
@@ -42,7 +42,7 @@ extension Workflows {
         let status = try tx.acting(as: .node) {
             try $0.posting.post(BusDraft(event.span.bytes), event.span.bytes).status
         }
-        guard status == 201 else { return .ok(Confirmation(message: "It was counted before")) }
+        guard status == 201 else { return .ok(MessageView(message: "It was counted before")) }
         if let reservation = report.reservation {
             try tx.with(Spending.self) { try $0.settle(reservation, usage, &$1) }
         }
@@ -50,7 +50,7 @@ extension Workflows {
             let isFirst = try call.task.map { try record(usage, for: $0, &tx) }
             try Spending.count([usage], by: call.agent ?? "", isFirst: isFirst ?? false, &tx)
         }
-        return .created(Confirmation(message: "Counted"))
+        return .created(MessageView(message: "Counted"))
     }
 
     /// Records a model call with the part that `task` names, if there is one.
@@ -59,7 +59,7 @@ extension Workflows {
     private mutating func record(_ usage: Usage, for task: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
         guard let (id, part) = Self.part(task, tx) else { return false }
         let isFirst = try execution(id, for: tx.caller, tx).usages.isEmpty
-        let field = Stored(.execution, ExecutionField.own(ExecutionField.usage, part, tx), [Usage].jsonType)
+        let field = Stored(.execution, ExecutionField.usage.own(part, tx), [Usage].jsonType)
         let earlier = try field.value(of: id, tx) ?? []
         try tx.put(DocumentKind.execution.name(id), [field.set(earlier.suffix(Usage.maximumCalls - 1) + [usage])])
         return isFirst
@@ -106,7 +106,7 @@ extension Workflows {
     }
 }
 
-struct Confirmation: JSONView {
+struct MessageView: JSONView {
     let message: String
 
     static let fields: [JSONField<Self>] = [.computed("message", \.message, .text)]

@@ -21,7 +21,6 @@ extension Workflows {
         }
         let name = DocumentKind.execution.name(key)
         noteSeats(key, execution, tx)
-        let decides = tx.cluster.coordinator(of: name, preferred: execution.created.replica) == tx.cluster.me
         reviewChildren(of: execution, tx)
         let keptUntilMs = execution.end.flatMap {
             documents.keptUntilMs(key, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, tx)
@@ -31,7 +30,7 @@ extension Workflows {
         if tx.cluster.canDecide, let since = tx.cluster.partitionedSinceMs {
             for conflict in execution.conflicts(sinceMs: since) { tx.cluster.noteConflict(conflict) }
         }
-        if decides, tx.cluster.canDecide {
+        if Self.coordinates(name, tx), tx.cluster.canDecide {
             if execution.end != nil, keptUntilMs == nil {
                 _ = try? tx.cluster.forgetFinished(name)
                 return .unchanged
@@ -76,16 +75,15 @@ extension Workflows {
             }
             // The decider's own claims count, too. They may exceed the limit for results a little.
             try execution.checkRoom(for: [], added: -Execution.maximumWeight / 4)
-            var effects: [ExecutionDecider.Effect] = []
             var facts = facts(execution, mandate, tx)
             for part in execution.open where decider.cluster.majority.isHere {
                 guard let claim = execution.claim(part.name), claim.isProposal else { continue }
-                let field = "\(ExecutionField.claim)\(claim.node)/\(part.name)"
+                let field = "\(ExecutionField.claim.rawValue)/\(claim.node)/\(part.name)"
                 if tx.cluster.isStoredByMajority(field, of: .execution, execution.id) {
                     facts.stored.insert(part.name)
                 }
             }
-            decider.check(facts, into: &effects)
+            let effects = decider.check(facts)
             listen(key, execution)
             return try carryOut(effects, of: decider, key, mandate, &tx)
         } catch {
@@ -174,10 +172,8 @@ extension Workflows {
                 facts.outcomes[part.name] = event.map { .value($0) }
             case .request where claim.state == .running:
                 let asked = Self.correlation(execution, part, claim.attempt)
-                guard
-                    let data = events.first(on: Self.answerTopic, correlation: asked, from: part.target, tx)?[
-                        "data"]
-                else { continue }
+                let answer = events.first(on: Self.answerTopic, correlation: asked, from: part.target, tx)
+                guard let data = answer?["data"] else { continue }
                 let hasFailed = data["status"]?.string == "failed" || data["success"] == .bool(false)
                 facts.outcomes[part.name] =
                     hasFailed ? .failure(data["error"]?.plain ?? "failed") : .value(data["result"] ?? data)
@@ -214,10 +210,8 @@ extension Workflows {
     /// The id of the execution that does a part. Both sides of a partition start the same one if they have the same basis.
     static func child(for part: Execution.Part, _ execution: Execution) -> Name {
         let basis = execution.basis(part)
-        return child(execution.id, basis == .start ? part.name : "\(part.name)/\(basis.text)")
+        return id(of: "\(execution.id)/\(part.name)\(basis == .start ? "" : "/\(basis.text)")")
     }
-
-    static func child(_ execution: Name, _ part: String) -> Name { id(of: "\(execution)/\(part)") }
 
     /// Who can do a part. Where its agent is a model and a prompt, and no program takes work under that name, a gateway does it.
     func need(of part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Workers.Need {

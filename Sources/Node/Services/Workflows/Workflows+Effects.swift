@@ -57,9 +57,7 @@ extension Workflows {
             } catch {
                 guard error.status != 503, let part = effect.part else { throw error }
                 failed = part
-                decided.set(
-                    ExecutionField.own(ExecutionField.claim, part, tx),
-                    decider.fail(part, error.message).encoded())
+                decided.set(ExecutionField.claim.own(part, tx), decider.fail(part, error.message).encoded())
             }
         }
         guard !decided.changes.isEmpty else { return false }
@@ -79,13 +77,12 @@ extension Workflows {
     ) throws(NodeError) {
         let execution = decider.execution
         switch effect {
-        case .claim(let part, let claim):
-            decided.set(ExecutionField.own(ExecutionField.claim, part, tx), claim.encoded())
+        case .claim(let part, let claim): decided.set(ExecutionField.claim.own(part, tx), claim.encoded())
         case .result(let part, let result):
             let value = try Self.limited(result.stored, "the result")
             try execution.checkRoom(for: value, added: decided.weight)
             if value.count > 1_024 { try checkRoom(for: execution.terms.author, isNew: false, tx) }
-            decided.set(ExecutionField.own(ExecutionField.result, part, tx), value)
+            decided.set(ExecutionField.result.own(part, tx), value)
         case .offer(let part, let attempt, let lost):
             if execution.workflow.steps[part.step].isStrict, !decider.cluster.majority.isHere { return }
             var wanted = Self.need(of: part, execution)
@@ -105,7 +102,7 @@ extension Workflows {
             counters.given += 1
             if lost > 0 { counters.lost += 1 }
             let claim = decider.give(part, to: agent, at: seat, attempt: attempt, lost: lost)
-            decided.set(ExecutionField.own(ExecutionField.claim, part.name, tx), claim.encoded())
+            decided.set(ExecutionField.claim.own(part.name, tx), claim.encoded())
             decided.seats[part.name] = seat
             decided.given[seat, default: 0] += 1
         case .begin(let part, let workflow): try begin(child: workflow, for: part, execution, &tx)
@@ -118,7 +115,7 @@ extension Workflows {
         case .end(var end):
             if end.status == .completed { _ = try Self.limited(execution.output.encoded(), "the output") }
             end.atMs = decider.cluster.nowMs
-            decided.set(ExecutionField.own(ExecutionField.end, nil, tx), end.encoded())
+            decided.set(ExecutionField.end.own(nil, tx), end.encoded())
             decided.events.append(
                 ("ended", [("status", .string(end.status.rawValue)), ("error", .optional(end.error))]))
         }
@@ -162,8 +159,7 @@ extension Workflows {
         try begin(id, terms, &tx)
     }
 
-    /// Asks an agent by an event. Only an operator's events have the workflow's name
-    /// as their source.
+    /// Asks an agent by an event. Only an operator's events have the workflow's name as their source.
     private func request(
         _ part: Execution.Part, _ type: String, _ attempt: Int, _ execution: Execution, as author: Caller,
         _ tx: inout Transaction
@@ -176,14 +172,14 @@ extension Workflows {
         if let agent = part.target { more.append(("assigned_to", .name(agent))) }
         data = more.filter { member in !data.contains { $0.key == member.key } } + data
         let source = author.isOperator ? execution.terms.workflow : author.agent ?? Name(author.rights.subject)
-        let event = JSONValue.object([
-            ("topic", .name(Self.requestTopic)), ("type", .string(type)), ("source", .name(source)),
-            ("correlation_id", .name(asked)), ("response_event", .string("\(type).done")),
-            ("response_topic", .name(Self.answerTopic)),
-            ("tenant_id", .string(Self.defaultTenant)),
-            ("user_id", .name(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by)),
-            ("data", .object(data)),
-        ]).encoded()
-        try tx.acting(as: author) { _ = try $0.posting.post(event.span.bytes) }
+        let event: JSONValue = [
+            "topic": .name(Self.requestTopic), "type": .string(type), "source": .name(source),
+            "correlation_id": .name(asked), "response_event": .string("\(type).done"),
+            "response_topic": .name(Self.answerTopic), "tenant_id": .string(Self.defaultTenant),
+            "user_id": .name(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by),
+            "data": .object(data),
+        ]
+        let text = event.encoded()
+        try tx.acting(as: author) { _ = try $0.posting.post(text.span.bytes) }
     }
 }

@@ -40,14 +40,9 @@ extension Workflows {
         // An approval was given for the old execution, so the fork asks again.
         var visited: [Name: Bool] = [:]
         let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, tx) }
-        var results: [(part: String, result: PartResult)] = []
-        for part in old.results.keys.sorted() {
-            guard let known = old.part(part), !known.isUndo, !isNew[known.step], !asks[known.step],
-                let result = old.result(part)
-            else {
-                continue
-            }
-            results.append((part, result))
+        var results = old.results.keys.sorted().compactMap { part -> (part: String, result: PartResult)? in
+            guard let known = old.part(part), !known.isUndo, !isNew[known.step], !asks[known.step] else { return nil }
+            return old.result(part).map { (part, $0) }
         }
         for (name, value) in request.outputs {
             let step = name.text
@@ -55,9 +50,7 @@ extension Workflows {
                 throw .invalid(field: "outputs", "execution \(id.shown) has no step \(step.shown)")
             }
             guard !asks[at] else {
-                throw NodeError(
-                    .forbidden,
-                    "outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
+                throw .forbidden("outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
             }
             results.removeAll { $0.part == step }
             let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
@@ -73,10 +66,8 @@ extension Workflows {
         let fields = results.map { part, result in
             // The tokens were counted when they were used.
             var free = result
-            free.usage = []
-            (free.basis, free.childEnding) = (nil, nil)
-            return DocumentMap.Change.set(
-                field: ExecutionField.own(ExecutionField.result, part, tx), value: free.stored)
+            (free.usage, free.basis, free.childEnding) = ([], nil, nil)
+            return DocumentMap.Change.set(field: ExecutionField.result.own(part, tx), value: free.stored)
         }
         let stamp = try begin(new, terms, fields: fields, &tx)
         return .created(try view(of: new, for: tx.caller, tx), stamp: stamp)

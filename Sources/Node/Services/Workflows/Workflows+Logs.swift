@@ -17,7 +17,7 @@ extension Workflows {
                 201: "The line is logged.", 200: "It was logged before with this id.",
                 404: "There is no such execution.",
             ]
-        ) { (service: inout Self, new: NewLine, tx) -> Response<Confirmation> in
+        ) { (service: inout Self, new: NewLine, tx) -> Response<MessageView> in
             let agent = try tx.caller.agent(or: new.agent, "agent_id")
             let known = try new.execution.map { try service.execution($0, for: tx.caller, tx) }
             if let id = new.id, let position = tx.events.position(of: id) {
@@ -25,10 +25,10 @@ extension Workflows {
                 guard stored?["topic"]?.string?.hasPrefix(logTopic) == true,
                     stored?["data"]?["message"]?.string == LogScrubber.clean(new.line.message)
                 else { throw NodeError.conflict("another event has the id \(id.text); choose another id") }
-                return .ok(Confirmation(message: "It was logged before"))
+                return .ok(MessageView(message: "It was logged before"))
             }
             try service.log(new.line, known, id: new.id, by: agent, &tx)
-            return .created(Confirmation(message: "Logged"))
+            return .created(MessageView(message: "Logged"))
         }.idempotent(.byID),
     ]
 
@@ -118,7 +118,6 @@ package struct LoggedLine: JSONView {
     ]
 }
 
-/// A line of an agent's log.
 package struct LogLine: JSONRecord {
     package enum Level: String, CaseIterable, Sendable { case debug, info, warn, error }
 

@@ -23,10 +23,7 @@ extension Workflows {
     ) throws(NodeError) -> Bool {
         let isUnneeded = isUnneeded(key, execution, tx)
         guard isUnneeded != execution.isOrphan else { return false }
-        let field = ExecutionField.own(ExecutionField.orphan, nil, tx)
-        try tx.put(
-            DocumentKind.execution.name(execution.id),
-            [.set(field: field, value: JSONValue.bool(isUnneeded).encoded())])
+        try ExecutionField.orphan.put(JSONValue.bool(isUnneeded).encoded(), of: execution.id, &tx)
         return true
     }
 
@@ -56,11 +53,8 @@ extension Workflows {
         else { return false }
         var events = EventFinder(since: execution.created, mandate)
         for (part, untilMs) in execution.expiredWaits {
-            let topic = part.target ?? ""
-            guard let event = events.first(on: topic, correlation: part.correlation, untilMs: untilMs, tx) else {
-                continue
-            }
-            effects += decider.revise(part, to: .value(event))
+            let event = events.first(on: part.target ?? "", correlation: part.correlation, untilMs: untilMs, tx)
+            if let event { effects += decider.revise(part, to: .value(event)) }
         }
         return try carryOut(effects, of: decider, key, mandate, &tx)
     }

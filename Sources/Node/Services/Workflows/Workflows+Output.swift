@@ -32,7 +32,6 @@ struct TaskOutput: Sendable {
 }
 
 extension Workflows {
-    /// Publishes output, a question or a line of the log.
     mutating func say(
         _ remark: Remark, about task: Name, _ execution: Execution?, by agent: Name, _ tx: inout Transaction
     ) throws(NodeError) {
@@ -82,18 +81,15 @@ extension Workflows {
 
     /// Publishes what has been held back long enough.
     mutating func flushOutputs(_ tx: inout Transaction) {
-        for task in outputs.filter({ $0.value.due <= tx.now }).keys.sorted() {
-            let output = outputs[task]
+        for (task, output) in outputs.filter({ $0.value.due <= tx.now }).sorted(by: { $0.key < $1.key }) {
             flush(task, &tx)
-            if let output, !output.pieces.isEmpty { outputs[task] = output.next(after: tx.now) }
+            if !output.pieces.isEmpty { outputs[task] = output.next(after: tx.now) }
         }
     }
 
     /// Tells agents on `/ws` what others have said to them about their tasks.
     mutating func deliverInputs(_ tx: inout Transaction) {
-        let positions = inputs
-        inputs = []
-        for position in positions where tx.events.holds(position) {
+        for position in exchange(&inputs, with: []) where tx.events.holds(position) {
             // A worker may read all tasks.
             guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
             for (session, tasks) in sent.sorted(by: { $0.key < $1.key }) where tx.clients.sessions[session] != nil {
@@ -101,9 +97,8 @@ extension Workflows {
                     // Several ids map to one topic, and a posted task may have the id of a step.
                     let isStep = Self.part(task, tx) != nil
                     guard event["subject"]?.string.map({ Name($0) == task && !isStep }) ?? true else { continue }
-                    tx.clients.send("input", to: session, ref: nil) { out in
-                        out.append(key: "task")
-                        out.append(json: task.text)
+                    tx.clients.send("input", to: session) { out in
+                        out.append(member: "task", canonical: task.canonical)
                         out.append(key: "data")
                         out += event.encoded()
                     }

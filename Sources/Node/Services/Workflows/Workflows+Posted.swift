@@ -140,9 +140,7 @@ extension Workflows {
             if claim?.seat?.session == session, claim?.token == token || Workers.isPoll(session) { continue }
             withdraw(id, from: session, isDone: state?.status == .completed, &tx)
         }
-        guard let state, let claim, let seat = claim.seat, seat.node == tx.cluster.me else {
-            return
-        }
+        guard let state, let claim, let seat = claim.seat, seat.node == tx.cluster.me else { return }
         guard !claim.isProposal else { return holdPoll(seat.session, tx) }
         let isWanted = hand(id, claim.token, to: claim.agent, at: seat.session, &tx) { _ in
             let terms = state.terms

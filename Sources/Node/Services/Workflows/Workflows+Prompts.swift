@@ -56,7 +56,6 @@ extension Workflows {
             || workers.seat(of: agent) != nil
     }
 
-    /// Whether an agent is working on a step.
     package func isBusy(_ agent: Name) -> Bool { workers.isBusy(agent) }
 
     /// The URL of a model gateway, preferably one that is connected to this node.

@@ -110,13 +110,10 @@ extension Workflows {
         try tx.check([.write(.task, task), .read(.task, task)])
         let response = try tx.with(Tasks.self) { (tasks, tx) -> Response<Ended> in
             var question: JSONValue?
-            func attempt(_ tx: borrowing Transaction) throws -> Int {
+            func attempt(_ tx: borrowing Transaction) throws(NodeError) -> Int {
                 guard let claim = try tasks.state(of: task, tx).claimed, claim.agent == agent,
                     token ?? claim.token == claim.token
-                else {
-                    throw NodeError.conflict(
-                        "\(agent.shown) does not do task \(task.shown) now; its claim may have ended")
-                }
+                else { throw .conflict("\(agent.shown) does not do task \(task.shown) now; its claim may have ended") }
                 return claim.attempt
             }
             let current: Int
@@ -192,7 +189,7 @@ extension Workflows {
         if isCompletion, let claim = known.claim(part), claim.state == .failed {
             throw .conflict("\(task.shown) has failed (\(claim.reason ?? "no reason")), and takes no result any more")
         }
-        var result = PartResult(token: token, agent: agent, value: nil)
+        var result = PartResult(token: token, agent: agent)
         switch statement {
         case .complete(let value, let usage): (result.value, result.usage) = (value ?? .null, usage)
         case .fail(let failure):
@@ -201,7 +198,7 @@ extension Workflows {
         case .remark(let remark): return try say(remark, about: task, known, by: agent, &tx)
         case .checkpoint(let value):
             let note = PartNote(basis: known.resultBasis(part), value: value)
-            return try write(note.encoded(), ExecutionField.own(ExecutionField.note, part, tx), of: known, &tx)
+            return try write(note.encoded(), ExecutionField.note.own(part, tx), of: known, &tx)
         }
         flush(task, &tx)
         try put(result, part, known, &tx)
@@ -226,8 +223,7 @@ extension Workflows {
     ) throws(NodeError) {
         var result = result
         result.basis = execution.resultBasis(part)
-        try write(
-            result.stored, ExecutionField.own(ExecutionField.result, part, tx), of: execution, &tx)
+        try write(result.stored, ExecutionField.result.own(part, tx), of: execution, &tx)
         // What the gateway has counted, the agent need not say.
         if !result.usage.isEmpty, execution.usages[part] == nil {
             let isFirst =

@@ -69,9 +69,7 @@ extension Caller {
     }
 
     fileprivate func lacking(_ grant: String) -> NodeError {
-        NodeError(
-            .forbidden,
-            "its author \(rights.subject.shown) lacks the grant `\(grant)`; an operator can give it")
+        .forbidden("its author \(rights.subject.shown) lacks the grant `\(grant)`; an operator can give it")
     }
 }
 
@@ -84,7 +82,7 @@ extension Workflows {
     ) throws(NodeError) -> Mandate {
         var callers = [try check(terms.author, mayRun: terms.workflow, tx)]
         for definer in terms.definers where definer != terms.author {
-            callers.append(try authors.caller(definer, tx, nowMs: tx.nowMs))
+            callers.append(try authors.caller(definer, tx))
         }
         return Mandate(callers: callers)
     }
@@ -94,7 +92,7 @@ extension Workflows {
     mutating func check(
         _ author: Author, mayRun workflow: Name, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
-        let caller = try authors.caller(author, tx, nowMs: tx.nowMs)
+        let caller = try authors.caller(author, tx)
         try caller.require(.write, .task, workflow)
         return caller
     }
@@ -106,15 +104,12 @@ extension Workflows {
     ) throws(NodeError) {
         guard approvers.isEmpty else {
             guard !approvers.contains(agent) else { return }
-            throw NodeError(
-                .forbidden,
-                "\(approvers.map(\.shown).joined(separator: ", ")) may answer, and not \(agent.shown)")
+            throw .forbidden("\(approvers.map(\.shown).joined(separator: ", ")) may answer, and not \(agent.shown)")
         }
-        let definer = terms.definers.last ?? terms.author
+        let definer = terms.definer
         let isDefiner = definer.account == Name(caller.rights.account) && definer.subject == Name(caller.rights.subject)
         guard !caller.isOperator, !isDefiner else { return }
-        throw NodeError(
-            .forbidden,
+        throw .forbidden(
             "the step names no approver in `by`, so only \(definer.name.shown), who defined the workflow, or an "
                 + "operator may answer")
     }

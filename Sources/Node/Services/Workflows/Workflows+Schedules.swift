@@ -106,9 +106,8 @@ extension Workflows {
         guard var schedule = try plan.value(in: fields),
             let setMs = fields.first(where: { $0.name == plan.name })?.wallMs
         else { return nil }
-        (schedule.author, schedule.stopped) = (
-            try scheduler.value(in: fields) ?? Author(), try stopped.value(in: fields)
-        )
+        schedule.author = try scheduler.value(in: fields) ?? Author()
+        schedule.stopped = try stopped.value(in: fields)
         // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
         let latestMs = tx.nowMs + 60_000
         schedule.lastMs = try ran.entries(in: fields).map(\.value).filter { $0 <= latestMs }.reduce(setMs, max)
@@ -118,7 +117,7 @@ extension Workflows {
 
     /// The id follows from the name and the time, so two nodes that both begin one have begun the same.
     private static func execution(of schedule: Name, at ms: UInt64) -> Name {
-        child("schedule/\(schedule)", "\(ms)")
+        id(of: "schedule/\(schedule)/\(ms)")
     }
 
     /// The terms of a schedule's next execution, and its workflow.
@@ -137,25 +136,18 @@ extension Workflows {
     mutating func checkSchedule(_ name: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck
     {
         let document = DocumentKind.schedule.name(name)
-        guard let schedule = try Self.findSchedule(name, tx), let created = tx.documents.created(document),
-            schedule.stopped == nil
-        else { return .onChange }
-        var lastMs = schedule.lastMs
-        let decides =
-            tx.cluster.coordinator(of: document, preferred: created.replica) == tx.cluster.me
-            && tx.cluster.canDecide
-        if decides {
-            do throws(NodeError) { try check(schedule.author, mayRun: schedule.workflow, tx) } catch {
-                tx.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
-                _ = try? tx.put(
-                    document, [Self.stopped.set(error.message)])
-                return .onChange
-            }
+        guard let schedule = try Self.findSchedule(name, tx), schedule.stopped == nil else { return .onChange }
+        guard Self.coordinates(document, tx), tx.cluster.canDecide else { return NextCheck(atMs: nil, isLive: true) }
+        do throws(NodeError) { try check(schedule.author, mayRun: schedule.workflow, tx) } catch {
+            tx.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
+            _ = try? tx.put(document, [Self.stopped.set(error.message)])
+            return .onChange
         }
-        if decides, let due = schedule.due(at: max(dueMs ?? 0, tx.nowMs)) {
+        var lastMs = schedule.lastMs
+        if let due = schedule.due(at: max(dueMs ?? 0, tx.nowMs)) {
             lastMs = try tx.atomically { run(schedule, name, due, &$0) }
         }
-        return NextCheck(atMs: decides ? schedule.next(after: lastMs) : nil, isLive: true)
+        return NextCheck(atMs: schedule.next(after: lastMs), isLive: true)
     }
 
     /// Begins the executions that are due, and returns the last time that was handled.
@@ -197,7 +189,7 @@ extension Workflows {
             let removed = tx.documents.removed(DocumentKind.schedule.name(name)),
             removed < execution.created, tx.wallMs(of: removed) < execution.terms.scheduledMs
         else { return nil }
-        for begun in Set(execution.claims.keys).union(execution.results.keys) {
+        for begun in execution.begunParts {
             guard let part = execution.part(begun), case .pause = execution.work(part) else { return nil }
         }
         return .end(ExecutionEnd(status: .cancelled, error: "its schedule \(name.shown) was deleted before it was due"))

@@ -36,7 +36,7 @@ extension Workflows {
         -> TraceTree
     {
         if tx.documents.exists(DocumentKind.execution.name(id)) {
-            let parts = try events(of: try execution(id, for: reader, tx), below: nil, for: reader, tx)
+            let parts = try events(of: try execution(id, for: reader, tx), below: [], for: reader, tx)
             return TraceTree(id.text, parts, execution: id)
         }
         let text = id.canonical
@@ -53,11 +53,8 @@ extension Workflows {
         for position in found.positions.reversed() {
             try tx.meter.require(for: "showing this trace")
             let atMs = tx.events.stamp(at: position).milliseconds
-            if let event = tx.events.read(at: position, for: reader, tx.meter.parse).flatMap({
-                TracedEvent($0, atMs: atMs)
-            }) {
-                events.append(event)
-            }
+            guard let json = tx.events.read(at: position, for: reader, tx.meter.parse) else { continue }
+            if let event = TracedEvent(json, atMs: atMs) { events.append(event) }
         }
         guard !events.isEmpty else {
             throw .notFound("no event of trace \(id.shown) is stored here; it may be older than what is kept")
@@ -67,42 +64,39 @@ extension Workflows {
 
     /// An execution, its parts, and what models were asked for them; also those of executions within it.
     private mutating func events(
-        of execution: Execution, below parent: String?, for reader: Caller, _ tx: borrowing Transaction
+        of execution: Execution, below parents: [String], for reader: Caller, _ tx: borrowing Transaction
     ) throws(NodeError) -> [TracedEvent] {
+        let (terms, end) = (execution.terms, execution.end)
         var events = [
             TracedEvent(
-                "workflow", execution.id.text, execution.terms.workflow.text, agent: execution.terms.by,
-                from: execution.createdMs,
-                to: execution.end?.atMs, below: parent, input: execution.terms.input,
-                output: execution.end == nil ? .null : execution.output,
-                error: execution.end?.error)
+                kind: "workflow", id: execution.id.text, type: terms.workflow.text, agent: terms.by.text,
+                atMs: execution.createdMs, endMs: end?.atMs, parents: parents, payload: terms.input,
+                output: end == nil ? .null : execution.output, error: end?.error)
         ]
-        let parts = Set(execution.claims.keys).union(execution.results.keys).sorted().compactMap { name in
+        let parts = execution.begunParts.sorted().compactMap { name in
             execution.part(name).map { (part: $0, from: execution.startMs(name)) }
         }
         for (part, fromMs) in parts.sorted(by: { $0.from < $1.from }) where events.count < TraceTree.maximumEvents {
             try tx.meter.require(steps: 100, for: "showing this trace")
             let (claim, result) = (execution.claim(part.name), execution.result(part.name))
             let id = "\(execution.id):\(part.name)"
-            var kind = "agent"
-            if case .workflow = execution.work(part) { kind = "workflow" }
-            let error = result == nil ? claim?.reason : nil
+            let kind = if case .workflow = execution.work(part) { "workflow" } else { "agent" }
             events.append(
                 TracedEvent(
-                    kind, id, part.name, agent: result?.agent ?? claim?.agent ?? "", from: fromMs,
-                    to: result?.atMs ?? (claim?.state == .failed ? claim?.atMs : nil),
-                    below: execution.id.text,
-                    input: (try? execution.input(part, tx.meter)) ?? .null, output: result?.value ?? .null,
-                    error: error))
+                    kind: kind, id: id, type: part.name, agent: (result?.agent ?? claim?.agent)?.text ?? "",
+                    atMs: fromMs,
+                    endMs: result?.atMs ?? (claim?.state == .failed ? claim?.atMs : nil), parents: [execution.id.text],
+                    payload: (try? execution.input(part, tx.meter)) ?? .null, output: result?.value ?? .null,
+                    error: result == nil ? claim?.reason : nil))
             for (number, usage) in execution.usage(part.name).enumerated() {
                 events.append(
                     TracedEvent(
-                        "llm", "\(id)#\(number)", usage.model.text, agent: result?.agent ?? "", from: fromMs,
-                        to: result?.atMs, below: id, usage: usage))
+                        kind: "llm", id: "\(id)#\(number)", type: usage.model.text, agent: result?.agent.text ?? "",
+                        atMs: fromMs, endMs: result?.atMs, parents: [id], usage: usage))
             }
             let child = Self.child(for: part, execution)
             if kind == "workflow", let inner = try? self.execution(child, for: reader, tx) {
-                events += try self.events(of: inner, below: id, for: reader, tx)
+                events += try self.events(of: inner, below: [id], for: reader, tx)
             }
         }
         return events

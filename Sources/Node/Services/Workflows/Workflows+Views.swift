@@ -34,7 +34,7 @@ package struct ExecutionView: JSONView {
 
     private var durationMs: UInt64? { execution.end.map { $0.atMs - min($0.atMs, execution.createdMs) } }
     private var output: JSONValue { execution.end == nil ? .null : execution.output }
-    private var error: Failure? { execution.end?.error.map { Failure(message: $0) } }
+    private var error: MessageView? { execution.end?.error.map { MessageView(message: $0) } }
     private var input: JSONValue? { isFull ? execution.terms.input : nil }
     private var steps: [StepView]? {
         isFull ? execution.steps.indices.map { StepView(execution: execution, at: $0) } : nil
@@ -55,12 +55,6 @@ package struct ExecutionView: JSONView {
         return zip(execution.workflow.steps, execution.steps).filter { $1.status == .completed }.map {
             (Name($0.id), $1.output)
         }
-    }
-
-    private struct Failure: JSONView {
-        let message: String
-
-        static let fields: [JSONField<Self>] = [.computed("message", \.message, .text)]
     }
 
     private struct StepView: JSONView {
@@ -111,46 +105,39 @@ extension Workflows {
     private func waiting(_ execution: Execution, _ tx: borrowing Transaction) -> [ExecutionView.Waiting] {
         let slice = tx.meter.slice()
         return execution.open.prefix(100).compactMap { part in
-            let claim = execution.claim(part.name)
-            let why: String
-            switch (execution.work(part), claim?.state) {
-            case (.agent, nil), (.capability, nil):
-                let need = need(of: part, execution, tx)
-                let nodes = tx.cluster.presentNodes.count
-                if need.agents.isEmpty, case .agent = execution.work(part), !workers.isThere(need, tx) {
-                    why = "its agent is a model and a prompt, and waits for a gateway: start one with hypha llm"
-                    break
-                }
-                why =
-                    workers.isThere(need, tx)
-                    ? "no \(need.text) has room"
-                    : "no \(need.text) takes work at any of \(nodes) node\(nodes == 1 ? "" : "s")"
-            case (.agent, .running?), (.capability, .running?):
-                why =
-                    claim?.seat == nil
-                    ? "\(claim?.agent ?? "") is gone, and may come back" : "\(claim?.agent ?? "") works on it"
-            case (.agent, .waiting?), (.capability, .waiting?):
-                why = "tried again at \(ISOTime.text(milliseconds: claim?.untilMs ?? 0)): \(claim?.reason ?? "")"
-            case (.approval(let question, let by, _, _), _):
-                let who =
-                    by.isEmpty
-                    ? (execution.terms.definers.last ?? execution.terms.author).name.text
-                    : by.map(\.text).joined(separator: " or ")
-                // Every question is in its event `asked`, too.
-                let hasTime = !tx.meter.isOver(slice)
-                let text =
-                    hasTime
-                    ? try? execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter) : nil
-                why = "\(who) is to answer\(text.map { ": \($0.plain)" } ?? "")"
-            case (.pause, _): why = "goes on at \(ISOTime.text(milliseconds: claim?.untilMs ?? 0))"
-            case (.event, _): why = "an event on \(part.target ?? "")"
-            case (.request(let type, _), .running?): why = "an answer to the event \(type)"
-            case (.request, .waiting?):
-                why = "asked again at \(ISOTime.text(milliseconds: claim?.untilMs ?? 0)): \(claim?.reason ?? "")"
-            case (.workflow(let name), _): why = "workflow \(name)"
-            default: return nil
+            reason(toWaitFor: part, execution, slice, tx).map { ExecutionView.Waiting(step: part.name, why: $0) }
+        }
+    }
+
+    private func reason(
+        toWaitFor part: Execution.Part, _ execution: Execution, _ slice: Meter.Slice, _ tx: borrowing Transaction
+    ) -> String? {
+        let claim = execution.claim(part.name)
+        let (agent, due) = (claim?.agent ?? "", ISOTime.text(milliseconds: claim?.untilMs ?? 0))
+        switch (execution.work(part), claim?.state) {
+        case (.agent, nil), (.capability, nil):
+            let (need, nodes) = (need(of: part, execution, tx), tx.cluster.presentNodes.count)
+            if workers.isThere(need, tx) { return "no \(need.text) has room" }
+            if need.agents.isEmpty, case .agent = execution.work(part) {
+                return "its agent is a model and a prompt, and waits for a gateway: start one with hypha llm"
             }
-            return ExecutionView.Waiting(step: part.name, why: why)
+            return "no \(need.text) takes work at any of \(nodes) node\(nodes == 1 ? "" : "s")"
+        case (.agent, .running?), (.capability, .running?):
+            return claim?.seat == nil ? "\(agent) is gone, and may come back" : "\(agent) works on it"
+        case (.agent, .waiting?), (.capability, .waiting?): return "tried again at \(due): \(claim?.reason ?? "")"
+        case (.approval(let question, let by, _, _), _):
+            let who = (by.isEmpty ? [execution.terms.definer.name] : by).map(\.text).joined(separator: " or ")
+            // Every question is in its event `asked`, too.
+            guard !tx.meter.isOver(slice),
+                let text = try? execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter)
+            else { return "\(who) is to answer" }
+            return "\(who) is to answer: \(text.plain)"
+        case (.pause, _): return "goes on at \(due)"
+        case (.event, _): return "an event on \(part.target ?? "")"
+        case (.request(let type, _), .running?): return "an answer to the event \(type)"
+        case (.request, .waiting?): return "asked again at \(due): \(claim?.reason ?? "")"
+        case (.workflow(let name), _): return "workflow \(name)"
+        default: return nil
         }
     }
 }

@@ -48,7 +48,6 @@ package struct Workflows: Service {
     var workers = Workers()
     var authors = Authors()
     private var parsed = ParsedWorkflows()
-    /// Executions as they were read last.
     private var decoded = DecodedDocuments<Execution>()
     var polls: [RequestID: Poll] = [:]
     /// Requests for work that got none, the last of them last. Work that was on its way to them goes to somebody else.
@@ -178,13 +177,8 @@ package struct Workflows: Service {
     ) throws(NodeError) -> Response<ExecutionView> {
         try tx.cluster.checkWritable()
         let author = Author(tx.caller, tx)
-        let (version, workflow): (String, Workflow)
-        if let definition {
-            workflow = try Workflow(definition)
-            version = workflow.version
-        } else {
-            (version, workflow) = try self.workflow(name, tx)
-        }
+        let brought = try definition.map { (definition) throws(NodeError) in try Workflow(definition) }
+        let (version, workflow) = if let brought { (brought.version, brought) } else { try self.workflow(name, tx) }
         let id = request.id ?? Name(tx.newID().text)
         let terms = ExecutionTerms(
             workflow: name, version: version, input: request.input, by: tx.caller.name ?? "", author: author,
@@ -291,8 +285,7 @@ package struct Workflows: Service {
         try tx.check(.write, .task, known.terms.workflow)
         guard known.end == nil else { throw .conflict("execution \(id.shown) is \(known.status.rawValue)") }
         let wish = ExecutionWish(state: state, by: tx.caller.name ?? Name(tx.settings.name))
-        let field = ExecutionField.own(ExecutionField.wish, nil, tx)
-        let stamp = try tx.put(DocumentKind.execution.name(id), [.set(field: field, value: wish.encoded())])
+        let stamp = try ExecutionField.wish.put(wish.encoded(), of: id, &tx)
         return .ok(try view(of: id, for: tx.caller, tx), stamp: stamp)
     }
 
@@ -361,12 +354,14 @@ package struct Workflows: Service {
         // Removing one is a change, which leads here again.
         for key in index.oldestEnded(min(excess, 1 << 20)) {
             let name = DocumentKind.execution.name(key)
-            guard let preferred = tx.documents.created(name)?.replica,
-                tx.cluster.coordinator(of: name, preferred: preferred) == tx.cluster.me,
-                (try? tx.cluster.forgetFinished(name)) != nil
-            else { continue }
+            guard Self.coordinates(name, tx), (try? tx.cluster.forgetFinished(name)) != nil else { continue }
             counters.dropped += 1
         }
+    }
+
+    /// Whether this node is the coordinator of a document that exists.
+    static func coordinates(_ name: String, _ tx: borrowing Transaction) -> Bool {
+        tx.documents.created(name).map { tx.cluster.coordinator(of: name, preferred: $0.replica) } == tx.cluster.me
     }
 
     // MARK: - Following the log
@@ -386,10 +381,10 @@ package struct Workflows: Service {
             parsed = ParsedWorkflows()
             decoded.removeAll()
         case .event(let event):
-            let topic = tx.events.read(at: event.position, for: .node) {
-                Name(canonical: $0.extracting(event.view.address))
+            func name(at range: Range<Int>) -> Name? {
+                tx.events.read(at: event.position, for: .node) { Name(canonical: $0.extracting(range)) }
             }
-            guard let topic else { break }
+            guard let topic = name(at: event.view.address) else { break }
             if !sent.isEmpty, topic.text.hasPrefix("hypha.tasks."), topic.text.hasSuffix(".input") {
                 inputs.append(event.position)
             }
@@ -399,10 +394,7 @@ package struct Workflows: Service {
             }
             if topic == Self.answerTopic, listening[topic] != nil {
                 // Many executions may wait for answers, and each answer names its own.
-                let task = tx.events.read(at: event.position, for: .node) {
-                    Name(canonical: $0.extracting(event.view.correlation))
-                }
-                if let id = task?.text.utf8.prefix(while: { $0 != UInt8(ascii: ":") }) {
+                if let id = name(at: event.view.correlation)?.text.utf8.prefix(while: { $0 != UInt8(ascii: ":") }) {
                     documents.recheck(Name(bytes: id))
                 }
             } else {
@@ -410,8 +402,7 @@ package struct Workflows: Service {
             }
         case .document(.schedule, let key):
             // Runs that this node began after the deletion have to be cancelled.
-            let name = DocumentKind.schedule.name(key)
-            if !tx.documents.exists(name) { documents.recheckLive() }
+            if !tx.documents.exists(DocumentKind.schedule.name(key)) { documents.recheckLive() }
         case .document: break
         }
     }

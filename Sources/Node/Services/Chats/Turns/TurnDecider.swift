@@ -19,13 +19,11 @@ struct TurnDecider: Sendable {
         case spoke(Int)
         /// A majority has stored the proposal, or the chat is no longer strict.
         case confirm
-        /// An agent requests the turn.
         case ask(Name, priority: Int)
         /// Grants the turn to an agent; nil means the next agent in the queue.
         case grant(Name?, by: Name)
         /// An agent releases the turn or leaves the queue; nil means the current holder.
         case release(Name?, FencingToken?)
-        /// Takes the turn from its holder.
         case revoke(by: Name)
         case setRules(TurnRules, by: Name)
     }
@@ -37,7 +35,6 @@ struct TurnDecider: Sendable {
         case publish(Announcement)
     }
 
-    /// An event to publish.
     struct Announcement: Equatable, Sendable {
         let change: String
         /// The agent whose turn is affected.
@@ -59,7 +56,6 @@ struct TurnDecider: Sendable {
     /// Whether the chat is strict and this node has no majority. Then no turn expires here.
     var lacksMajority: Bool { state.rules.strict && !cluster.majority.isHere }
 
-    /// The only entry point.
     mutating func handle(_ input: Input, into effects: inout [Effect]) throws(NodeError) {
         switch input {
         case .look(let gone): look(gone, into: &effects)
@@ -76,12 +72,10 @@ struct TurnDecider: Sendable {
         case .grant(let agent, let by): try grant(agent, by: by, into: &effects)
         case .release(let agent, let token): try release(agent, token, into: &effects)
         case .revoke(let by):
+            // A repeated command.
+            if state.highest?.state == .revoked { return }
             guard state.granted != nil else {
-                // A repeated command.
-                guard state.highest?.state == .revoked else {
-                    throw .conflict("nobody has the turn in chat \(chat.shown), so there is nothing to revoke")
-                }
-                return
+                throw .conflict("nobody has the turn in chat \(chat.shown), so there is nothing to revoke")
             }
             end(.revoked, by: by, into: &effects)
             advance(into: &effects)
@@ -253,7 +247,6 @@ struct TurnDecider: Sendable {
         publish("speaker_granted", grant.agent, by: proposal.proposer, grant: grant, into: &effects)
     }
 
-    /// Ends the current turn.
     private mutating func end(
         _ how: TurnGrant.State, by: Name?, _ reason: String? = nil, into effects: inout [Effect]
     ) {

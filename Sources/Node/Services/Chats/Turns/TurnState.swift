@@ -34,14 +34,7 @@ struct TurnRules: JSONRecord, Equatable {
 /// One node's latest decision about the turn. A node writes only its own decision.
 struct TurnGrant: JSONRecord, Equatable, FencedDecision {
     enum State: String, CaseIterable, Sendable {
-        /// The agent has the turn.
-        case granted
-        /// The agent released the turn.
-        case released
-        /// The turn was taken from the agent.
-        case revoked
-        /// The lease ran out.
-        case expired
+        case granted, released, revoked, expired
         /// The other side of a partition granted the turn under a higher token.
         case superseded
     }

@@ -217,10 +217,11 @@ package struct Turns: Service {
             published[event.change, default: 0] += 1
             // The agent may have released the turn in time across a partition, and a penalty cannot be undone.
             let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
-            let merit: Merit? =
-                event.change == "speaker_released" && event.grant != nil
-                ? .yielded : event.change == "speaker_expired" && isCertain ? .overran : nil
-            if let merit, let agent = event.agent { try Reputation.count(merit, of: agent, about: decider.chat, &tx) }
+            let hasYielded = event.change == "speaker_released" && event.grant != nil
+            guard hasYielded || event.change == "speaker_expired" && isCertain, let agent = event.agent else {
+                continue
+            }
+            try Reputation.count(hasYielded ? .yielded : .overran, of: agent, about: decider.chat, &tx)
         }
         return stamp
     }
@@ -303,14 +304,11 @@ package struct Turns: Service {
             (count, end) = (known.count, known.end)
         }
         tx.events.index.descending(.chat, address: address.span.bytes) { position in
-            guard position >= end, tx.wallMs(of: tx.events.stamp(at: position)) >= sinceMs else {
-                return false
-            }
+            guard position >= end, tx.wallMs(of: tx.events.stamp(at: position)) >= sinceMs else { return false }
             tx.events.read(at: position, for: .node) { json in
-                guard let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) else {
-                    return
+                if let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) {
+                    count += 1
                 }
-                count += 1
             }
             return true
         }
