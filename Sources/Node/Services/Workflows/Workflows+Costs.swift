@@ -34,7 +34,7 @@ extension Workflows {
         let (call, usage) = (report.call, report.call.usage == Usage() ? nil : report.call.usage)
         let fields: [(key: String, value: JSONValue)] = [
             ("topic", .string(Spending.topic)), ("type", "asked"),
-            ("source", .string(call.agent?.text ?? tx.settings.name)), ("correlation_id", .optional(call.task?.text)),
+            ("source", .string(call.agent?.text ?? "gateway")), ("correlation_id", .optional(call.task?.text)),
             ("data", call.json),
         ]
         let event = JSONValue.object(fields + (report.id.map { [("id", .string($0.text))] } ?? [])).encoded()
