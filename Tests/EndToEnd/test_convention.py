@@ -195,12 +195,12 @@ import importlib, pkgutil, sys
 import hypha_client
 from hypha_client.api.agents import get_agents, put_agents_agent_id
 from hypha_client.api.tasks import get_tasks_id, post_tasks
-from hypha_client.models import Error, NewTask, PutAgentsAgentIdJsonBody
+from hypha_client.models import Error, ManifestDraft, NewTask
 
 for module in pkgutil.walk_packages(hypha_client.__path__, "hypha_client."):
     importlib.import_module(module.name)
 client = hypha_client.Client(sys.argv[1])
-put_agents_agent_id.sync("gen", client=client, body=PutAgentsAgentIdJsonBody(capabilities=["x"]))
+put_agents_agent_id.sync("gen", client=client, body=ManifestDraft(capabilities=["x"]))
 assert [agent.agent_id for agent in get_agents.sync(client=client, capability="x")] == ["gen"]
 task = post_tasks.sync(client=client, body=NewTask(created_by="gen", description="d"), idempotency_key="k")
 assert get_tasks_id.sync(task.id, client=client).created_at.year > 2000

@@ -103,7 +103,7 @@ package enum ServerRoute: Sendable {
             (socket, .socket()), (dashboard, .socket(firstCommand: #"{"type":"channels"}"#)), (ticket, .ticket),
             (
                 file(
-                    "/authority.pem", "The certificates of the cluster's authorities", "application/x-pem-file",
+                    "/authority.pem", "The certificates of the cluster's authorities, as PEM", "text/plain",
                     [404: "The cluster has no key."]), .authority
             ),
             (file("/", "The console: a page that shows the cluster, live", "text/html"), .console),

@@ -62,11 +62,21 @@ extension Schema {
             fields = [("type", "object"), ("additionalProperties", value.json(reference: reference))]
             if keys != nil { fields.append(("propertyNames", .object(Self.limits(keys, "minLength", "maxLength")))) }
         case .named(let name, let schema): return reference(name, schema)
-        case .anyOf(let schemas): fields = [("anyOf", .array(schemas.map { $0.json(reference: reference) }))]
-        case .nullable(let schema): fields = [("anyOf", [schema.json(reference: reference), ["type": "null"]])]
+        case .anyOf, .nullable:
+            let all = alternatives.map { $0?.json(reference: reference) ?? ["type": "null"] }
+            fields = [("anyOf", .array(all))]
         case .any: fields = []
         }
         return .object(fields)
+    }
+
+    /// The members of a union, without nested unions, which client generators mishandle. Nil stands for null.
+    private var alternatives: [Schema?] {
+        switch self {
+        case .anyOf(let schemas): schemas.flatMap(\.alternatives)
+        case .nullable(let schema): schema.alternatives.filter { $0 != nil } + [nil]
+        default: [self]
+        }
     }
 
     /// The schema as JSON without references. It must not refer to itself.

@@ -60,7 +60,8 @@ extension APIReference {
         if !parameters.isEmpty { members.append(("parameters", .array(parameters))) }
         if let body = endpoint.body {
             let content = JSONValue.object([("schema", body.schema.json)])
-            let types = ["application/json"] + endpoint.otherTypes
+            // OpenAPI 3.1 cannot describe a sequence of values, so NDJSON appears only in a route's description.
+            let types = ["application/json"] + endpoint.otherTypes.filter { $0.hasSuffix("+json") }
             members.append(
                 (
                     "requestBody",

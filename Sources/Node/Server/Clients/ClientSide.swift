@@ -279,7 +279,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
             guard !authorities.isEmpty else {
                 throw Refusal(.notFound, "this cluster has no key, and so nobody who signs for it")
             }
-            return answer(connection, 200, "application/x-pem-file", HTTPHeaderLines(), authorities)
+            return answer(connection, 200, "text/plain", HTTPHeaderLines(), authorities)
         case .console: document = .console
         case .openAPI: document = .openAPI
         case .referencePage: document = .reference

@@ -40,6 +40,13 @@ struct NewBatch: JSONRecord {
     private struct Of<Thing: Write>: JSONRecord {
         var thing: Thing?, method = ""
 
+        /// Such as `BatchDeleteEdge`.
+        static var requestSchemaName: String? {
+            "Batch"
+                + [Thing.methods[0], Thing.thing].map { $0.prefix(1).uppercased() + $0.dropFirst().lowercased() }
+                .joined()
+        }
+
         static var fields: [JSONField<Self>] {
             let (isDefault, methods) = (
                 kinds.first { $0.thing == Thing.thing } == Thing.self, JSONType.oneOf(Thing.methods)

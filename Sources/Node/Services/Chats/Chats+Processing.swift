@@ -6,6 +6,8 @@ import Kit
 
 /// An agent that may change or refuse the messages of a chat before they are stored, by replying to events on a topic.
 struct ChatProcessor: JSONRecord, Equatable {
+    static let schemaName: String? = "ChatProcessor", requestSchemaName: String? = "NewChatProcessor"
+
     enum Policy: String, CaseIterable { case store, refuse }
 
     private(set) var topic = "", timeoutMs = 5_000, otherwise = Policy.store
