@@ -380,18 +380,20 @@ public struct ReplicatedLog: Sendable {
     /// request, and every floor lies between two requests. For that, a slab may outgrow its size by
     /// `Cluster.maximumRequestBytes`.
     private mutating func beginEntry(atMost bytes: Int, time: UInt64, joinsPrevious: Bool) -> Int {
+        // An array's capacity depends on the allocator, so it must not decide where a slab ends.
+        let size = min(Self.slabBytes, retention.bytes / 16)
         if let last = slabs.indices.last {
             let used = slabs[last].bytes.count
             if joinsPrevious, used < Self.slabBytes + Cluster.maximumRequestBytes { return used }
             // A slab that outgrows its size is copied. So a request begins only where one like the last would fit.
             let expected = max(bytes, min(used - slabs[last].requestStart, used / 4))
-            if slabs[last].bytes.capacity - used >= expected, !isFull(slabs[last], time) {
+            if size - used >= expected, !isFull(slabs[last], time) {
                 slabs[last].requestStart = used
                 return used
             }
         }
         var slab = Slab()
-        slab.bytes.reserveCapacity(max(min(Self.slabBytes, retention.bytes / 16), bytes))
+        slab.bytes.reserveCapacity(max(size, bytes))
         slab.opened = time
         slabs.append(slab)
         askForRoom(clockMs: time >> 16)
