@@ -206,7 +206,7 @@ struct ChatMessageTests {
         #expect(world.metric(0, "chat_marks_total") == 299 && world.metric(0, "chat_marks_pending") == 0)
         world.speak(0, "m0", 2)
         _ = world.page(as: "m1")
-        world.run(milliseconds: count / 2)
+        world.run(milliseconds: 1_500)
         #expect(world.metric(0, "chat_marks_pending") == 1, "the others have used up three seconds")
         world.run(milliseconds: 2_000)
         #expect(world.metric(0, "chat_marks_total") == 300)
