@@ -29,7 +29,7 @@ package enum SoormaWorker {
             }
             let execution = "\(claimed.id)-\(claimed.token.plain)"
             let step: JSONValue = [
-                "id": "ask", "event": .string(type), "agent": .string(agent), "input": "{{input}}",
+                "id": "ask", "event": .string(type), "agent_id": .string(agent), "input": "{{input}}",
                 "retry": ["attempts": .number(1)],
             ]
             let body: JSONValue = [
