@@ -23,6 +23,7 @@ struct NewChat: JSONRecord {
 struct ChatPatch: JSONRecord {
     var id: Name = "", topic: String??, join: ChatJoin?, processor: ChatProcessor??
 
+    static let requestSchemaName: String? = "ChatPatch"
     static let fields: [JSONField<Self>] = [
         .chat(\.id), .field("topic", \.topic, .optional(.nullable(.shortText))),
         .field("join", \.join, .optional(.choice)),
