@@ -42,7 +42,7 @@ extension NodeCore {
         let layout = RequestLayout<Input>(method, path)
         var operation = Operation(
             method, path, summary, about: about, tag: Tag("Cluster and node", label: label, readsAgent: false),
-            needs: needs, traits: RequestTraits(.status, isList: Input.self == Page<Name>.self, needsState: false),
+            needs: needs, traits: RequestTraits(.status, isList: Output.self is any Sequence.Type, needsState: false),
             statuses: statuses, input: layout, output: Output.self)
         change(&operation)
         let target = Endpoint.Target.node { (core, request, body, reaction) throws(NodeError) in

@@ -51,7 +51,8 @@ struct ConventionTests {
         #expect(operations.count > 130)
         let otherNames = ["agent_name", "duration", "timeout", "interval", "delay", "ttl", "deadline", "timestamp"]
         for operation in operations where !Self.isFixedBySEMP(operation) {
-            for (name, schema) in fields(of: operation) {
+            // OpenTelemetry fixes the shape of a trace with `format=otlp`.
+            for (name, schema) in fields(of: operation) where name != "resourceSpans" {
                 let place: Comment = "\(name) in \(operation.method.rawValue) \(operation.path)"
                 #expect(name.wholeMatch(of: /[a-z][a-z0-9]*(_[a-z0-9]+)*/) != nil, place)
                 #expect(isInstant(schema) == name.hasSuffix("_at"), place)

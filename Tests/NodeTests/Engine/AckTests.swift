@@ -93,7 +93,9 @@ struct AckTests {
         world.tamper(0) { $0.engine.settings.clusterSize = 7 }
         #expect(world.write(0, "majority")?.message.contains("4 nodes with --data (more than half of 7)") == true)
         world.say(1, #"{"type":"publish","ref":5,"ack":2,"event":\#(anyEvent)}"#, to: 0)
-        #expect(world.sent[0].last?.text.hasPrefix(#"{"type":"error","ref":5,"message":"ack=2 asks for 2"#) == true)
+        #expect(
+            world.sent[0].last?.text.hasPrefix(
+                #"{"type":"error","ref":5,"code":"conflict","message":"ack=2 asks for 2"#) == true)
         #expect(world.written(0) == before)
         #expect(world.metric(0, "ack_refused_total") == 10)
         // It does not wait for its clock either.

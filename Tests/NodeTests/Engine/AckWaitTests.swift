@@ -37,7 +37,9 @@ struct AckWaitTests {
             #expect(answer.message.contains(leaves ? "leaves the cluster" : "has taken a new id"))
             #expect(answer.message.contains("only 2 of 3 nodes held the write (n0, this node, n1)"))
             let said = world.sent[0].last { $0.session == SessionID(1) && $0.text.contains("\"error\"") }?.text ?? ""
-            #expect(said.hasPrefix(#"{"type":"error","ref":"r","id":"\#(id(2))","message":"written, but not"#))
+            #expect(
+                said.hasPrefix(
+                    #"{"type":"error","ref":"r","id":"\#(id(2))","code":"ack_timeout","message":"written, but not"#))
             world.tick(0, afterMs: 60_000)
             #expect(world.answers(0).count == 1)
             #expect(world.metric(0, "ack_waiting") == 0)
@@ -86,7 +88,9 @@ struct AckWaitTests {
         for bad in [#""two""#, "0", "1.5", "true", "[2]", #""mem:0""#, #""mem:1025""#] {
             world.say(1, #"{"type":"publish","ref":"x","ack":\#(bad),"event":\#(anyEvent)}"#, to: 0)
             let refused = try #require(said(world).last)
-            #expect(refused.hasPrefix(#"{"type":"error","ref":"x","message":"Validation error: ack: expected local"#))
+            #expect(
+                refused.hasPrefix(
+                    #"{"type":"error","ref":"x","code":"invalid_request","message":"Validation error: ack"#))
         }
         #expect(world.written(0) == 6)
     }

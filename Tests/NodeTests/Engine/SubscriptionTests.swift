@@ -113,7 +113,8 @@ struct SubscriptionTests {
         world.open(1, at: 0)
         let answer = answers(1, to: #"{"type":"subscribe","filter":\#(filter)}"#)
         #expect(answer.count == 1)
-        #expect(answer[0].hasPrefix(#"{"type":"error","message":"Validation error: \#(message)"#))
+        #expect(answer[0].hasPrefix(#"{"type":"error","code":""#))
+        #expect(answer[0].contains(#""message":"Validation error: \#(message)"#))
         #expect(world.tuned[0][SessionID(1)] == ChannelID(0), "nothing changed")
     }
 
@@ -176,7 +177,9 @@ struct SubscriptionTests {
         #expect(world.ask(0, .get("/api/events/\(id(9))")).status == 200)
         let refused = answers(1, to: #"{"type":"publish","ref":"r","event":{"type":"joke"}}"#)
         #expect(refused.count == 1)
-        #expect(refused[0].hasPrefix(#"{"type":"error","ref":"r","message":"Validation error: type: expected one of"#))
+        #expect(
+            refused[0].hasPrefix(
+                #"{"type":"error","ref":"r","code":"invalid_request","message":"Validation error: type"#))
     }
 
     @Test(
@@ -187,11 +190,11 @@ struct SubscriptionTests {
             (#"{"type":"p\u0069ng"}"#, #"{"type":"pong"}"#),
             (
                 #"{"type":"ping","x":1}"#,
-                #"{"type":"error","message":"Validation error: x: unknown field; the known ones are type, ref"}"#
+                #"{"type":"error","code":"unknown_field","message":"Validation error: x: unknown field; the known ones are type, ref","field":"x"}"#
             ),
             (
                 "{}",
-                #"{"type":"error","message":"Validation error: type: required, one of ack, ask, channels, checkpoint, complete, embedded, fail, identify, log, nack, output, ping, publish, request, send, subscribe, take, unsubscribe, work"}"#
+                #"{"type":"error","code":"invalid_request","message":"Validation error: type: required, one of ack, ask, channels, checkpoint, complete, embedded, fail, identify, log, nack, output, ping, publish, request, send, subscribe, take, unsubscribe, work","field":"type"}"#
             ),
             (
                 #"{"type":"dance","ref":5}"#,
@@ -199,23 +202,23 @@ struct SubscriptionTests {
             ),
             (
                 #"{"type":"publish"}"#,
-                #"{"type":"error","message":"Validation error: event: required, the event to publish"}"#
+                #"{"type":"error","code":"invalid_request","message":"Validation error: event: required, the event to publish","field":"event"}"#
             ),
             (
                 "[]",
-                #"{"type":"error","message":"Validation error: a message must be one JSON object, not an array of 0 values"}"#
+                #"{"type":"error","code":"invalid_request","message":"Validation error: a message must be one JSON object, not an array of 0 values"}"#
             ),
             (
                 "{\"type\":",
-                #"{"type":"error","message":"Validation error: invalid JSON at byte 8 (line 1, column 9): the text ends where a value should be"}"#
+                #"{"type":"error","code":"invalid_json","message":"Validation error: invalid JSON at byte 8 (line 1, column 9): the text ends where a value should be"}"#
             ),
             (
                 #"{"type":"subscribe","cursor":"c"}"#,
-                #"{"type":"error","message":"Validation error: cursor: no cursor of an event (the field base64url has an unknown value); send it back unchanged, \"earliest\" for all that is kept, or \"\" for what comes from now on"}"#
+                #"{"type":"error","code":"invalid_request","message":"Validation error: cursor: no cursor of an event (the field base64url has an unknown value); send it back unchanged, \"earliest\" for all that is kept, or \"\" for what comes from now on","field":"cursor"}"#
             ),
             (
                 #"{"type":"subscribe","group":null}"#,
-                #"{"type":"error","message":"Validation error: group: required, a name of 1 to 128 printable ASCII characters"}"#
+                #"{"type":"error","code":"invalid_request","message":"Validation error: group: required, a name of 1 to 128 printable ASCII characters","field":"group"}"#
             ),
             (#"{"type":"subscribe","signals":true,"ref":1}"#, #"{"type":"subscribed","ref":1}"#),
             (#"{"type":"subscribe","signals":false,"ref":1}"#, #"{"type":"subscribed","ref":1}"#),

@@ -161,7 +161,7 @@ struct ChatFaultTests {
         Self.inChat(&world)
         for n in 0..<1_000 {
             let padding = String(repeating: "x", count: Soak.share(10, of: 8_000))
-            world.speak(n % 2, n % 2 == 0 ? "a" : "b", n, #","pad":"\#(padding)""#)
+            world.speak(n % 2, n % 2 == 0 ? "a" : "b", n, #","metadata":{"pad":"\#(padding)"}"#)
             if n % 50 == 0 { world.run(milliseconds: 50) }
         }
         _ = world.chats(0, .post("/api/chats/c/messages/\(id(900))/read"), by: "o")

@@ -27,17 +27,24 @@ struct ChatMessageTests {
         var world = Self.world(2)
         let posted = world.chats(
             0, .post("/api/chats/c/messages"), by: "a",
-            #"{"to":"b","message_type":"text","content":"hé","langchain_context":{"k":1},"mine":true,"status":"read"}"#)
+            #"{"to":"b","message_type":"text","content":"hé","langchain_context":{"k":1},"metadata":{"n":2}}"#)
         #expect(posted.status == 201 && !posted.clock.isEmpty)
         let message = posted.object
         #expect(message["chat_id"] as? String == "c" && message["from"] as? String == "a")
         #expect(message["to"] as? String == "b" && message["content"] as? String == "hé")
         #expect(message["message_type"] as? String == "text" && message["is_private"] as? Bool == false)
-        #expect(message["langchain_context"] as? [String: Int] == ["k": 1] && message["mine"] as? Bool == true)
+        #expect(message["langchain_context"] as? [String: Int] == ["k": 1])
+        #expect(message["metadata"] as? [String: Int] == ["n": 2])
         #expect(message["status"] as? String == "sent" && message["origin"] as? String == "n0")
         world.deliver()
         #expect(world.page(1, as: "c").text == "[\(posted.text)]")
         #expect(world.speak(0, "b").object["message_type"] as? String == "text")
+        for (field, code) in [
+            ("is_privat", "unknown_field"), ("seq", "invalid_request"), ("metadata", "invalid_request"),
+        ] {
+            let refusal = world.speak(0, "a", 1, #","\#(field)":true"#).object
+            #expect(refusal["code"] as? String == code && refusal["field"] as? String == field)
+        }
     }
 
     @Test("are refused if they are invalid or the sender lacks permission")

@@ -79,7 +79,8 @@ struct ChatStreamTests {
             world.open(6, at: i)
         }
         let before = (0..<2).map { i in (1...6).map { world.heard[i][SessionID(UInt64($0))]?.count ?? 0 } }
-        #expect(world.speak(0, "a", 1, #","is_private":true,"to":"b","topic":"Messages","scope":"x""#).status == 201)
+        #expect(world.speak(0, "a", 1, #","topic":"Messages","scope":"x""#).status == 400)
+        #expect(world.speak(0, "a", 1, #","is_private":true,"to":"b""#).status == 201)
         world.deliver()
         for i in 0..<2 {
             let after = (1...6).map { world.heard[i][SessionID(UInt64($0))]?.count ?? 0 }

@@ -116,7 +116,7 @@ struct ReplyTests {
         #expect(world.sent[0].map(\.text) == [#"{"type":"reply","ref":"r","data":\#(done.text)}"#])
         world.tick(0, afterMs: 100)
         let last = world.sent[0].last?.text ?? ""
-        #expect(last.hasPrefix(#"{"type":"error","ref":"s","message":"no reply within 100 ms"#))
+        #expect(last.hasPrefix(#"{"type":"error","ref":"s","code":"no_reply","message":"no reply within 100 ms"#))
         #expect(last.contains(#""id":"\#(id(2))""#))
     }
 

@@ -6,7 +6,10 @@ extension Dialect {
     package static let soorma = {
         var dialect = Dialect()
         (dialect.strictness, dialect.invalidStatus, dialect.streamsToBrowsers) = (.ignoringUnknownFields, 422, false)
-        dialect.errorBody = { ["message": .string($0.message), "detail": .string($0.message)] }
+        dialect.errorBody = { error in
+            guard case .object(let fields) = error.json else { return .null }
+            return .object(fields + [("detail", .string(error.message))])
+        }
         return dialect
     }()
 }
