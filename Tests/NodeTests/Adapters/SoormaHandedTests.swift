@@ -47,6 +47,13 @@ struct SoormaHandedTests {
         #expect(handed.count == 1)
     }
 
+    @Test("evidence may come from a client before its event is reported as delivered")
+    func earlyEvidence() {
+        var handed = InFlightEvents()
+        _ = handed.sent(event(1, correlation: 11), now: at(0))
+        #expect(handed.mayHaveGiven(.init(correlation: 11)))
+    }
+
     @Test("the time during which the node was suspended does not count as the client's silence")
     func suspension() {
         var handed = client([event(1, correlation: 11, response: 77)])

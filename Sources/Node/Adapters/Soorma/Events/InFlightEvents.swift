@@ -115,9 +115,10 @@ struct InFlightEvents: Sendable {
         return (take(max(0, deliveredCount - Self.window)), notified != nil)
     }
 
-    /// Whether this client was sent an event that the evidence is about.
+    /// Whether this client was sent an event that the evidence is about. A client can act on an event before the shell
+    /// reports that it has left.
     func mayHaveGiven(_ evidence: Evidence) -> Bool {
-        entries.prefix(deliveredCount).contains { evidence.isAbout($0.event) } || past.contains(evidence.correlation)
+        entries.contains { evidence.isAbout($0.event) } || past.contains(evidence.correlation)
     }
 
     /// The client has given evidence. Returns the events that are done.
