@@ -35,7 +35,10 @@ extension Graph {
                 A merge patch (RFC 7396) of the type and the data: null removes a field, and an object is merged into the \
                 existing one. Changes of different fields at two sides of a partition both stay.
                 """, tag: writing, needs: [write, read], statuses: [404: unknown]
-        ) { (_, request: PatchRequest, tx) in try response(patch(request.patch, &tx), tx) }.with {
+        ) { (_, request: PatchRequest, tx) -> Response<Node> in
+            let (id, reply) = try patch(request.patch, &tx)
+            return .with(reply, try Node(id, tx))
+        }.with {
             $0.body?.isRequired = true
         },
         Route(
@@ -58,16 +61,30 @@ extension Graph {
         },
     ]
 
-    /// Returns only the node's id if the caller may write the graph but not read it.
-    private static func response(_ written: Written, _ tx: borrowing Transaction) throws(NodeError) -> Response<Node> {
-        guard tx.may(.read, .memory, "graph") else { return .other(written.reply, NodeID(id: written.id.text)) }
-        return .with(written.reply, try Node(written.id, tx))
+    private static func response(
+        _ written: Written, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<WrittenNode> {
+        let node = tx.may(.read, .memory, "graph") ? try Node(written.id, tx) : nil
+        return .with(written.reply, WrittenNode(id: written.id, node: node))
     }
 
     // MARK: - Shapes
 
     /// A node id used for a lookup. An id that is not a UUID is treated as an unknown node.
     package static let reference = JSONType.text(bytes: 0...Int.max, format: "uuid")
+
+    /// The response to a write. It has only the id if the caller may not read the graph.
+    private struct WrittenNode: JSONView {
+        let id: UUID, node: Node?
+
+        static let schemaName: String? = "WrittenGraphNode"
+        static let fields: [JSONField<Self>] = [
+            .computed("id", \.id, .uuid, "The only field for a caller that may not read the graph."),
+            .computed("type", \.node?.type, .optional(.name)),
+            .computed("data", \.node?.data, .optional(.entries(of: .record))),
+            .computed("edges", \.node?.edges, .optional(.record)),
+        ]
+    }
 
     package typealias Data = [(key: Name, value: JSONValue)]
     private static let data = JSONType<Data>.entries(of: .json, atMost: maximumFields, keyBytes: 0...Name.maximumBytes)
