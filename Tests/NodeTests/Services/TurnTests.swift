@@ -148,7 +148,6 @@ struct TurnTests {
                 (world.turn(i, rules, as: "bob", "{\"slot_ms\":500}"), 403, "change how turns are taken"),
                 (world.turn(i, rules, as: "ada", "{\"slot_ms\":5}"), 400, "slot_ms"),
                 (world.turn(i, rules, as: "ada", "{\"moderator\":\"out\"}"), 403, "out is not a member"),
-                (world.turn(i, rules, as: "ada", "{}"), 400, "nothing to change"),
                 (world.turn(i, rules, as: "ada", "{\"nonsense\":1}"), 400, "nonsense"),
                 (world.turn(i, grant, as: "ada"), 409, "nobody waits"),
                 (world.turn(i, grant, as: "ada", "{\"agent_id\":\"out\"}"), 403, "out is not a member"),

@@ -22,12 +22,6 @@ private struct RulesPatch: TurnRequest {
         .field("max_messages", \.messages, .optional(.nullable(TurnRules.messageCount))),
     ]
 
-    mutating func validate() throws(NodeError) {
-        if order == nil, slotMs == nil, moderator == nil, required == nil, strict == nil, messages == nil {
-            throw .invalid("nothing to change; send order, slot_ms, moderator, required, strict or max_messages")
-        }
-    }
-
     func input(_ old: TurnRules, by caller: Caller, actor: Name) -> TurnDecider.Input {
         let rules = TurnRules(
             order: order ?? old.order, slotMs: slotMs ?? old.slotMs, moderator: moderator ?? old.moderator,
