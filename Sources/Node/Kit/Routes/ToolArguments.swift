@@ -1,0 +1,41 @@
+import JSON
+
+/// The arguments of a tool that a language model calls.
+package protocol ToolArguments: JSONRecord {}
+
+extension ToolArguments {
+    private static var properties: [Schema.Property] {
+        if case .object(let all, _) = jsonType.schema(.request) { all } else { [] }
+    }
+
+    /// Each argument has one plain type, because some providers of models refuse other schemas. An argument that
+    /// accepts any value is listed as a string.
+    package static var inputSchema: JSONValue {
+        let described = properties.map { property in
+            let type: JSONValue = ["type": "string", "description": .string(property.about)]
+            return (key: property.name, value: type.merging(property.schema.withoutNull.inlined))
+        }
+        return [
+            "type": "object", "properties": .object(described),
+            "required": .texts(properties.filter(\.isRequired).map(\.name)), "additionalProperties": .bool(false),
+        ]
+    }
+
+    /// Models send null or an empty string for an argument that they mean to leave out, and put numbers in quotes.
+    package static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue {
+        guard case .object(let given) = json else { return json == .null ? [:] : json }
+        let known = properties
+        return .object(
+            given.compactMap { key, value in
+                switch (known.first { $0.name == key }?.schema.withoutNull, value) {
+                case (_?, .null), (.text?, .string("")): nil
+                case (.number?, .string(let text)) where Double(text) != nil: (key, .number(text))
+                default: (key, value)
+                }
+            })
+    }
+}
+
+extension Schema {
+    fileprivate var withoutNull: Schema { if case .nullable(let inner) = self { inner } else { self } }
+}
