@@ -146,8 +146,9 @@ def nats_api(connection: test_nats.Wire, call: dict) -> str:
     inbox, body = f"_INBOX.{secret()}", json.dumps(call)
     try:
         received = connection.ask(f"SUB {inbox} 1\r\nPUB $HYPHA.api {inbox} {len(body)}\r\n{body}\r\n")
-        if b"MSG" not in received and b"-ERR" not in received:
-            received += connection.until(b"}\r\n")
+        # An INFO may come first, and ends like the response.
+        while b"MSG" not in received and b"-ERR" not in received and (more := connection.until(b"}\r\n")):
+            received += more
     except ConnectionError:
         return ""
     return received.decode()

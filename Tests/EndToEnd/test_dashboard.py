@@ -52,7 +52,7 @@ def test_a_dashboard_lists_runs_and_watches(cluster):
     one, two, three = cluster
     dashboard = Dashboard(one)
     health = dashboard.get("/api/health")
-    assert health["status"] == "ok" and health["checked_at"].endswith("Z")
+    assert health["status"] == "ok" and health["timestamp"].endswith("Z")
 
     made = one.post(f"{BASE}/api/agents", {"name": "poet", "model": "gpt-4o", "systemPrompt": "You rhyme."})
     assert made.status_code == 201 and made.json()["config"]["systemPrompt"] == "You rhyme."

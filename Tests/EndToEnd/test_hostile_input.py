@@ -107,10 +107,10 @@ def test_nats_queue_groups_are_limited_in_name_and_number(make_cluster):
         assert client.until(b'"hello"', 60).endswith(b'"hello"')
 
 
-def test_a_message_with_the_most_unknown_fields_is_readable_at_every_node(make_cluster):
+def test_a_message_with_many_metadata_fields_is_readable_at_every_node(make_cluster):
     a, b = make_cluster(2).start()
     message = {"sender": "ada", "receiver": "bob", "message_type": "notification", "content": 1}
-    sent = a.post("/api/bus/messages", message | {f"x{number}": 0 for number in range(256)})
+    sent = a.post("/api/bus/messages", message | {"metadata": {f"x{number}": 0 for number in range(256)}})
     assert sent.status_code == 201, sent.text
     poll(lambda: b.get("/api/bus/count?agent_id=bob").json()["count"] == 1, 10, "the peer has the message")
 
@@ -130,7 +130,7 @@ def test_a_processed_chat_message_that_exceeds_a_log_entry_is_refused(make_clust
                        b"Content-Length: %d\r\n\r\n%s" % (b"%01" * 1_000, len(message), message))
         asked = receive(processor, "event")["data"]
         note = "y" * ((1_408 << 10) - 4_200 - len(message))
-        node.emit(bus({"note": note}, topic=asked["response_topic"], correlation_id=asked["id"]))
+        node.emit(bus({"metadata": {"note": note}}, topic=asked["response_topic"], correlation_id=asked["id"]))
         assert sender.recv(100)[9:12] == b"413"
 
 

@@ -42,7 +42,7 @@ def test_without_an_answer_it_ends_in_time_and_stays_published(three):
     assert reply.status_code == 504 and time.monotonic() - begun < 10, reply.text
     found = reply.json()
     assert found.pop("message").startswith("no reply within 300 ms")
-    assert found == {"id": body["id"], "correlation_id": "c", "response_topic": "answers.here"}
+    assert found == {"code": "no_reply", "id": body["id"], "correlation_id": "c", "response_topic": "answers.here"}
     poll(lambda: three[1].get(f"/api/events/{body['id']}").status_code == 200, 10, "it is published")
     late = answer_at(three[1], body["topic"])
     again = three[0].post("/api/request?timeout_ms=10000", body, headers={"Hypha-Ack": "mem:1"})

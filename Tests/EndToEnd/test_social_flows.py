@@ -258,9 +258,9 @@ def test_messages_are_sent_delivered_read_and_counted(three, story):
         return next((c["unread"] for c in chats if c["chat_id"] == chat["id"]), 0)
 
     with Ears(three, "Messages", agent=bob) as bobs, Ears(three, "Messages", agent=eve) as eves:
-        first = story.say(chat, ada, "one", langchain_context={"id": "ctx-1"}, mood="kept")
+        first = story.say(chat, ada, "one", langchain_context={"id": "ctx-1"}, metadata={"mood": "kept"})
         assert first["from"] == ada and first["chat_id"] == chat["id"] and first["timestamp"].endswith("Z")
-        assert first["langchain_context"] == {"id": "ctx-1"} and first["mood"] == "kept" and not first["is_private"]
+        assert first["langchain_context"] == {"id": "ctx-1"} and first["metadata"] == {"mood": "kept"} and not first["is_private"]
         secret = story.say(chat, ada, "for bob alone", to=bob, is_private=True)
         own = str(uuid.uuid4())
         last = story.say(chat, ada, "two", id=own)

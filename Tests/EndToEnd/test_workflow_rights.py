@@ -171,7 +171,7 @@ def test_an_agent_with_a_lookalike_name_gets_no_work_of_the_other(shared, operat
     operator.ok("POST", "/api/tasks", {"created_by": meant, "description": "a task", "assigned_to": meant})
     assert_no_task(other, lookalike)
     complete(owner, meant, take(owner, meant), "done")
-    submit(operator, {"id": "s", "agent": meant, "input": "a step"})
+    assert submit(operator, {"id": "s", "agent_id": meant, "input": "a step"})
     assert_no_task(other, lookalike)
     assert take(owner, meant)["input"] == "a step"
 

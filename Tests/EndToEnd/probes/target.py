@@ -16,7 +16,7 @@ from pathlib import Path
 
 import schemas
 import test_nats
-from cluster import Cluster, clean_environment, hypha_binary, poll
+from cluster import Cluster, Node, clean_environment, hypha_binary, poll
 from probes.inputs import GET, KIB, MINUTE, POST, bus, publish, semp
 from probes.table import Probe
 from rawsocket import CLOSE, PONG, Answer, WebSocketWire, Wire, frame_bytes
@@ -165,8 +165,9 @@ class Target:
     def exchange(self, request: bytes, wire: Wire | None = None) -> Answer:
         self.note(request)
         answer = (wire or self.connection).send(request).answer()
-        method, target = request.partition(b" HTTP/")[0].decode().split(" ", 1)
-        schemas.check(method, target, answer.status, answer.headers.get("content-type"), answer.body)
+        line, is_whole, _ = request.partition(b" HTTP/")
+        if is_whole and "{}:{}".format(*(wire or self.connection).address) in Node.addresses:
+            schemas.check(*line.decode().split(" ", 1), answer.status, answer.headers.get("content-type"), answer.body)
         if not wire and answer.headers.get("connection") == "close":
             self.connection = self.connect()
         return answer

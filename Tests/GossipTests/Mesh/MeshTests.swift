@@ -141,7 +141,7 @@ struct MeshTests {
     mutating func refusals() {
         var (stranger, newer, mirror) = (low.hello, low.hello, high.hello)
         stranger.cluster = "other"
-        newer.protocols = 4...9
+        newer.protocols = 8...9
         mirror.clockMs = 2
         for (link, hello) in [(1, stranger), (2, newer), (3, mirror)] as [(UInt64, Hello)] {
             high.opened(link, dialled: nil, at: at(0))
@@ -152,7 +152,7 @@ struct MeshTests {
         #expect(high.mesh.linkedPeers == [])
         #expect(high.mesh.refused == 2, "to have met itself is nobody's fault")
         #expect(high.reasons.contains("cluster \"other\", this node to \"test\""))
-        #expect(high.reasons.contains("protocol 4...9"))
+        #expect(high.reasons.contains("protocol 8...9"))
     }
 
     @Test("accepts a peer that supports this protocol among others")

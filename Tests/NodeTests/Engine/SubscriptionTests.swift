@@ -198,7 +198,7 @@ struct SubscriptionTests {
             ),
             (
                 #"{"type":"dance","ref":5}"#,
-                #"{"type":"error","ref":5,"message":"Validation error: type: expected one of ack, ask, channels, checkpoint, complete, embedded, fail, identify, log, nack, output, ping, publish, request, send, subscribe, take, unsubscribe, work, found \"dance\""}"#
+                #"{"type":"error","ref":5,"code":"invalid_request","message":"Validation error: type: expected one of ack, ask, channels, checkpoint, complete, embedded, fail, identify, log, nack, output, ping, publish, request, send, subscribe, take, unsubscribe, work, found \"dance\"","field":"type"}"#
             ),
             (
                 #"{"type":"publish"}"#,

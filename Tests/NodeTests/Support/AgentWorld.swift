@@ -31,7 +31,8 @@ extension NodeWorld {
         limit: Int = 100
     ) -> [String] {
         let query: Request.Query = [
-            "status": status, "resource": resource, "capability": capability, "after": after, "limit": limit,
+            "status": status, "resource": resource, "capability": capability, "limit": limit,
+            "cursor": after.map { Page<Name>.cursor(at: Name($0)) },
         ]
         return ask(i, .get("/api/agents", query: query)).list.compactMap { $0["agent_id"] as? String }
     }

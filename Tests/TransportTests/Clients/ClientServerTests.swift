@@ -270,7 +270,7 @@ struct ClientServerTests {
         let answer = world.receive(peer) { $0.hasSuffix("\"}") }
         #expect(status(answer) == expected)
         #expect(answer.contains("\r\nConnection: close\r\n"))
-        #expect(body(answer).hasPrefix("{\"message\":\""))
+        #expect(body(answer).hasPrefix("{\"code\":\"") && body(answer).contains(",\"message\":\""))
         peer.shutWriting()
         _ = world.receiveAll(peer)
         world.world.turn { world.server.counters.open == 0 }
