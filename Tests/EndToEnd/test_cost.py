@@ -1,6 +1,6 @@
-"""How many instructions and allocations an event costs: numbers that do not depend on how busy the machine is.
+"""Instructions and allocations per event. Unlike times, these do not depend on the load of the machine.
 
-Whoever makes events dearer sees it here. Whoever makes them cheaper lowers the number.
+After an optimisation, lower the expected number.
 """
 
 import json
@@ -10,13 +10,15 @@ import shutil
 import signal
 import socket
 import subprocess
+from contextlib import ExitStack
 
 import pytest
+from websockets.sync.client import connect
 
 from cluster import LOOPBACK, clean_environment, free_ports, hypha_binary, poll
 
 # Instructions of the whole node per event, with Swift 6.3 on x86-64.
-EXPECTED = {"posts": 11_900, "lists of 100": 8_150, "bus events": 12_150}
+EXPECTED = {"posts": 11_900, "lists of 100": 8_150, "bus events": 12_150, "events with 10 subscribers": 17_100}
 
 
 def event(number: int) -> dict:
@@ -33,29 +35,35 @@ def allocations(profile: str) -> int:
     return sum(int(calls) for calls in re.findall(r"^cfn=malloc\ncalls=(\d+)", profile, re.MULTILINE))
 
 
-def costs(bodies: list[bytes], profile) -> tuple[int, int]:
-    """Instructions and allocations of a node from its start to its end while it takes these bodies, sixteen at a time."""
+def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
+    """Instructions and allocations of a node from start to exit. It receives the bodies sixteen at a time."""
     port = free_ports(1)
     node = subprocess.Popen(
         ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", "--compress-strings=no", hypha_binary(),
          "serve", "--http", f"{LOOPBACK}:{port}", "--gossip", f"{LOOPBACK}:{free_ports(1)}"],
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=clean_environment())
     connection = poll(lambda: socket.create_connection((LOOPBACK, port)), 60, "the node listens")
-    answers = connection.makefile("rb")
-    for start in range(0, len(bodies), 16):
-        several = bodies[start:start + 16]
-        connection.sendall(b"".join(
-            b"POST /api/events HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
-            b"Content-Length: %d\r\n\r\n%b" % (len(body), body) for body in several))
-        for _ in several:
-            status, length = answers.readline(), 0
-            assert b" 20" in status, status
-            while (line := answers.readline()) != b"\r\n":
-                if line.startswith(b"Content-Length"):
-                    length = int(line.split(b":")[1])
-            answers.read(length)
-    answers.close()
-    connection.close()
+    with ExitStack() as stack:
+        stack.enter_context(connection)
+        answers = stack.enter_context(connection.makefile("rb"))
+        sockets = [stack.enter_context(connect(f"ws://{LOOPBACK}:{port}/ws", proxy=None)) for _ in range(subscribers)]
+        for subscriber in sockets:
+            subscriber.send(json.dumps({"type": "subscribe", "filter": {"topic": "jobs.>"}, "ref": 1}))
+            while json.loads(subscriber.recv(60))["type"] != "subscribed":
+                pass
+        for start in range(0, len(bodies), 16):
+            several = bodies[start:start + 16]
+            connection.sendall(b"".join(
+                b"POST /api/events HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+                b"Content-Length: %d\r\n\r\n%b" % (len(body), body) for body in several))
+            for _ in several:
+                status, length = answers.readline(), 0
+                assert b" 20" in status, status
+                while (line := answers.readline()) != b"\r\n":
+                    if line.startswith(b"Content-Length"):
+                        length = int(line.split(b":")[1])
+                answers.read(length)
+                assert all(json.loads(subscriber.recv(60))["type"] == "event" for subscriber in sockets)
     node.send_signal(signal.SIGTERM)
     said = node.communicate(timeout=60)[1]
     return int(re.search(r"Collected : (\d+)", said)[1]), allocations(profile.read_text())
@@ -66,14 +74,15 @@ def test_an_event_costs_no_more_than_before(form, tmp_path):
     if not shutil.which("valgrind") or platform.machine() != "x86_64":
         pytest.skip("this needs valgrind on x86-64: apt-get install valgrind")
     size = 100 if form == "lists of 100" else 1
-    make = bus_event if form == "bus events" else event
+    subscribers = 10 if form == "events with 10 subscribers" else 0
+    make = bus_event if form == "bus events" or subscribers else event
 
     def bodies(count: int) -> list[bytes]:
         events = [make(number) for number in range(count)]
         return [json.dumps(events[i] if size == 1 else events[i:i + size]).encode() for i in range(0, count, size)]
 
     few, many = 1_600, 8_000
-    less, more = (costs(bodies(count), tmp_path / "profile") for count in (few, many))
+    less, more = (costs(bodies(count), subscribers, tmp_path / "profile") for count in (few, many))
     cost, allocated = ((a - b) / (many - few) for a, b in zip(more, less))
     print(f"{form}: {cost:.0f} instructions and {allocated:.2f} allocations per event")
     assert 0.8 * EXPECTED[form] < cost < 1.05 * EXPECTED[form]
