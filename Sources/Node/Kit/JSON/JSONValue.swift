@@ -1,8 +1,8 @@
-/// A JSON text as a tree (RFC 8259), used to display responses and to compare bodies whose bytes differ.
+/// A JSON value (RFC 8259).
 ///
-/// The node reads events in place and does not build this tree on its hot path. Numbers keep their text and objects
-/// their order, so both survive a round trip.
-package enum JSONValue: Equatable, Sendable {
+/// Numbers keep their original text and objects keep the order of their fields, so parsing and encoding a value loses
+/// neither precision nor order. The node reads events in place and does not build this tree on its hot path.
+public enum JSONValue: Equatable, Sendable {
     case null
     case bool(Bool)
     /// The number's original text.
@@ -14,15 +14,15 @@ package enum JSONValue: Equatable, Sendable {
     case object([(key: String, value: JSONValue)])
 
     /// The position and cause of a JSON syntax error.
-    package struct Malformed: Error, Equatable, CustomStringConvertible {
-        /// Bytes from the start.
-        package let offset: Int
-        package let reason: String
-        package var description: String { "\(reason) at byte \(offset)" }
+    public struct Malformed: Error, Equatable, CustomStringConvertible {
+        /// The offset of the error in bytes.
+        public let offset: Int
+        public let reason: String
+        public var description: String { "\(reason) at byte \(offset)" }
     }
 
-    /// Reads a whole JSON text in UTF-8.
-    package init(_ bytes: [UInt8]) throws(Malformed) { self = try JSONValue(bytes.span.bytes) }
+    /// Parses a complete JSON text in UTF-8.
+    public init(_ bytes: [UInt8]) throws(Malformed) { self = try JSONValue(bytes.span.bytes) }
 
     /// Reads a whole JSON text in UTF-8, nested up to `JSONScanner.maximumStoredDepth` levels.
     package init(_ bytes: RawSpan) throws(Malformed) {
@@ -71,24 +71,27 @@ package enum JSONValue: Equatable, Sendable {
     }
 
     /// The value of a key, or the last one if it is duplicated; nil if it is missing or this is not an object.
-    package subscript(_ key: String) -> JSONValue? {
+    public subscript(_ key: String) -> JSONValue? {
         if case .object(let fields) = self { fields.last { $0.key.isSame(as: key) }?.value } else { nil }
     }
 
-    package var string: String? { if case .string(let text) = self { text } else { nil } }
-    package var double: Double? { if case .number(let text) = self { Double(text) } else { nil } }
+    /// The string; nil for any other value.
+    public var string: String? { if case .string(let text) = self { text } else { nil } }
+    /// The number; nil for any other value.
+    public var double: Double? { if case .number(let text) = self { Double(text) } else { nil } }
     /// The number, if it is an integer in 0..<2^53. JSON parsers keep these exactly, and small sums cannot overflow.
     package var whole: UInt64? { double.flatMap { UInt64(exactly: $0) }.flatMap { $0 < 1 << 53 ? $0 : nil } }
     /// The value as an integer; nil for anything else.
-    package var wholeNumber: Int? { double.flatMap { Int(exactly: $0) } }
+    public var wholeNumber: Int? { double.flatMap { Int(exactly: $0) } }
 
-    package var elements: [JSONValue]? { if case .array(let elements) = self { elements } else { nil } }
+    /// The elements of an array; nil for any other value.
+    public var elements: [JSONValue]? { if case .array(let elements) = self { elements } else { nil } }
 
     /// The form for tables: a string without its quotes, anything else as JSON.
     package var plain: String { string ?? String(decoding: encoded(), as: UTF8.self) }
 
     /// The value as compact JSON.
-    package func encoded() -> [UInt8] {
+    public func encoded() -> [UInt8] {
         var out: [UInt8] = []
         write(into: &out)
         return out
@@ -162,8 +165,8 @@ package enum JSONValue: Equatable, Sendable {
         members.sorted { $0.key.utf8.lexicographicallyPrecedes($1.key.utf8) }
     }
 
-    /// Strict equality, including field order and the spelling of numbers. See `means` for semantic equality.
-    package static func == (a: Self, b: Self) -> Bool {
+    /// Strict equality, including field order and the notation of numbers: `1` differs from `1.0`.
+    public static func == (a: Self, b: Self) -> Bool {
         switch (a, b) {
         case (.null, .null): true
         case (.bool(let a), .bool(let b)): a == b
@@ -188,9 +191,9 @@ extension JSONValue {
 
 // Lets code write JSON values as Swift literals.
 extension JSONValue: ExpressibleByStringLiteral, ExpressibleByArrayLiteral, ExpressibleByDictionaryLiteral {
-    package init(arrayLiteral elements: JSONValue...) { self = .array(elements) }
-    package init(stringLiteral value: String) { self = .string(value) }
-    package init(dictionaryLiteral members: (String, JSONValue)...) { self = .object(members.map { ($0, $1) }) }
+    public init(arrayLiteral elements: JSONValue...) { self = .array(elements) }
+    public init(stringLiteral value: String) { self = .string(value) }
+    public init(dictionaryLiteral members: (String, JSONValue)...) { self = .object(members.map { ($0, $1) }) }
 }
 
 extension JSONValue {
