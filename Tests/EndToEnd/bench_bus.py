@@ -44,7 +44,7 @@ def post(node, topic: str, count: int, at_once: int = 200):
         for _ in range(count // at_once):
             wire.send(batch)
             for _ in range(at_once):
-                assert wire.answer().status == 201
+                assert wire.response().status == 201
 
 
 def subscriber(node, filters: list[dict]) -> WebSocketWire:

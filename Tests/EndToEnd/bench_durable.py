@@ -111,10 +111,10 @@ class Redis:
              "--save", "", "--appendonly", "yes", "--appendfsync", "always"],
             stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
 
-        def answers():
+        def responses():
             pinged = subprocess.run(["redis-cli", "-h", LOOPBACK, "-p", str(self.port), "ping"], capture_output=True)
             return pinged.stdout == b"PONG\n"
-        poll(answers, 20, "Redis answers")
+        poll(responses, 20, "Redis answers")
         return self
 
     def set(self, count: int, size: int, connections: int) -> float:

@@ -58,7 +58,7 @@ class TurnWatcher(threading.Thread):
                 except TimeoutError:
                     if self.is_stopping and self.cpu_ms() - self.cpu_before > 10 * GOAL_MS:
                         raise
-            health = json.loads(self.wire.answer().body)
+            health = json.loads(self.wire.response().body)
             # The node reports only the turns that began in the last ten seconds.
             if time.monotonic() - began < 5:
                 lag = health["loop_lag_ms"]

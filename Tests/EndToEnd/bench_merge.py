@@ -21,7 +21,7 @@ import time
 import uuid
 from pathlib import Path
 
-from bench_social import Pipe, resident
+from bench_agents import Pipe, resident
 from cluster import poll
 from rawsocket import request
 from test_merging import SHORT_LOG, make_noise
@@ -91,7 +91,7 @@ class Prober(threading.Thread):
     def attempt(self) -> bool:
         body = json.dumps({"data": {"at": time.monotonic_ns() // 1_000}}).encode() if self.method == "PATCH" else b""
         self.pipe.socket.sendall(request(self.method, self.path, body))
-        status, response = self.pipe.answer()
+        status, response = self.pipe.response()
         assert status in (200, 503), (status, response)
         return status == 200
 

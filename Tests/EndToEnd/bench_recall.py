@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 
 from bench_bus import cpu_seconds
-from bench_social import REQUESTS, Pipe, resident
+from bench_agents import REQUESTS, Pipe, resident
 from cluster import Cluster
 from rawsocket import request
 
@@ -32,26 +32,26 @@ WORDS = 60
 class Prose:
     """Words as prose has them: few of them often, most of them hardly ever."""
 
-    def __init__(self, dice: random.Random):
-        self.dice = dice
+    def __init__(self, rng: random.Random):
+        self.rng = rng
         letters = "abcdefghijklmnopqrstuvwxyz"
         self.words = [
-            "".join(dice.choices(letters, k=dice.randint(3, 9))) + letters[n % 26] for n in range(VOCABULARY)]
+            "".join(rng.choices(letters, k=rng.randint(3, 9))) + letters[n % 26] for n in range(VOCABULARY)]
         self.sums = list(itertools.accumulate(1 / rank for rank in range(1, VOCABULARY + 1)))
 
     def word(self) -> str:
-        return self.words[min(bisect.bisect(self.sums, self.dice.random() * self.sums[-1]), VOCABULARY - 1)]
+        return self.words[min(bisect.bisect(self.sums, self.rng.random() * self.sums[-1]), VOCABULARY - 1)]
 
     def text(self, count: int) -> str:
         return " ".join(self.word() for _ in range(count))
 
     def between(self, low: int, high: int) -> str:
         """A word of these ranks."""
-        return self.words[self.dice.randrange(low, high)]
+        return self.words[self.rng.randrange(low, high)]
 
 
-def vector(dice: random.Random, dimensions: int) -> list[float]:
-    return [round(dice.gauss(0, 1), 4) for _ in range(dimensions)]
+def vector(rng: random.Random, dimensions: int) -> list[float]:
+    return [round(rng.gauss(0, 1), 4) for _ in range(dimensions)]
 
 
 def measure(pipe: Pipe, node, what: str, asked: list[bytes]):
@@ -60,7 +60,7 @@ def measure(pipe: Pipe, node, what: str, asked: list[bytes]):
     for wanted in asked:
         began = time.perf_counter()
         pipe.socket.sendall(wanted)
-        status, body = pipe.answer()
+        status, body = pipe.response()
         times.append((time.perf_counter() - began) * 1e3)
         assert status == 200, (status, body[:500])
         found += len(json.loads(body))
@@ -75,14 +75,14 @@ def query(words: str, limit: int = 10, body=None) -> bytes:
     return request("POST", path, json.dumps(body or {}).encode())
 
 
-def run(node, entries: int, dimensions: int, dice: random.Random):
-    pipe, prose = Pipe(node), Prose(dice)
+def run(node, entries: int, dimensions: int, rng: random.Random):
+    pipe, prose = Pipe(node), Prose(rng)
 
     def stored():
         for n in range(entries):
             body = {"content": prose.text(WORDS), "externalId": f"entry-{n}"}
             if dimensions:
-                body["embedding"] = vector(dice, dimensions)
+                body["embedding"] = vector(rng, dimensions)
             yield request("POST", "/v1/memory/semantic", json.dumps(body).encode())
 
     start = resident(node.pid)
@@ -110,11 +110,11 @@ def run(node, entries: int, dimensions: int, dice: random.Random):
     row("the ten commonest words", lambda n: query(" ".join(prose.words[:10])))
     row("a word that nobody has", lambda n: query(f"nobody{n}"))
     if dimensions:
-        row("a vector", lambda n: query("", body={"embedding": vector(dice, dimensions)}))
+        row("a vector", lambda n: query("", body={"embedding": vector(rng, dimensions)}))
         row("a vector and three words",
-            lambda n: query(prose.text(3), body={"embedding": vector(dice, dimensions)}))
+            lambda n: query(prose.text(3), body={"embedding": vector(rng, dimensions)}))
     changed = [request("POST", "/v1/memory/semantic", json.dumps(
-        {"content": prose.text(WORDS), "externalId": f"entry-{dice.randrange(entries)}"}).encode())
+        {"content": prose.text(WORDS), "externalId": f"entry-{rng.randrange(entries)}"}).encode())
         for _ in range(REQUESTS)]
     cpu = cpu_seconds(node.pid)
     took = pipe.load(changed, 200, "changes")
@@ -129,14 +129,14 @@ def run(node, entries: int, dimensions: int, dice: random.Random):
 
 
 def main(entries: int = 100_000, dimensions: int = 0):
-    dice = random.Random(7)
+    rng = random.Random(7)
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, cores[:-1] or cores)
     with tempfile.TemporaryDirectory() as directory:
         cluster = Cluster(1, Path(directory), profile="lan", extra=("--log-bytes", "8GiB"),
                           wrap=lambda index: ("taskset", "-c", str(cores[-1]))).start()
         try:
-            run(cluster[0], entries, dimensions, dice)
+            run(cluster[0], entries, dimensions, rng)
         finally:
             cluster.stop()
 

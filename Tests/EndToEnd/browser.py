@@ -49,7 +49,7 @@ class Page:
              "--remote-debugging-port=0", url], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
             stderr=self.errors, env=clean_environment())
         try:
-            browser = poll(lambda: re.search(r"ws://\S+", self.said()), 60, "Chromium listens")[0]
+            browser = poll(lambda: re.search(r"ws://\S+", self.output()), 60, "Chromium listens")[0]
             self.context = connect(browser, proxy=None, max_size=None)
             self.socket, self.calls = self.context.__enter__(), 0
             target = poll(lambda: next((t for t in self.call("Target.getTargets")["targetInfos"]
@@ -60,21 +60,21 @@ class Page:
             self.child.kill()
             raise
 
-    def said(self) -> str:
+    def output(self) -> str:
         return Path(self.errors.name).read_text()[-2_000:]
 
     def request(self, method: str, session: str | None = None, **parameters) -> dict:
         self.calls += 1
         message = {"id": self.calls, "method": method, "params": parameters}
         self.socket.send(json.dumps(message | ({"sessionId": session} if session else {})))
-        while (answer := json.loads(self.socket.recv(timeout=30))).get("id") != self.calls:
+        while (response := json.loads(self.socket.recv(timeout=30))).get("id") != self.calls:
             pass
-        return answer
+        return response
 
     def call(self, method: str, session: str | None = None, **parameters) -> dict:
-        answer = self.request(method, session, **parameters)
-        assert "result" in answer, answer
-        return answer["result"]
+        response = self.request(method, session, **parameters)
+        assert "result" in response, response
+        return response["result"]
 
     def is_loaded(self) -> bool:
         # Asked in the moment at which one document replaces another, the browser has no page.
@@ -83,9 +83,9 @@ class Page:
 
     def run(self, script: str):
         """The value of an expression in the page; a promise is waited for."""
-        answer = self.call("Runtime.evaluate", self.session, expression=script, awaitPromise=True, returnByValue=True)
-        assert "exceptionDetails" not in answer, answer
-        return answer["result"].get("value")
+        response = self.call("Runtime.evaluate", self.session, expression=script, awaitPromise=True, returnByValue=True)
+        assert "exceptionDetails" not in response, response
+        return response["result"].get("value")
 
     def close(self):
         self.context.__exit__(None, None, None)

@@ -77,7 +77,7 @@ class Client:
 
     def stream(self, path: str) -> Wire:
         wire = self.send("GET", path)
-        assert wire.answer(head=True).status == 200, path
+        assert wire.response(head=True).status == 200, path
         return wire
 
     def socket(self, path: str = "/ws") -> "Socket":
@@ -93,7 +93,7 @@ class Socket(Wire):
     def __init__(self, client: Client, path: str):
         super().__init__(client.node.host, client.node.http, 20)
         self.send(request("GET", path, headers=UPGRADE + client.header_lines))
-        assert self.answer().status == 101
+        assert self.response().status == 101
 
     def next_message(self) -> dict | None:
         while self.buffer or self.fill():

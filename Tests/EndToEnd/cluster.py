@@ -130,28 +130,28 @@ class Process:
         text = self.log_path.read_text(errors="replace") if self.log_path.exists() else "(no log)"
         return "\n".join(text.splitlines()[-lines:])
 
-    def said(self) -> str:
+    def output(self) -> str:
         """What it has written since it was last started."""
         with open(self.log_path, "rb") as log:
             log.seek(self.started_at)
             return log.read().decode(errors="replace").partition("\n")[2]
 
-    def wait_said(self, text: str, seconds: float = 10) -> str:
+    def wait_for_output(self, text: str, seconds: float = 10) -> str:
         """Waits until it has written a text since it was last started, and returns all that it has."""
         try:
-            poll(lambda: text in self.said(), seconds, text)
+            poll(lambda: text in self.output(), seconds, text)
         except AssertionError:
-            raise AssertionError(f"{self.name} did not say {text!r} within {seconds} s; it said:\n{self.said()}") from None
-        return self.said()
+            raise AssertionError(f"{self.name} did not say {text!r} within {seconds} s; it said:\n{self.output()}") from None
+        return self.output()
 
     def refused(self, seconds: float = 20) -> str:
         """Waits until it has ended by itself with exit code 1, and returns what it said."""
         try:
             code = self.child.wait(seconds)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"{self.name} was expected to end, and runs:\n{self.said()}") from None
-        assert code == 1, f"{self.name} ended with {code}:\n{self.said()}"
-        return self.said()
+            raise AssertionError(f"{self.name} was expected to end, and runs:\n{self.output()}") from None
+        assert code == 1, f"{self.name} ended with {code}:\n{self.output()}"
+        return self.output()
 
     def end(self):
         """SIGTERM, and a farewell in good order."""

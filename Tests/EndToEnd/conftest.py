@@ -12,11 +12,11 @@ from cluster import SOAK, Cluster
 gc.set_threshold(100_000)
 
 # What takes long begins first. Of these files each stays with one worker, like all others that are not named here.
-LONG = ["test_weather.py", "test_reference.py", "test_packages.py", "test_cost.py", "test_stream.py"]
+LONG = ["test_network_faults.py", "test_reference.py", "test_packages.py", "test_cost.py", "test_stream.py"]
 # Here each test makes what it needs, so several workers may share a file.
 SHARED = [
-    "test_soorma_replicas.py", "test_soorma.py", "test_soorma_drain.py", "test_workflow_storm.py", "test_soorma_idle.py",
-    "test_budget_partition.py", "test_durable_kill.py", "test_groups.py", "test_cluster_10k.py", "test_doors.py", "test_market.py",
+    "test_soorma_replicas.py", "test_soorma.py", "test_soorma_drain.py", "test_workflow_faults.py", "test_soorma_idle.py",
+    "test_budget_partition.py", "test_durable_kill.py", "test_groups.py", "test_cluster_10k.py", "test_adapters.py", "test_market.py",
     "test_limit_probes.py",
     "test_access_model.py", "test_merging.py",
 ]

@@ -13,7 +13,7 @@ import time
 from dataclasses import asdict, dataclass
 from urllib.parse import urlencode
 
-from hoppers import read_head
+from failover_clients import read_head
 
 
 @dataclass
@@ -50,14 +50,14 @@ class Program:
         self.trouble: list[str] = []
 
     async def work(self, name: str, form: str, at: int):
-        dice = random.Random(f"{self.shift['seed']}-{name}")
+        rng = random.Random(f"{self.shift['seed']}-{name}")
         while True:
-            stay = dice.uniform(0.3, 2) * self.shift["stay_s"] or None
+            stay = rng.uniform(0.3, 2) * self.shift["stay_s"] or None
             with contextlib.suppress(OSError, EOFError, TimeoutError, asyncio.IncompleteReadError, ValueError):
                 async with asyncio.timeout(stay):
                     await (self.listen if form == "stream" else self.talk)(name, at)
             await asyncio.sleep(0.05)
-            at = dice.randrange(len(self.peers))
+            at = rng.randrange(len(self.peers))
 
     def take(self, name: str, at: int, message: dict) -> str:
         event = message["data"]
@@ -122,9 +122,9 @@ class Program:
         writer.write((f"POST /api/groups/{self.shift['group']}/ack HTTP/1.1\r\nHost: localhost\r\nContent-Length: "
                       f"{len(body)}\r\nContent-Type: application/json\r\n\r\n").encode() + body)
         status, headers = await read_head(reader)
-        answer = await reader.readexactly(int(headers["content-length"]))
+        response = await reader.readexactly(int(headers["content-length"]))
         if status != 200:
-            self.trouble.append(f"ack of {id}: {status} {answer}")
+            self.trouble.append(f"ack of {id}: {status} {response}")
 
     async def run(self):
         tasks = [asyncio.create_task(self.work(**consumer)) for consumer in self.shift["consumers"]]
@@ -134,12 +134,12 @@ class Program:
                 if task.done():
                     task.result()
             if line == "count":
-                answer: list = [sorted({delivery.id for delivery in self.handled})]
+                response: list = [sorted({delivery.id for delivery in self.handled})]
             elif line == "trouble":
-                answer = self.trouble
+                response = self.trouble
             else:
-                answer = [asdict(delivery) for delivery in self.handled]
-            print(json.dumps(answer), flush=True)
+                response = [asdict(delivery) for delivery in self.handled]
+            print(json.dumps(response), flush=True)
         for task in tasks:
             task.cancel()
 

@@ -39,7 +39,7 @@ class Acknowledged:
     """An event as it was posted, and as the peer that acknowledged it answered."""
 
     posted: dict
-    answer: dict
+    response: dict
     peer: str
 
 
@@ -85,28 +85,28 @@ class Writers:
             if self.padding:
                 event["payload"]["padding"] = "x" * self.padding
             self.post(agent, event)
-            self.stopping.wait(agent.dice.uniform(0, 2 * self.pause_s))
+            self.stopping.wait(agent.rng.uniform(0, 2 * self.pause_s))
 
     def post(self, agent: Agent, event: dict):
         deadline, last = time.monotonic() + self.GIVE_UP_S, "nothing was tried"
         while time.monotonic() < deadline:
-            node = agent.dice.choice(self.nodes)
+            node = agent.rng.choice(self.nodes)
             try:
-                status, answer = agent.post(node, event)
+                status, response = agent.post(node, event)
             except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
                 last = f"{node.name}: {error!r}"
                 time.sleep(0.01)
                 continue
             if status in (200, 201):
                 with self.lock:
-                    self.acknowledged[event["id"]] = Acknowledged(event, answer, node.name)
+                    self.acknowledged[event["id"]] = Acknowledged(event, response, node.name)
                 return agent.remember(event["id"])
-            last = f"{node.name}: {status} {answer}"
+            last = f"{node.name}: {status} {response}"
             if status not in (503, 507):
                 break
             with self.lock:
                 self.refused[node.name, status] += 1
-                self.messages[status] = answer["message"]
+                self.messages[status] = response["message"]
             # With one peer that takes nothing there is nobody to go to.
             if self.stopping.wait(0.02) and len(self.nodes) == 1:
                 return
@@ -130,13 +130,13 @@ def check_kept(acknowledged: dict[str, Acknowledged], stored: dict[str, dict]):
 
 def example(ids, acknowledged) -> str:
     """A few of the lost ones, for a failure's message."""
-    return "; ".join(f"{acknowledged[id].peer} answered {acknowledged[id].answer}" for id in sorted(ids)[:3])
+    return "; ".join(f"{acknowledged[id].peer} answered {acknowledged[id].response}" for id in sorted(ids)[:3])
 
 
 def check_numbers(acknowledged: dict[str, Acknowledged], stored: dict[str, dict]):
     """Asserts that no number of a log names two events, over all that was ever answered and all that is stored."""
     named: dict[tuple[str, int], str] = {}
-    for event in [*(ack.answer for ack in acknowledged.values()), *stored.values()]:
+    for event in [*(ack.response for ack in acknowledged.values()), *stored.values()]:
         id = named.setdefault((event["replica"], event["seq"]), event["id"])
         assert id == event["id"], f"{event['replica']}:{event['seq']} was given to {id} and to {event['id']}"
 
@@ -288,13 +288,13 @@ class Directory:
                 file.write(content)
                 file.truncate(len(content))
 
-    def flip_one(self, dice) -> str:
+    def flip_one(self, rng) -> str:
         """Flips a bit of some file, mostly where something is written; returns where."""
-        name = dice.choice(sorted(self.kept))
+        name = rng.choice(sorted(self.kept))
         path, size = self.path / name, len(self.kept[name])
-        if name.startswith(("log-", "state-")) and dice.random() < 0.8:
+        if name.startswith(("log-", "state-")) and rng.random() < 0.8:
             size = max(1, written(path))
-        offset, bit = dice.randrange(size), dice.randrange(8)
+        offset, bit = rng.randrange(size), rng.randrange(8)
         flip(path, offset, bit)
         return f"bit {bit} of byte {offset} of {name}"
 
@@ -302,14 +302,14 @@ class Directory:
 # Small workloads
 
 
-def patiently(ask, seconds: float = 20):
+def retry_on_503(ask, seconds: float = 20):
     """The answer to a request, which is repeated while the peer says 503: just started, it asks its peers before it
     takes writes."""
     deadline = time.monotonic() + seconds
     while True:
-        status, answer = ask()
+        status, response = ask()
         if status != 503 or time.monotonic() > deadline:
-            return status, answer
+            return status, response
         time.sleep(0.01)
 
 
@@ -320,9 +320,9 @@ def fill(node, count: int, seed: str, padding: int = 0) -> dict[str, Acknowledge
         event = agent.event(own_id=True)
         if padding:
             event["payload"]["padding"] = "x" * padding
-        status, answer = patiently(lambda: agent.post(node, event))
-        assert status == 201, f"{status} {answer}"
-        kept[event["id"]] = Acknowledged(event, answer, node.name)
+        status, response = retry_on_503(lambda: agent.post(node, event))
+        assert status == 201, f"{status} {response}"
+        kept[event["id"]] = Acknowledged(event, response, node.name)
         agent.remember(event["id"])
     agent.close()
     return kept
@@ -330,22 +330,22 @@ def fill(node, count: int, seed: str, padding: int = 0) -> dict[str, Acknowledge
 
 def draw_graph(node, count: int, seed: str):
     """Makes nodes of the graph with data and edges, and changes and removes some of them."""
-    dice, made = random.Random(seed), []
+    rng, made = random.Random(seed), []
 
     def write(expected: int, method: str, path: str, body: dict | None = None):
         def ask():
             reply = node.request(method, f"/api/graph/nodes{path}", json=body)
             return reply.status_code, reply.text
-        status, text = patiently(ask)
+        status, text = retry_on_503(ask)
         assert status == expected, f"{status} {text}"
 
     for number in range(count):
-        id = str(uuid.UUID(int=dice.getrandbits(128), version=4))
+        id = str(uuid.UUID(int=rng.getrandbits(128), version=4))
         write(201, "POST", "", {"id": id, "type": "idea", "data": {"n": number, "tags": ["a", "b"]}})
         if made:
-            write(201, "POST", f"/{id}/edges", {"to": dice.choice(made), "type": "feeds"})
+            write(201, "POST", f"/{id}/edges", {"to": rng.choice(made), "type": "feeds"})
         if number % 3 == 1:
-            write(200, "PATCH", f"/{dice.choice(made)}", {"data": {"n": None, "m": number}})
+            write(200, "PATCH", f"/{rng.choice(made)}", {"data": {"n": None, "m": number}})
         made.append(id)
         if number % 5 == 4:
             write(204, "DELETE", f"/{made.pop(0)}")

@@ -16,7 +16,7 @@ from cluster import poll
 
 
 @dataclass
-class Heard:
+class Received:
     """What one client received, in order: (event id, replica, seq); and whether its connection has ended."""
 
     url: str
@@ -71,8 +71,8 @@ class Listeners:
     def counts(self) -> list[int]:
         return self.ask("count")
 
-    def heard(self) -> list[Heard]:
-        return [Heard(url, [tuple(e) for e in events], closed) for url, (events, closed) in
+    def heard(self) -> list[Received]:
+        return [Received(url, [tuple(e) for e in events], closed) for url, (events, closed) in
                 zip(self.urls, self.ask("dump"))]
 
     def wait_for(self, ids: set[str], nodes, seconds: float):
@@ -122,8 +122,8 @@ async def main(urls: list[str]):
         print("ready", flush=True)
         loop = asyncio.get_running_loop()
         while line := (await loop.run_in_executor(None, sys.stdin.readline)).strip():
-            answer = [len(record[0]) for record in heard] if line == "count" else heard
-            print(json.dumps(answer), flush=True)
+            response = [len(record[0]) for record in heard] if line == "count" else heard
+            print(json.dumps(response), flush=True)
         for task in tasks:
             task.cancel()
 

@@ -71,11 +71,11 @@ def operation(event: dict, strength: float | None) -> float | None:
     return None if strength is None else max(0.0, strength - abs(payload["value"]))
 
 
-def check(answer: list[dict], events, at: int):
+def check(response: list[dict], events, at: int):
     """Asserts that an `/api/signals?at=` answer is what the oracle folds from the events, to the last digit."""
     expected = signals(events, at)
-    actual = {(signal["scope"], signal["pattern"]): signal for signal in answer}
-    assert len(actual) == len(answer), "a signal is listed twice"
+    actual = {(signal["scope"], signal["pattern"]): signal for signal in response}
+    assert len(actual) == len(response), "a signal is listed twice"
     missing, beyond = sorted(expected.keys() - actual.keys()), sorted(actual.keys() - expected.keys())
     assert not missing and not beyond, f"missing signals {missing[:5]}, beyond the oracle {beyond[:5]}"
     for key, (strength, last) in expected.items():

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass
-class Answer:
+class Response:
     """One HTTP response as it came."""
 
     status: int
@@ -70,13 +70,13 @@ class Wire:
         data, _, self.buffer = self.buffer.partition(mark)
         return data
 
-    def answer(self, head: bool = False) -> Answer:
+    def response(self, head: bool = False) -> Response:
         """One whole response; `head` for those without a body whatever their length says."""
         lines = self.take_through(b"\r\n\r\n").decode("latin-1").split("\r\n")
         version, status, *_ = lines[0].split(" ")
         assert version == "HTTP/1.1", lines[0]
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])}
-        reply = Answer(int(status), headers)
+        reply = Response(int(status), headers)
         if reply.status == 100 or reply.status == 101 or reply.status == 204 or head:
             return reply
         if headers.get("transfer-encoding", "").lower() == "chunked":
@@ -115,7 +115,7 @@ class WebSocketWire(Wire):
         key = base64.b64encode(os.urandom(16)).decode()
         self.send(request("GET", path, headers=(
             "Upgrade: websocket", "Connection: Upgrade", f"Sec-WebSocket-Key: {key}", "Sec-WebSocket-Version: 13")))
-        reply = self.answer()
+        reply = self.response()
         assert reply.status == 101, (reply.status, reply.body)
         proof = hashlib.sha1((key + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11").encode()).digest()
         assert reply.headers["sec-websocket-accept"] == base64.b64encode(proof).decode()

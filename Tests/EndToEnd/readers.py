@@ -7,23 +7,23 @@ from urllib.parse import urlencode
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from rawsocket import Answer, Wire, request
+from rawsocket import Response, Wire, request
 
 FORMS = ["stream", "socket"]
 
 
 def post_all(node, events: list[dict], at_once: int = 100) -> list[dict]:
     """Posts events to one peer over one connection, many before the first answer, and returns them as accepted."""
-    answers = []
+    responses = []
     with Wire(node.host, node.http, seconds=30) as wire:
         for first in range(0, len(events), at_once):
             batch = [json.dumps(event, ensure_ascii=False).encode() for event in events[first : first + at_once]]
             wire.send(b"".join(request("POST", "/api/events", body) for body in batch))
             for body in batch:
-                reply = wire.answer()
+                reply = wire.response()
                 assert reply.status == 201, f"{node.name} answered {reply.status} {reply.body!r} to {body!r}"
-                answers.append(json.loads(reply.body))
-    return answers
+                responses.append(json.loads(reply.body))
+    return responses
 
 
 class Ended(Exception):
@@ -79,7 +79,7 @@ class EventStream(Wire, Reader):
         headers = [*headers, *([] if last_event_id is None else [f"Last-Event-ID: {last_event_id}"])]
         asked = request("GET", f"{path}?{urlencode(query)}", headers=tuple(headers))
         self.send(asked.replace(b"HTTP/1.1", f"HTTP/{version}".encode(), 1))
-        self.head: Answer = self.answer(head=True)
+        self.head: Response = self.response(head=True)
         self.text = b""
         self.cursor = last_event_id or cursor
         self.is_chunked = self.head.headers.get("transfer-encoding") == "chunked"

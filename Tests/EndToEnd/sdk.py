@@ -70,11 +70,11 @@ class Program:
 
     def groups(self) -> set[str]:
         """The queue groups that its agents take part in: one for each of its topics."""
-        return {f"soorma/{name}/{topic}" for text in self.said("Connecting to SSE stream")
+        return {f"soorma/{name}/{topic}" for text in self.output("Connecting to SSE stream")
                 for query in [parse_qs(urlsplit(text.split(": ", 1)[1]).query)]
                 for name in query["agent_name"] for topic in query["topics"][0].split(",")}
 
-    def said(self, text: str, level: str | None = None) -> list[str]:
+    def output(self, text: str, level: str | None = None) -> list[str]:
         """What the SDK logged that contains a text."""
         return [line["text"] for line in self.read()
                 if line["did"] == "log" and text in line["text"] and level in (None, line["level"])]
@@ -84,7 +84,7 @@ class Program:
             assert self.child.poll() is None, f"{self.part.name} ended with {self.child.returncode}: {self.tail()}"
             # An agent of the SDK starts whether it is connected or not.
             return (any(line["did"] == "started" for line in self.read())
-                    and len(self.said("Connected to Event Service")) >= self.part.agents)
+                    and len(self.output("Connected to Event Service")) >= self.part.agents)
         poll(started, seconds, f"{self.part.name} runs", every=0.05)
 
     def tail(self) -> str:

@@ -35,23 +35,23 @@ def serve(token: str):
 
 
 async def ask(token: str):
-    answer, id = asyncio.Future(), str(uuid4())
+    response, id = asyncio.Future(), str(uuid4())
     client = EventClient(event_service_url=os.environ["SOORMA_EVENT_SERVICE_URL"], source="asker", agent_id="asker",
                          auth_token=token)
 
     @client.on_event("text.counted")
     async def show(event):
-        if event.correlation_id == id and not answer.done():
-            answer.set_result(event.data)
+        if event.correlation_id == id and not response.done():
+            response.set_result(event.data)
 
     await client.connect(["action-results"])
     for _ in range(6):
         await client.publish("text.count", "action-requests", {"text": "hello"}, correlation_id=id,
                              response_event="text.counted", user_id="ada", tenant_id="acme")
-        if (await asyncio.wait([answer], timeout=5))[0]:
+        if (await asyncio.wait([response], timeout=5))[0]:
             break
     await client.disconnect()
-    print(answer.result() if answer.done() else "nobody answers")
+    print(response.result() if response.done() else "nobody answers")
 
 
 if __name__ == "__main__":

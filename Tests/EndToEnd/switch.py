@@ -55,7 +55,7 @@ class Count:
 
 @dataclass
 class Direction:
-    dice: random.Random
+    rng: random.Random
     rule: Rule = field(default_factory=Rule)
     count: Count = field(default_factory=Count)
     # When the latest of the frames sent on so far is due.
@@ -83,9 +83,9 @@ class Switch:
     def ask(self, what: dict) -> dict[tuple[int, int], Count]:
         self.child.stdin.write(json.dumps(what) + "\n")
         self.child.stdin.flush()
-        answer = self.child.stdout.readline()
-        assert answer, "the switch has ended; see its standard error"
-        return {(source, target): Count(**count) for source, target, count in json.loads(answer)}
+        response = self.child.stdout.readline()
+        assert response, "the switch has ended; see its standard error"
+        return {(source, target): Count(**count) for source, target, count in json.loads(response)}
 
     def set(self, source: int, target: int, **rule):
         """Changes the named fields of one direction's rule, for every frame that comes from now on."""
@@ -115,7 +115,7 @@ class Fabric:
         self.held: list[tuple[float, int, tuple[int, int], bytes]] = []
         self.arrivals = 0
 
-    def run(self, commands, answers):
+    def run(self, commands, responses):
         selector = selectors.DefaultSelector()
         for source, port in enumerate(self.ports):
             selector.register(port, selectors.EVENT_READ, source)
@@ -126,7 +126,7 @@ class Fabric:
                 if key.data is not None:
                     self.receive(key.data)
                 elif line := commands.readline():
-                    print(json.dumps(self.obey(json.loads(line))), file=answers, flush=True)
+                    print(json.dumps(self.obey(json.loads(line))), file=responses, flush=True)
                 else:
                     return
             self.release()
@@ -151,15 +151,15 @@ class Fabric:
 
     def take(self, pair: tuple[int, int], frame: bytes, now: float):
         direction = self.directions[pair]
-        rule, count, dice = direction.rule, direction.count, direction.dice
+        rule, count, rng = direction.rule, direction.count, direction.rng
         if rule.cut:
             count.cut += 1
-        elif dice.random() < rule.loss_rate:
+        elif rng.random() < rule.loss_rate:
             count.lost += 1
         elif len(self.held) >= HELD_FRAMES:
             count.overflowed += 1
         else:
-            due = now + (rule.delay_ms + dice.uniform(0, rule.jitter_ms)) / 1_000
+            due = now + (rule.delay_ms + rng.uniform(0, rule.jitter_ms)) / 1_000
             count.overtook += due < direction.latest
             direction.latest = max(direction.latest, due)
             heapq.heappush(self.held, (due, self.arrivals, pair, frame))

@@ -257,9 +257,9 @@ def test_an_agent_is_nobody_else(guarded):
     assert len(node.post("/api/bus/mailbox/bob/take", None, headers=bob).json()) == 1
     with connect(node.ws_url, additional_headers=bob, proxy=None) as socket:
         socket.send(json.dumps({"type": "identify", "agent_id": "ada", "ref": 1}))
-        while (answer := json.loads(socket.recv(timeout=5)))["type"] != "error":
+        while (response := json.loads(socket.recv(timeout=5)))["type"] != "error":
             pass
-        assert "act agent ada" in answer["message"]
+        assert "act agent ada" in response["message"]
 
 
 def test_commands_say_who_may_do_what(guarded):
@@ -269,9 +269,9 @@ def test_commands_say_who_may_do_what(guarded):
     refused = hypha("can", "ann", "read topic pay.x", "--key-file", guarded.key, "--node", guarded.url(1))
     assert refused.returncode == 1 and "lacks the grant" in refused.stdout
     assert "ann" in guarded.operate("token", "list") and "auditor" in guarded.operate("role", "list")
-    answers = [guarded[2].get("/api/events/topic/jobs", headers=token) for _ in range(8)]
-    assert [answer.status_code for answer in answers] == [200] * 5 + [429] * 3
-    assert int(answers[-1].headers["Retry-After"]) <= 61
+    responses = [guarded[2].get("/api/events/topic/jobs", headers=token) for _ in range(8)]
+    assert [response.status_code for response in responses] == [200] * 5 + [429] * 3
+    assert int(responses[-1].headers["Retry-After"]) <= 61
     own = hypha("events", "--node", guarded.url(1), HYPHA_TOKEN=token["Authorization"].split()[1])
     assert own.returncode == 0, own.stderr
     audit = guarded[0].get("/api/events/topic/hypha.audit").json()
@@ -387,9 +387,9 @@ def test_a_living_socket_takes_a_new_token(guarded):
     with connect(guarded[0].ws_url, additional_headers=old, proxy=None) as socket:
         def say(message, wanted):
             socket.send(json.dumps(message))
-            while (answer := json.loads(socket.recv(timeout=5)))["type"] != wanted:
+            while (response := json.loads(socket.recv(timeout=5)))["type"] != wanted:
                 pass
-            return answer
+            return response
         publish = {"type": "publish", "event": {"topic": "b", "type": "t", "source": "nora"}, "ref": 1}
         assert "write topic b" in say(publish, "error")["message"]
         assert "is unknown here" in say({"type": "authenticate", "token": "hyt_ffffffffffff_x"}, "error")["message"]

@@ -208,7 +208,7 @@ def test_clients_that_go_away_while_they_wait_leave_nothing_behind(make_cluster)
             wire.socket.close()
         poll(lambda: metrics(a)["ack_waiting"] == 1, 10, "only one waits still")
     with wires[0] as wire:
-        assert wire.answer().status == 201
+        assert wire.response().status == 201
     for id in ids:
         assert a.get("/api/events/" + id).status_code == 200, "what was written stays"
 
@@ -221,7 +221,7 @@ def test_a_node_that_leaves_says_how_far_a_write_has_come(make_cluster):
         wire.send(request("POST", "/api/events?ack=mem:3", json.dumps(sent).encode()))
         poll(lambda: b.get("/api/events/" + sent["id"]).status_code == 200, 10, "the other one has it")
         a.child.send_signal(signal.SIGTERM)
-        reply = wire.answer()
+        reply = wire.response()
         assert reply.status == 504 and reply.headers["hypha-ack"] == "mem:2", reply.body
         assert "leaves the cluster" in reply.message and "2 of 3 nodes" in reply.message
         assert a.child.wait(5) == 0

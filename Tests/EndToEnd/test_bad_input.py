@@ -28,7 +28,7 @@ def post(node, body: bytes, *headers, type_header="Content-Type: application/jso
     head += [type_header] if type_header else []
     with Wire(node.host, node.http) as wire:
         wire.send("\r\n".join(head).encode() + b"\r\n\r\n" + body)
-        return wire.answer()
+        return wire.response()
 
 
 def text(**changes) -> str:
@@ -195,7 +195,7 @@ def test_a_payload_field_of_the_wrong_shape_is_named(one, kind, payload, field):
 def answer_to(node, data: bytes, then_ends=False):
     with Wire(node.host, node.http) as wire:
         wire.send(data)
-        reply = wire.answer()
+        reply = wire.response()
         if then_ends:
             assert wire.ends(), "after a request that may be a smuggled one, the connection must close"
         return reply
@@ -321,6 +321,6 @@ def test_a_percent_that_decodes_to_nothing_is_refused(one, path):
 def test_headers_that_never_end_are_answered_after_ten_seconds(one):
     with Wire(one.host, one.http, seconds=20) as wire:
         wire.send(b"GET /health HTTP/1.1\r\nHost: localhost\r\n")
-        reply = wire.answer()
+        reply = wire.response()
         assert reply.status == 408 and reply.message, reply
         assert wire.ends()

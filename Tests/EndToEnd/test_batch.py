@@ -61,11 +61,11 @@ def test_a_kill_leaves_all_of_a_batch_or_nothing(make_cluster, tmp_path):
     """A node with a disk is killed again and again while it writes batches. Neither that node, once it is back, nor its peer
     shows a part of one."""
     cluster = make_cluster(2, data=lambda index: tmp_path / "data" if index == 0 else None)
-    dice, number, interrupted = random.Random(seed_of("HYPHA_KILL_SEED")), 0, 0
+    rng, number, interrupted = random.Random(seed_of("HYPHA_KILL_SEED")), 0, 0
     victim, peer = cluster.start()
     for _ in range(KILLS):
         # The node dies while it is at one of the batches that a client sends without a pause.
-        threading.Timer(dice.uniform(0.001, 0.03), victim.kill).start()
+        threading.Timer(rng.uniform(0.001, 0.03), victim.kill).start()
         while victim.running:
             number += 1
             try:

@@ -10,7 +10,7 @@ import pytest
 from callers import Client, event, nats_api, secret, secured, shared  # noqa: F401
 from cluster import poll
 from rawsocket import Wire, request
-from test_door_access import mcp
+from test_adapter_access import mcp
 
 GRANTS = ("act agent {me}", "read topic >", "write topic >", "read context >", "write context >")
 
@@ -147,7 +147,7 @@ def test_a_caller_without_a_role_has_a_default_limit_on_bytes(secured):
     with Wire(cluster[0].host, cluster[0].http) as wire:
         while 429 not in statuses and len(statuses) <= 2 * 1_024:
             skip_after(deadline)
-            statuses.append(wire.send(post).answer().status)
+            statuses.append(wire.send(post).response().status)
     assert set(statuses) == {201, 429}
     assert over_http(cluster.client("calm"), "x")
 

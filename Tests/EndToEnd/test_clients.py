@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from cluster import clean_environment, poll
-from test_doors import library, paint
+from test_adapters import library, paint
 
 PROGRAM = """
 import {Hypha} from "./hypha.mjs";

@@ -53,7 +53,7 @@ def metrics(node) -> dict[str, int]:
 @pytest.mark.soak
 def test_a_write_is_read_at_any_peer_that_is_shown_its_clock_while_load_runs(make_cluster):
     three = make_cluster(3, extra=("--clock-wait", "30s")).start()
-    dice = random.Random(17)
+    rng = random.Random(17)
     load = Load(three.nodes, 12_000, agents=6, seed="clock")
     background = threading.Thread(target=load.run)
     background.start()
@@ -63,7 +63,7 @@ def test_a_write_is_read_at_any_peer_that_is_shown_its_clock_while_load_runs(mak
     try:
         clock = {}
         for number in range(300):
-            writer, reader = dice.sample(range(3), 2)
+            writer, reader = rng.sample(range(3), 2)
             sent = event(payload={"action": f"p{number}"})
             posted = clients[writer].post(three.url(writer) + "/api/events", json=sent, headers=clock, timeout=20)
             assert posted.status_code == 201, posted.text
@@ -102,8 +102,8 @@ def test_a_request_waits_until_what_its_client_saw_has_come(make_cluster):
         writer.send(request("POST", "/api/events", json.dumps(event()).encode(), headers=ahead))
         poll(lambda: metrics(b)["clock_waiting"] == 2, 10, "both requests wait")
         cause = a.emit(event())
-        assert json.loads(reader.answer().body) == [cause]
-        reply = writer.answer()
+        assert json.loads(reader.response().body) == [cause]
+        reply = writer.response()
     assert reply.status == 201 and "hypha-clock-behind" not in reply.headers
     assert json.loads(reply.body)["stamp"] > cause["stamp"], "the effect is stamped after its cause"
     assert metrics(b)["clock_waits_total"] == 2 and metrics(b)["clock_timeouts_total"] == 0
@@ -116,14 +116,14 @@ def test_several_clocks_count_together(three):
     ids = [reply.json()["id"] for reply in (first, second)]
     for headers in [f"Hypha-Clock: {clocks[0]}, {clocks[1]}"], [f"hypha-clock: {one}" for one in clocks]:
         with Wire(c.host, c.http) as wire:
-            reply = wire.send(request("GET", "/api/events?limit=10", headers=tuple(headers))).answer()
+            reply = wire.send(request("GET", "/api/events?limit=10", headers=tuple(headers))).response()
         assert reply.status == 200
         assert {stored["id"] for stored in json.loads(reply.body)} >= set(ids)
     # One of several that cannot be met is enough to wait, whichever header it stands in.
     far = token((replica(a), 1 << 40))
     for headers in [f"Hypha-Clock: {clocks[0]},{far}"], [f"Hypha-Clock: {far}", f"Hypha-Clock: {clocks[0]}"]:
         with Wire(c.host, c.http) as wire:
-            reply = wire.send(request("GET", "/api/events", headers=tuple(headers))).answer()
+            reply = wire.send(request("GET", "/api/events", headers=tuple(headers))).response()
         assert reply.status == 503 and reply.headers["hypha-clock-behind"] == far
 
 
@@ -134,9 +134,9 @@ def test_what_is_no_clock_is_refused_with_a_reason(three, bad):
     for method, path, body in [("GET", "/api/signals", b""), ("POST", "/api/events", json.dumps(event()).encode())]:
         with Wire(three[0].host, three[0].http) as wire:
             wire.send(request(method, path, body, headers=(f"Hypha-Clock: {bad}",)) + request("GET", "/health"))
-            reply = wire.answer()
+            reply = wire.response()
             assert reply.status == 400 and "Hypha-Clock" in reply.message and "leave the header out" in reply.message
-            assert wire.answer().status == 200, "the connection goes on"
+            assert wire.response().status == 200, "the connection goes on"
 
 
 def test_an_empty_clock_and_no_clock_are_the_same(three):
@@ -189,7 +189,7 @@ def test_requests_behind_one_that_waits_keep_their_order(three):
     with Wire(node.host, node.http) as wire:
         for n, body in enumerate(bodies):
             wire.send(request("POST", "/api/events", body, headers=(f"Hypha-Clock: {gone}",) if n % 2 == 0 else ()))
-        stored = [json.loads(wire.answer().body) for _ in bodies]
+        stored = [json.loads(wire.response().body) for _ in bodies]
     assert [one["payload"]["action"] for one in stored] == ["0", "1", "2", "3"]
     assert [one["seq"] for one in stored] == sorted(one["seq"] for one in stored)
 

@@ -66,8 +66,8 @@ def check_signals(cluster, stored):
     assert any(event["type"] in ("reward", "penalty") and len(event["signals"]) > 1 for event in events)
     some = 0
     for at in (oldest - 1, (oldest + newest) // 2, *(newest + m * 60_000 for m in (0, 1, 3, 20, 60))):
-        answer = cluster.same_signals(at)
-        oracle.check(answer, events, at)
-        some += bool(answer)
+        response = cluster.same_signals(at)
+        oracle.check(response, events, at)
+        some += bool(response)
     assert some >= 3, "too few readings showed any signal"
     assert cluster.same_signals(newest + 200 * 60_000) == [], "everything has decayed after 200 minutes"

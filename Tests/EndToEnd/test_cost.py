@@ -45,7 +45,7 @@ def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
     connection = poll(lambda: socket.create_connection((LOOPBACK, port)), 60, "the node listens")
     with ExitStack() as stack:
         stack.enter_context(connection)
-        answers = stack.enter_context(connection.makefile("rb"))
+        responses = stack.enter_context(connection.makefile("rb"))
         sockets = [stack.enter_context(connect(f"ws://{LOOPBACK}:{port}/ws", proxy=None)) for _ in range(subscribers)]
         for subscriber in sockets:
             subscriber.send(json.dumps({"type": "subscribe", "filter": {"topic": "jobs.>"}, "ref": 1}))
@@ -57,12 +57,12 @@ def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
                 b"POST /api/events HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
                 b"Content-Length: %d\r\n\r\n%b" % (len(body), body) for body in several))
             for _ in several:
-                status, length = answers.readline(), 0
+                status, length = responses.readline(), 0
                 assert b" 20" in status, status
-                while (line := answers.readline()) != b"\r\n":
+                while (line := responses.readline()) != b"\r\n":
                     if line.startswith(b"Content-Length"):
                         length = int(line.split(b":")[1])
-                answers.read(length)
+                responses.read(length)
                 assert all(json.loads(subscriber.recv(60))["type"] == "event" for subscriber in sockets)
     node.send_signal(signal.SIGTERM)
     said = node.communicate(timeout=60)[1]

@@ -131,7 +131,7 @@ def make_snapshots(node):
 def test_a_flipped_bit_is_harmless_or_said(make_cluster, make, options, share):
     """One bit of one file of a directory is flipped, drawn at random: the peer shows exactly what it did before, or
     names what is damaged, whether it starts or not. It never crashes, and never shows anything else in silence."""
-    dice = random.Random(seed_of("HYPHA_FLIP_SEED"))
+    rng = random.Random(seed_of("HYPHA_FLIP_SEED"))
     node = make_cluster(1, durable=True, extra=options).start()[0]
     make(node)
     directory = Directory(node.data)
@@ -142,7 +142,7 @@ def test_a_flipped_bit_is_harmless_or_said(make_cluster, make, options, share):
     outcomes = {"as before": 0, "said": 0, "refused": 0}
     for _ in range(int(FLIPS * share)):
         directory.restore()
-        where = directory.flip_one(dice)
+        where = directory.flip_one(rng)
         outcomes[outcome(node, before, where)] += 1
     print(outcomes)
     assert outcomes["said"] + outcomes["refused"] > 0, "no flip met anything"
@@ -164,11 +164,11 @@ def outcome(node, before, where: str) -> str:
     node.kill()
     if now == before:
         return "as before"
-    said = [line for line in node.said().splitlines() if " warn " in line or " error " in line]
+    said = [line for line in node.output().splitlines() if " warn " in line or " error " in line]
     assert any(re.search(r"(log|state)-[0-9a-f]{16}", line) for line in said), (
         f"{where}: {len(now.events)} events instead of {len(before.events)}, the same signals: "
         f"{now.signals == before.signals}, the same graph: {now.graph == before.graph}, and nothing was said:\n"
-        f"{node.said()}")
+        f"{node.output()}")
     # What is still shown is as it was.
     whole = before.by_id()
     for event in now.events:
@@ -179,13 +179,13 @@ def outcome(node, before, where: str) -> str:
 def test_with_peers_a_flipped_bit_costs_nothing(trio):
     """A random bit of one of three peers' directories is flipped while it is down, again and again: with its peers'
     help it has everything back each time."""
-    dice = random.Random(seed_of("HYPHA_FLIP_SEED"))
+    rng = random.Random(seed_of("HYPHA_FLIP_SEED"))
     cluster = trio
     before = shown(cluster[0])
     for _ in range(FLIPS // 6):
-        victim = dice.choice(cluster.nodes)
+        victim = rng.choice(cluster.nodes)
         victim.kill()
-        where = Directory(victim.data).flip_one(dice)
+        where = Directory(victim.data).flip_one(rng)
         print(f"{victim.name}: {where}")
         victim.start()
         cluster.wait_ready(30)
@@ -213,7 +213,7 @@ def test_damage_in_the_middle_is_mended_by_peers(trio):
     damaged = segment.read_bytes()
     victim.start()
     cluster.wait_ready(30)
-    victim.wait_said(segment.name)
+    victim.wait_for_output(segment.name)
     assert replica(victim) != me
     aside = [path for path in victim.data.rglob("*") if path.parent != victim.data and path.name.startswith(segment.name)]
     assert [path.read_bytes() for path in aside] == [damaged], f"kept aside: {aside}"
@@ -225,7 +225,7 @@ def test_damage_in_the_middle_is_mended_by_peers(trio):
     before = shown(victim)
     again(victim)
     cluster.wait_ready(30)
-    assert replica(victim) != me and " error " not in victim.said()
+    assert replica(victim) != me and " error " not in victim.output()
     check_as_before(cluster, before)
 
 
@@ -249,7 +249,7 @@ def test_damage_in_the_middle_without_peers_is_refused_with_the_way_on(alone):
     add_missing(node)
     node.start()
     poll(node.alive, 20, "the peer goes on without what is lost")
-    node.wait_said(segment.name)
+    node.wait_for_output(segment.name)
     assert replica(node) != me
     now, whole = shown(node, before.at), before.by_id()
     assert len(before.events) - 1 <= len(now.events) <= len(before.events)
@@ -319,7 +319,7 @@ def test_an_older_snapshot_takes_the_place_of_a_missing_or_damaged_one(make_clus
 
     def check():
         node.start()
-        poll(node.alive, 20, f"the peer is back:\n{node.said()}")
+        poll(node.alive, 20, f"the peer is back:\n{node.output()}")
         assert shown(node, before.at) == before
         node.kill()
 
@@ -330,7 +330,7 @@ def test_an_older_snapshot_takes_the_place_of_a_missing_or_damaged_one(make_clus
     directory.restore()
     flip(newest, newest.stat().st_size // 2, 3)
     check()
-    assert newest.name in node.said(), node.said()
+    assert newest.name in node.output(), node.output()
 
 
 def test_without_any_snapshot_what_left_the_log_is_missed(make_cluster):

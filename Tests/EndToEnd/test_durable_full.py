@@ -79,7 +79,7 @@ def test_a_full_disk_makes_read_only_until_there_is_room(make_cluster_there, sma
             (small_disk / "ballast").unlink()
             poll(lambda: len(writers.so_far()) > len(acknowledged) + 20, 60, "writes come back by themselves")
             poll(lambda: "read-only" not in health(node), 20, "and /health says so")
-            node.wait_said("room")
+            node.wait_for_output("room")
         assert not writers.failures, writers.failures[:3]
         last = node.emit({"type": "ready", "scope": "s", "trace_id": "t", "agent_id": "last", "payload": {}})
         for heard in listeners.wait_for({*writers.acknowledged, last["id"]}, [node], seconds=20):
@@ -119,8 +119,8 @@ def test_a_peer_killed_on_a_full_disk_comes_back_with_everything(make_cluster_th
             more.write(bytes(1 << 10))
     node.kill()
     node.start()
-    node.wait_said("entries in")
-    assert node.running, node.said()
+    node.wait_for_output("entries in")
+    assert node.running, node.output()
     (small_disk / "more").unlink()
     (small_disk / "ballast").unlink()
     poll(lambda: node.alive() and "read-only" not in health(node), 30, "the peer is back and takes writes")

@@ -15,7 +15,7 @@ import pytest
 import oracle
 from cluster import poll
 from durable import Writers, check_kept, check_numbers, files, own_read, seed_of, shown
-from gardener import Gardener
+from graph_writer import GraphWriter
 from watcher import Watcher
 
 ROUNDS = int(os.environ.get("HYPHA_KILL_ROUNDS", "25"))
@@ -43,20 +43,20 @@ def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, 
     to the last bit, no number of any log was used twice, and a last start of all three from their disks alone shows the
     very same."""
     seed = seed_of("HYPHA_KILL_SEED")
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     cluster = make_cluster(3, durable=True, extra=options).start()
     with contextlib.ExitStack() as stack:
         watchers = [stack.enter_context(Watcher(node)) for node in cluster]
-        gardeners = [stack.enter_context(Gardener(node, f"{seed}-{node.name}", pause_s=0.03)) for node in cluster]
+        graph_writers = [stack.enter_context(GraphWriter(node, f"{seed}-{node.name}", pause_s=0.03)) for node in cluster]
         writers = stack.enter_context(Writers(cluster, agents=6, seed=seed, pause_s=pause_s, padding=padding))
-        kills = kill_again_and_again(cluster, rounds, dice, writers, limit=10_000_000 // max(padding, 1))
+        kills = kill_again_and_again(cluster, rounds, rng, writers, limit=10_000_000 // max(padding, 1))
         cluster.wait_ready(60)
         # On a busy machine, the writers need longer to fill the logs.
         poll(lambda: not options or all(files(node.data, "state-") for node in cluster), 60, "every node has a snapshot")
     assert not writers.failures, writers.failures[:3]
-    assert not any(gardener.failure for gardener in gardeners), [gardener.failure for gardener in gardeners]
+    assert not any(graph_writer.failure for graph_writer in graph_writers), [graph_writer.failure for graph_writer in graph_writers]
     acknowledged = writers.acknowledged
-    print(f"{rounds} rounds, {kills} kills, {len(acknowledged)} events and {sum(g.done for g in gardeners)} changes "
+    print(f"{rounds} rounds, {kills} kills, {len(acknowledged)} events and {sum(g.done for g in graph_writers)} changes "
           f"acknowledged, refused meanwhile: {dict(writers.refused)}")
     assert len(acknowledged) > 10 * rounds, "the load was too small to prove anything"
     assert all(node.metric("hypha_log_dropped_total") == 0 for node in cluster)
@@ -74,8 +74,8 @@ def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, 
     for node, all_of_it in zip(cluster, before):
         assert [e["id"] for e in all_of_it.events] == [e["id"] for e in before[0].events], f"{node.name}: another order"
         assert all_of_it.graph == before[0].graph, f"{node.name}: another graph"
-        for gardener in gardeners:
-            gardener.check(all_of_it.graph)
+        for graph_writer in graph_writers:
+            graph_writer.check(all_of_it.graph)
 
     kill_at_once(cluster)
     for node in cluster:
@@ -86,22 +86,22 @@ def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, 
     check_same(cluster, acknowledged)
 
 
-def kill_again_and_again(cluster, rounds: int, dice, writers, limit: int) -> int:
+def kill_again_and_again(cluster, rounds: int, rng, writers, limit: int) -> int:
     """The rounds, the first ones with each peer in turn; ends early once so many events are acknowledged. How many peers
     were killed."""
     kills = 0
     for number in range(rounds):
         # A moment drawn at random, not a wait for something.
-        time.sleep(dice.uniform(0, 0.4))
-        alone = cluster.nodes[number] if number < len(cluster.nodes) else dice.choice(cluster.nodes)
-        victims = list(cluster) if dice.random() < ALL_AT_ONCE else [alone]
+        time.sleep(rng.uniform(0, 0.4))
+        alone = cluster.nodes[number] if number < len(cluster.nodes) else rng.choice(cluster.nodes)
+        victims = list(cluster) if rng.random() < ALL_AT_ONCE else [alone]
         kill_at_once(victims)
         kills += len(victims)
-        for victim in dice.sample(victims, len(victims)):
-            if dice.random() < STAYS_AWAY:
-                time.sleep(dice.uniform(0, 0.6))
+        for victim in rng.sample(victims, len(victims)):
+            if rng.random() < STAYS_AWAY:
+                time.sleep(rng.uniform(0, 0.6))
             victim.start()
-        if dice.random() >= NOT_AWAITED:
+        if rng.random() >= NOT_AWAITED:
             cluster.wait_ready(30)
         assert not writers.failures, writers.failures[:3]
         if len(writers.so_far()) > limit:
@@ -117,7 +117,7 @@ def check_same(cluster, acknowledged):
         return found[0]
     read = poll(vectors, 30, "all peers have read equally far")
     for ack in acknowledged.values():
-        replica, seq = ack.answer["replica"], ack.answer["seq"]
+        replica, seq = ack.response["replica"], ack.response["seq"]
         # Vectors do not list retired logs.
         assert read.get(replica, seq) >= seq, f"{ack.peer} acknowledged {replica}:{seq}, and now the log reads {read}"
 

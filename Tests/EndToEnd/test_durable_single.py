@@ -10,7 +10,7 @@ import pytest
 from cluster import clean_environment, hypha_binary, poll
 from durable import (Writers, check_kept, check_numbers, draw_graph, epoch, files, fill, last_batch, overwrite, own_read,
                      replica, seed_of, shown, written)
-from gardener import Gardener
+from graph_writer import GraphWriter
 
 KILLS = 8
 # Three times what is read at once.
@@ -22,16 +22,16 @@ def test_acknowledged_writes_of_all_kinds_survive_kill_9(make_cluster):
     while their only peer is killed again and again: every acknowledged write is there afterwards, and no removal is
     undone."""
     seed = seed_of("HYPHA_SINGLE_SEED")
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     node = make_cluster(1, durable=True).start()[0]
-    with Writers([node], agents=4, seed=seed, pause_s=0.005) as writers, Gardener(node, f"{seed}-a") as first, \
-            Gardener(node, f"{seed}-b") as second:
+    with Writers([node], agents=4, seed=seed, pause_s=0.005) as writers, GraphWriter(node, f"{seed}-a") as first, \
+            GraphWriter(node, f"{seed}-b") as second:
         for _ in range(KILLS):
-            time.sleep(dice.uniform(0.05, 0.5))
+            time.sleep(rng.uniform(0.05, 0.5))
             assert node.running, node.log(20)
             node.kill()
             node.start()
-            if dice.random() < 0.7:
+            if rng.random() < 0.7:
                 poll(node.alive, 20, "the peer is back")
         poll(node.alive, 20, "the peer is back for good")
     assert not writers.failures and not first.failure and not second.failure, (
@@ -49,8 +49,8 @@ def test_acknowledged_writes_of_all_kinds_survive_kill_9(make_cluster):
     assert len(stored) == len(now.events) and stored.keys() == writers.acknowledged.keys()
     check_kept(writers.acknowledged, stored)
     check_numbers(writers.acknowledged, stored)
-    for gardener in (first, second):
-        gardener.check(now.graph)
+    for graph_writer in (first, second):
+        graph_writer.check(now.graph)
 
 
 def test_a_long_log_is_read_back(make_cluster):
@@ -105,7 +105,7 @@ def test_a_torn_tail_costs_what_was_torn_and_nothing_else(make_cluster, tear):
 
     node.start()
     poll(node.alive, 20, "the peer is back")
-    node.wait_said(newest.name)
+    node.wait_for_output(newest.name)
     assert shown(node, whole.at) == whole
     assert node.get(f"/api/events/{torn['id']}").status_code == 404
 
@@ -130,7 +130,7 @@ def test_garbage_behind_the_last_commit_is_said_and_costs_nothing(make_cluster):
     overwrite(newest, written(newest), random.Random(3).randbytes(5_000))
     node.start()
     poll(node.alive, 20, "the peer is back")
-    node.wait_said(newest.name)
+    node.wait_for_output(newest.name)
     assert shown(node, whole.at) == whole
     kept = fill(node, 20, "after")
     node.kill()
@@ -156,7 +156,7 @@ def test_a_restart_in_good_order_keeps_the_id_and_raises_the_epoch(make_cluster)
         assert shown(node, before.at) == before
     assert epochs == list(range(epochs[0], epochs[0] + 4)), epochs
     last = node.emit({"type": "ready", "scope": "s", "trace_id": "t", "agent_id": "a", "payload": {}})
-    logs = {ack.answer["replica"] for ack in kept.values()}
+    logs = {ack.response["replica"] for ack in kept.values()}
     assert len(logs) == 3 and me in logs and last["replica"] not in logs
     assert own_read(node).keys() == {last["replica"]}, "a log stands for the earlier logs of its node"
     check_kept(kept, shown(node).by_id())

@@ -126,11 +126,11 @@ def test_old_images_again_and_again(trio):
     """Under load, one peer after the other is killed and started on an old image of its own disk, or with its end cut
     off. Whatever was acknowledged is at all peers in the end: two of three had it whenever one forgot."""
     seed = seed_of("HYPHA_STALE_SEED")
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     cluster = trio
     acknowledged = {}
     for round in range(ROUNDS):
-        victim = dice.choice(cluster.nodes)
+        victim = rng.choice(cluster.nodes)
         victim.kill()
         image = Directory(victim.data)
         victim.start()
@@ -141,7 +141,7 @@ def test_old_images_again_and_again(trio):
         acknowledged |= writers.acknowledged
         check_all(cluster, acknowledged)
         victim.kill()
-        if dice.random() < 0.5:
+        if rng.random() < 0.5:
             image.restore()
         else:
             cut_commits(victim, 2)

@@ -33,17 +33,17 @@ class Printed:
     """An example that prints each event as a line of JSON."""
 
     def __init__(self, command: list[str], name: str, on: str, nodes: list[str]):
-        self.output = tempfile.NamedTemporaryFile()
+        self.stdout = tempfile.NamedTemporaryFile()
         self.errors = tempfile.NamedTemporaryFile()
         self.child = subprocess.Popen([*command, str(EXAMPLES / name), on, *nodes], stdin=subprocess.DEVNULL,
-                                      stdout=self.output, stderr=self.errors, env=clean_environment())
+                                      stdout=self.stdout, stderr=self.errors, env=clean_environment())
 
     def numbers(self) -> list[int]:
-        assert self.child.poll() is None, f"it ended with {self.child.returncode}: {self.said()}"
-        lines = Path(self.output.name).read_text().splitlines(keepends=True)
+        assert self.child.poll() is None, f"it ended with {self.child.returncode}: {self.output()}"
+        lines = Path(self.stdout.name).read_text().splitlines(keepends=True)
         return [json.loads(line)["data"]["n"] for line in lines if line.endswith("\n")]
 
-    def said(self) -> str:
+    def output(self) -> str:
         return Path(self.errors.name).read_text()[-1_000:]
 
     def close(self):
@@ -94,7 +94,7 @@ def goes_on_elsewhere(cluster, name, site):
 
         def has_all():
             numbers = example.numbers()
-            assert sorted(numbers) == sent[first:], f"{len(numbers)} of {len(sent) - first}; it said {example.said()}"
+            assert sorted(numbers) == sent[first:], f"{len(numbers)} of {len(sent) - first}; it said {example.output()}"
             return True
 
         emit(20, cluster.nodes)

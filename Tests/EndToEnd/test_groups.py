@@ -20,7 +20,7 @@ from cluster import poll
 from consumers import Delivery, Shift
 from consumers import __file__ as program
 from durable import seed_of
-from hoppers import Crews
+from failover_clients import ClientProcesses
 from readers import EventStream, post_all
 from test_stream import bus, ids, topic
 from test_ws import Client
@@ -30,11 +30,11 @@ EVENTS = int(os.environ.get("HYPHA_GROUP_EVENTS", "4000"))
 DEADLINE_MS = 5_000
 
 
-def shifts(cluster, group: str, on: str, options: dict, seed: str = "s", stay_s: float = 0) -> Crews:
+def shifts(cluster, group: str, on: str, options: dict, seed: str = "s", stay_s: float = 0) -> ClientProcesses:
     """Twelve consumers in two processes, four at each peer to begin with, three of them on event streams."""
     consumers = [{"name": f"c{n}", "form": "stream" if n % 4 == 3 else "socket", "at": n % 3} for n in range(12)]
     peers = [(node.host, node.http) for node in cluster]
-    return Crews([Shift(peers, consumers[n::2], group, {"topic": on}, options, seed, stay_s) for n in range(2)], program)
+    return ClientProcesses([Shift(peers, consumers[n::2], group, {"topic": on}, options, seed, stay_s) for n in range(2)], program)
 
 
 def wait_for_consumers(cluster, group: str, count: int):
@@ -224,7 +224,7 @@ def test_what_a_stream_was_sent_is_not_done_before_it_says_so(one):
 # All at once
 
 
-def deliveries(running: Crews) -> dict[str, list[Delivery]]:
+def deliveries(running: ClientProcesses) -> dict[str, list[Delivery]]:
     """What was handled, by event, each in the order of the moments."""
     found = collections.defaultdict(list)
     for delivery in sorted((Delivery(**d) for d in running.ask("dump")), key=lambda d: d.moment):
@@ -232,7 +232,7 @@ def deliveries(running: Crews) -> dict[str, list[Delivery]]:
     return dict(found)
 
 
-def handled(running: Crews) -> set[str]:
+def handled(running: ClientProcesses) -> set[str]:
     return {id for part in running.ask("count") for id in part}
 
 
@@ -271,7 +271,7 @@ class Faults:
     """Kills and cuts, one after the other, until told to stop; each with when it began and was over."""
 
     def __init__(self, cluster, hosts, seed: str):
-        self.cluster, self.hosts, self.dice = cluster, hosts, random.Random(seed)
+        self.cluster, self.hosts, self.rng = cluster, hosts, random.Random(seed)
         self.gone: list[tuple[str, float, float]] = []
         self.stopping, self.failure = threading.Event(), None
         self.thread = threading.Thread(target=self.work, daemon=True)
@@ -288,15 +288,15 @@ class Faults:
     def work(self):
         try:
             with self.hosts.inside_hub():
-                while not self.stopping.wait(self.dice.uniform(0.5, 2)):
-                    began, index = time.time(), self.dice.randrange(3)
-                    if self.dice.random() < 0.5:
+                while not self.stopping.wait(self.rng.uniform(0.5, 2)):
+                    began, index = time.time(), self.rng.randrange(3)
+                    if self.rng.random() < 0.5:
                         self.cluster[index].kill()
-                        time.sleep(self.dice.uniform(0, 3))
+                        time.sleep(self.rng.uniform(0, 3))
                         self.cluster[index].start()
                     else:
                         self.hosts.cut(index)
-                        time.sleep(self.dice.uniform(1, 5))
+                        time.sleep(self.rng.uniform(1, 5))
                         self.hosts.join(index)
                     self.cluster.wait_ready(60)
                     self.gone.append((self.cluster[index].name, began, time.time()))
@@ -321,7 +321,7 @@ class Posters:
             agent = Agent(f"poster-{number}", f"{self.seed}-{number}", self.nodes)
             for n in range(count):
                 self.post(agent, bus(on, source=agent.name, data={"n": n},
-                                     id=str(uuid.UUID(int=agent.dice.getrandbits(128), version=4))))
+                                     id=str(uuid.UUID(int=agent.rng.getrandbits(128), version=4))))
                 time.sleep(pause_s)
             agent.close()
 
@@ -329,7 +329,7 @@ class Posters:
         deadline, unsure = time.monotonic() + 90, False
         while time.monotonic() < deadline:
             try:
-                status, answer = agent.post(agent.dice.choice(self.nodes), event)
+                status, answer = agent.post(agent.rng.choice(self.nodes), event)
             except (OSError, http.client.HTTPException, json.JSONDecodeError):
                 unsure = True
                 time.sleep(0.02)

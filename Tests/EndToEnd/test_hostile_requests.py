@@ -278,7 +278,7 @@ def test_batches_that_fill_the_disk_backlog_end_no_node(pair):
     with contextlib.ExitStack() as stack:
         with paused(pair[0]):
             wires = [stack.enter_context(pair.operator.send("POST", "/api/batch", {"writes": patches})) for _ in range(12)]
-        statuses = {wire.answer().status for wire in wires}
+        statuses = {wire.response().status for wire in wires}
     assert statuses <= {200, 201, 413, 422, 503}
     assert_survives(pair)
 

@@ -48,11 +48,11 @@ def test_who_cannot_join_says_why_at_both_ends(one, started, tmp_path):
     }
     for reason, node in alone.items():
         started(node)
-        assert reason in node.wait_said(reason, 20)
+        assert reason in node.wait_for_output(reason, 20)
         assert not joined(node), "and /health shows it"
     assert joined(one), "a node that joins nobody begins a cluster"
-    one.wait_said('to cluster "other"', 20)
-    one.wait_said("a peer from", 20)
+    one.wait_for_output('to cluster "other"', 20)
+    one.wait_for_output("a peer from", 20)
 
 
 def test_a_name_is_looked_up_with_every_attempt(one, started, tmp_path):
@@ -123,12 +123,12 @@ def test_clients_are_told_addresses_that_work(started, tmp_path):
 def test_a_stranger_gets_little_and_changes_nothing(make_cluster):
     """Datagrams of nobody: garbage, and a real one that was recorded."""
     cluster = make_cluster(2).start()
-    node, dice = cluster[0], random.Random(1)
+    node, rng = cluster[0], random.Random(1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
         stranger.bind((LOOPBACK, 0))
         stranger.settimeout(0.2)
         for size in range(1, 1_400, 7):
-            stranger.sendto(dice.randbytes(size), (node.host, node.gossip))
+            stranger.sendto(rng.randbytes(size), (node.host, node.gossip))
         with pytest.raises(TimeoutError):
             stranger.recv(65_536)
     # A silent connection holds no place of a peer's, and only so many come from one address.

@@ -161,14 +161,14 @@ def test_two_commands_make_a_cluster_whose_wire_tells_nothing(machines):
     # A machine without the key, and one with another key, get nothing and slow nobody down.
     other = subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, env=clean_environment()).stdout.strip()
     strangers = [machines(3, "--gossip", "198.18.0.4:7946", "--insecure", "--join", cluster[0].address)]
-    strangers[0].wait_said("cannot join", 20)
+    strangers[0].wait_for_output("cannot join", 20)
     strangers[0].kill()
     strangers.append(machines(3, "--lan", "--join", cluster[0].address, key=other))
-    strangers[1].wait_said("none of this node's keys", 20)
+    strangers[1].wait_for_output("none of this node's keys", 20)
     assert strangers[1].sees(strangers[1]) and all(machine.sees(*cluster) for machine in cluster)
     assert cluster[0].metric("hypha_link_strangers_total") > 0
     assert [machine.metric("hypha_suspicions_total") for machine in cluster] == [0, 0, 0]
-    cluster[0].wait_said("has no key of this cluster", 5)
+    cluster[0].wait_for_output("has no key of this cluster", 5)
 
 
 def test_the_key_is_typed_without_being_shown(machines, hosts, tmp_path):
@@ -222,7 +222,7 @@ def test_recorded_changed_and_made_up_datagrams_do_nothing(machines):
         time.sleep(1)
     recorded = [(target, datagram) for target, datagram in wire.datagrams() if target.startswith("198.")]
     assert len(recorded) > 20
-    dice = random.Random(7)
+    rng = random.Random(7)
     attacker = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 
     def attack():
@@ -230,7 +230,7 @@ def test_recorded_changed_and_made_up_datagrams_do_nothing(machines):
             attacker.sendto(datagram, (target, 7946))
             for _ in range(5):
                 changed = bytearray(datagram)
-                changed[dice.randrange(len(changed))] ^= 1 << dice.randrange(8)
+                changed[rng.randrange(len(changed))] ^= 1 << rng.randrange(8)
                 attacker.sendto(changed, (target, 7946))
 
     attack()
@@ -243,7 +243,7 @@ def test_recorded_changed_and_made_up_datagrams_do_nothing(machines):
     attack()
     # Half-open handshakes, and a flood for three seconds.
     idle = [socket.create_connection((cluster[0].address, 7946)) for _ in range(16)]
-    junk = [bytes([0x68]) + dice.randbytes(80) for _ in range(256)]
+    junk = [bytes([0x68]) + rng.randbytes(80) for _ in range(256)]
     end, sent = time.monotonic() + 3, 0
     while time.monotonic() < end:
         for datagram in junk:
@@ -264,19 +264,19 @@ def test_who_is_thrown_out_stays_out(machines):
     emit(cluster[2])
     poll(lambda: events(cluster[0]) == 1, 10, "the event is there")
     # Links come and go in the first moments, and who has none would be out, too.
-    answer = poll(lambda: cluster[0].operate("key", "rotate", "--evict", "m2"), 10, "all are linked")
+    response = poll(lambda: cluster[0].operate("key", "rotate", "--evict", "m2"), 10, "all are linked")
     poll(lambda: set(cluster[0].members()) == {"m0", "m1"} == set(cluster[1].members()), 20, "m2 is out")
     emit(cluster[0], 1)
     poll(lambda: events(cluster[1]) == 2, 10, "the others go on")
     late = machines(3, "--lan", "--join", cluster[0].address, key=old)
-    late.wait_said("none of this node's keys", 20)
+    late.wait_for_output("none of this node's keys", 20)
     # It may find the one that was thrown out, which needs a moment to miss the others.
     poll(lambda: late.members().keys() == {"m2", "m3"}, 20, "nobody else is there")
     assert events(cluster[2]) == 1
     assert set(cluster[0].members()) == {"m0", "m1"}
     late.kill()
     # With the new key, a machine that was away is back. It has the old one, too, and must not let the other in with that.
-    machines(3, "--lan", "--join", cluster[0].address, key=answer.split()[-1])
+    machines(3, "--lan", "--join", cluster[0].address, key=response.split()[-1])
     poll(lambda: set(cluster[0].members()) == {"m0", "m1", "m3"}, 20, "the new key lets a machine in")
 
 
@@ -295,9 +295,9 @@ def test_rotation_under_load_loses_nothing(make_cluster, tmp_path):
     def post(index: int):
         agent = Agent(f"agent-{index}", f"rotation-{index}", [cluster[index]])
         while not ended.is_set():
-            status, answer = agent.post(cluster[index], agent.event(own_id=False))
+            status, response = agent.post(cluster[index], agent.event(own_id=False))
             assert status in (200, 201)
-            accepted.add(answer["id"])
+            accepted.add(response["id"])
             time.sleep(0.005)
 
     threads = [threading.Thread(target=post, args=(index,)) for index in (0, 1)]

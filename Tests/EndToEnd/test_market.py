@@ -6,7 +6,7 @@ import time
 import pytest
 
 from cluster import Cluster, poll
-from test_posted_work import Worker
+from test_task_delivery import Worker
 
 
 @pytest.fixture
@@ -145,10 +145,10 @@ def test_both_sides_of_a_partition_try_to_spend_the_same(hosts, make_cluster):
     grant(cluster[1], "ada", 5)
     hosts.cut(2)
     time.sleep(2)
-    answers = [
+    responses = [
         cluster[node].post("/api/accounts/ada/transfers", {"to": to, "amount": 5}) for node, to in ((0, "bob"), (2, "eve"))]
-    assert sorted(answer.status_code for answer in answers) == [200, 409], [answer.text for answer in answers]
-    assert "not reachable" in answers[1].text
+    assert sorted(response.status_code for response in responses) == [200, 409], [response.text for response in responses]
+    assert "not reachable" in responses[1].text
     hosts.join(2)
     same_balances(cluster, {"ada": 0, "bob": 5}, 30)
     # The same request again moves nothing.

@@ -85,7 +85,7 @@ def test_servers_keep_their_state_when_a_returning_laptop_disappears_again(world
     world.heal()
     wait_for_exchange(laptop, 4)
     if options:
-        poll(lambda: any("merging state" in node.said() for node in servers), 30, "a snapshot arrives", every=0.002)
+        poll(lambda: any("merging state" in node.output() for node in servers), 30, "a snapshot arrives", every=0.002)
     laptop.kill()
     settle(servers)
     for node in servers:
@@ -124,7 +124,7 @@ def test_a_node_that_was_off_for_ten_days_resurrects_nothing(world):
         revoked = respond(node, "GET", "/api/access/tokens", headers={"Authorization": f"Bearer {token['token']}"})
         assert revoked.status_code == 401, node.name
     assert_no_job_is_repeated(laptop)
-    assert "merging state" in laptop.said()
+    assert "merging state" in laptop.output()
 
 
 @both_repairs
@@ -351,7 +351,7 @@ def test_the_heal_report_names_the_conflicts(world, options):
     report = poll(lambda: call(a, "GET", "/api/events/topic/hypha.cluster"), 20, "the heal is reported")[0]["data"]
     [conflict] = report["conflicts"]
     assert "blue" in conflict["kept"] and "red" in conflict["lost"] and report["complete"], report
-    assert all(("merging state" in node.said()) == bool(options) for node in nodes)
+    assert all(("merging state" in node.output()) == bool(options) for node in nodes)
 
 
 @pytest.mark.soak
@@ -452,7 +452,7 @@ def test_two_halves_of_a_real_network_merge_after_ten_days(four_hosts):
             assert task.status_code == 404 or task.json()["status"] == "completed", f"{node.name}: {task.text}"
             assert call(node, "GET", f"/api/events/topic/{name}")[::-1] == published[name], node.name
     assert_no_job_is_repeated(nodes[3])
-    assert all(any("merging state" in node.said() for node in side) for side in sides.values())
+    assert all(any("merging state" in node.output() for node in side) for side in sides.values())
 
 
 def xxh64(data: bytes) -> int:

@@ -263,8 +263,8 @@ def test_what_is_denied_is_denied_over_nats(guarded):
     for subject, question in asked:
         text = json.dumps(question)
         eve.send(f"PUB {subject} _INBOX.eve {len(text)}\r\n{text}\r\n")
-        answer = eve.until(b"}\r\n")
-        assert answer and SECRET.encode() not in answer, (subject, question, answer)
+        response = eve.until(b"}\r\n")
+        assert response and SECRET.encode() not in response, (subject, question, response)
     rita = Wire(guarded[2].nats, token(guarded.token("rita", "--role", "reader")))
     assert b"Permissions Violation for Publish" in rita.ask("PUB jobs.a 2\r\nhi\r\n")
     assert b"Permissions Violation for Publish" in rita.ask("PUB jobs.a _INBOX.r 2\r\nhi\r\n")

@@ -55,7 +55,7 @@ def busy(client: Client):
     def post():
         for _ in range(10_000):
             with client.send("POST", "/api/events", event("honest")) as wire:
-                wire.answer()
+                wire.response()
             if over.wait(0.002):
                 return
 
@@ -152,7 +152,7 @@ def test_an_upgrade_right_after_the_callers_own_write_publishes_nothing(secured)
                 first.send(own)
                 upgrade(cluster.nobody, publish(mark), wire=second)
             received(second)
-            assert first.answer().status == 201
+            assert first.response().status == 201
     assert_upgrade_publishes(cluster.operator)
     assert stored(cluster.operator, mark) == 0
 
@@ -172,7 +172,7 @@ def test_a_request_without_a_token_is_refused_before_it_waits_for_its_clock(secu
 def network_status(method: str, path: str, body=None) -> int:
     """The status of a request without a token at the network port."""
     with tls_wire() as wire:
-        return wire.send(request(method, path, json.dumps(body).encode() if body else b"")).answer().status
+        return wire.send(request(method, path, json.dumps(body).encode() if body else b"")).response().status
 
 
 @pytest.mark.parametrize("role", ["reader", "agent", "operator"])

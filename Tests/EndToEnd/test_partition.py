@@ -30,11 +30,11 @@ def test_a_cut_of_30_seconds_heals_by_itself(hosts, cluster):
     accepted: set[str] = set()
 
     def write(index: int, body: dict | None = None):
-        status, answer = agents[index].post(cluster[index], body or agents[index].event(own_id=False))
-        assert status in (200, 201), f"{cluster[index].name} answered {status} {answer}"
-        accepted.add(answer["id"])
-        agents[index].remember(answer["id"])
-        return answer
+        status, response = agents[index].post(cluster[index], body or agents[index].event(own_id=False))
+        assert status in (200, 201), f"{cluster[index].name} answered {status} {response}"
+        accepted.add(response["id"])
+        agents[index].remember(response["id"])
+        return response
 
     with Listeners(cluster, per_node=2) as listeners:
         for _ in range(100):

@@ -44,8 +44,8 @@ def test_sessions_at_several_nodes_are_shown_at_all(three, agent):
             assert all(s["node_gone"] is False and s["groups"] == [] and s["connected_at"].endswith("Z") for s in shown)
             assert len({(s["replica"], s["session"]) for s in shown}) == 3
             for node in three:
-                answer = node.get("/api/presence")
-                assert agent in [a["agent_id"] for a in answer.json()] and answer.headers["Hypha-Reachable"] == "3/3"
+                response = node.get("/api/presence")
+                assert agent in [a["agent_id"] for a in response.json()] and response.headers["Hypha-Reachable"] == "3/3"
             # Another name is another agent.
             socket.send({"type": "identify", "agent_id": f"{agent} too"})
             everywhere(three, f"{agent} too", [("n3", "websocket")])

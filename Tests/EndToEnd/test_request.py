@@ -25,14 +25,14 @@ def answer_at(node, topic: str, **more):
 
 
 def test_a_request_is_answered_across_peers(three):
-    body, answers = event(), []
-    worker = threading.Thread(target=lambda: answers.append(answer_at(three[2], body["topic"])))
+    body, responses = event(), []
+    worker = threading.Thread(target=lambda: responses.append(answer_at(three[2], body["topic"])))
     worker.start()
     reply = three[0].post("/api/request?timeout_ms=15000", body)
     worker.join(20)
-    assert reply.status_code == 200 and [reply.json()] == answers, reply.text
-    assert three[1].get(f"/api/events/{answers[0]['id']}",
-                        headers={"Hypha-Clock": reply.headers["Hypha-Clock"]}).json() == answers[0]
+    assert reply.status_code == 200 and [reply.json()] == responses, reply.text
+    assert three[1].get(f"/api/events/{responses[0]['id']}",
+                        headers={"Hypha-Clock": reply.headers["Hypha-Clock"]}).json() == responses[0]
 
 
 def test_without_an_answer_it_ends_in_time_and_stays_published(three):
@@ -50,17 +50,17 @@ def test_without_an_answer_it_ends_in_time_and_stays_published(three):
 
 
 def test_only_the_type_asked_for_answers(three):
-    body, answers = event(response_event="done"), []
+    body, responses = event(response_event="done"), []
 
     def work():
         answer_at(three[1], body["topic"], type="progress")
-        answers.append(answer_at(three[1], body["topic"]))
+        responses.append(answer_at(three[1], body["topic"]))
 
     worker = threading.Thread(target=work)
     worker.start()
     reply = three[0].post("/api/request?timeout_ms=15000", body)
     worker.join(20)
-    assert reply.status_code == 200 and [reply.json()] == answers, reply.text
+    assert reply.status_code == 200 and [reply.json()] == responses, reply.text
 
 
 def test_mistakes_are_named_and_nothing_is_published(three):

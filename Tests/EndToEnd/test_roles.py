@@ -10,8 +10,8 @@ from websockets.sync.client import connect
 from cluster import clean_environment, free_ports, hypha_binary, poll
 from provider import Provider
 from test_access import Guarded, SECRET, ask
-from test_access_ways import listen
-from test_door_access import mcp
+from test_access_bypasses import listen
+from test_adapter_access import mcp
 from test_nats import Wire, token, with_nats
 
 

@@ -183,13 +183,13 @@ def test_an_agent_elsewhere(cluster, folder, is_old):
             call = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             said = call["params"]["message"]["parts"][0]["text"]
             if call["method"] != ("message/send" if is_old else "SendMessage"):
-                answer = {"error": {"code": -32601, "message": "no such method"}}
+                response = {"error": {"code": -32601, "message": "no such method"}}
             elif is_old:
-                answer = {"result": {"kind": "message", "parts": [{"kind": "text", "text": said[::-1]}]}}
+                response = {"result": {"kind": "message", "parts": [{"kind": "text", "text": said[::-1]}]}}
             else:
-                answer = {"result": {"task": {"id": "1", "status": {"state": "TASK_STATE_COMPLETED"},
+                response = {"result": {"task": {"id": "1", "status": {"state": "TASK_STATE_COMPLETED"},
                                               "artifacts": [{"parts": [{"text": said[::-1]}]}]}}}
-            text = json.dumps({"jsonrpc": "2.0", "id": call["id"]} | answer).encode()
+            text = json.dumps({"jsonrpc": "2.0", "id": call["id"]} | response).encode()
             self.send_response(200)
             self.send_header("Content-Length", str(len(text)))
             self.end_headers()

@@ -219,9 +219,9 @@ def test_rewards_and_penalties_follow_the_formulas_to_the_last_digit(one):
     for kind, payload in steps:
         stored.append(one.emit(event(kind, scope, payload)))
         at = oracle.stamp_ms(stored[-1])
-        answer = one.get("/api/signals", params={"scope": scope, "at": at})
-        assert answer.status_code == 200, answer.text
-        oracle.check(answer.json(), stored, at)
+        response = one.get("/api/signals", params={"scope": scope, "at": at})
+        assert response.status_code == 200, response.text
+        oracle.check(response.json(), stored, at)
 
 
 def test_a_signal_decays_per_tick_and_vanishes(one):
@@ -421,7 +421,7 @@ def test_head_is_get_without_the_body(one):
     one.emit(event())
     with Wire(one.host, one.http) as wire:
         wire.send(request("HEAD", "/api/events?limit=1") + request("GET", "/api/events?limit=1"))
-        head, get = wire.answer(head=True), wire.answer()
+        head, get = wire.response(head=True), wire.response()
     assert head.status == get.status == 200
     assert int(head.headers["content-length"]) == len(get.body) > 2
     assert head.headers["content-type"] == get.headers["content-type"]
@@ -431,9 +431,9 @@ def test_a_connection_serves_many_requests(one):
     with Wire(one.host, one.http) as wire:
         for _ in range(50):
             wire.send(request("GET", "/health"))
-            assert wire.answer().status == 200
+            assert wire.response().status == 200
         wire.send(request("GET", "/health", headers=("Connection: close",)))
-        assert wire.answer().headers["connection"].lower() == "close"
+        assert wire.response().headers["connection"].lower() == "close"
         assert wire.ends()
 
 
@@ -444,10 +444,10 @@ def test_pipelined_requests_are_answered_in_order(one):
         wire.send(b"".join(request("POST", "/api/events", _json(body)) for body in bodies)
                   + request("GET", f"/api/events/scope/{scope}?limit=1") + request("GET", "/nowhere"))
         for n in range(100):
-            reply = wire.answer()
+            reply = wire.response()
             assert reply.status == 201 and _parsed(reply)["payload"]["n"] == n
-        assert _parsed(wire.answer())[0]["payload"]["n"] == 99
-        assert wire.answer().status == 404
+        assert _parsed(wire.response())[0]["payload"]["n"] == 99
+        assert wire.response().status == 404
 
 
 @pytest.mark.parametrize("extra", [(), ("--io-threads", "1")], ids=["one thread", "two threads"])
@@ -467,7 +467,7 @@ def test_long_pipelines_of_several_clients_keep_their_order(make_cluster, durabl
                 wire.send(b"".join(request("POST", "/api/events", body(client, n)) for n in range(start, start + 300)))
             for client, wire in enumerate(wires):
                 for n in range(start, start + 300):
-                    reply = wire.answer()
+                    reply = wire.response()
                     assert reply.status == (400 if n % 50 == 3 else 201), (client, n)
                     assert reply.status == 400 or (_parsed(reply)["scope"], _parsed(reply)["payload"]["n"]) == (f"pipe.{client}", n)
     accepted = [n for n in range(600) if n % 50 != 3]
@@ -481,7 +481,7 @@ def test_a_request_may_come_byte_by_byte(one):
     with Wire(one.host, one.http) as wire:
         for byte in request("POST", "/api/events", _json(event())):
             wire.send(bytes([byte]))
-        assert wire.answer().status == 201
+        assert wire.response().status == 201
 
 
 def test_a_chunked_body_is_put_together(one):
@@ -492,8 +492,8 @@ def test_a_chunked_body_is_put_together(one):
         wire.send(b"POST /api/events HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
                   b"Transfer-Encoding: chunked\r\n\r\n" + chunks + b"0\r\nTrailer: yes\r\n\r\n"
                   + request("GET", "/health"))
-        assert wire.answer().status == 201
-        assert wire.answer().status == 200
+        assert wire.response().status == 201
+        assert wire.response().status == 200
 
 
 def test_expect_continue_is_answered_before_the_body(one):
@@ -501,9 +501,9 @@ def test_expect_continue_is_answered_before_the_body(one):
     with Wire(one.host, one.http) as wire:
         wire.send(f"POST /api/events HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
                   f"Content-Length: {len(body)}\r\nExpect: 100-continue\r\n\r\n")
-        assert wire.answer().status == 100
+        assert wire.response().status == 100
         wire.send(body)
-        assert wire.answer().status == 201
+        assert wire.response().status == 201
 
 
 def test_header_names_come_in_any_case(one):
@@ -511,7 +511,7 @@ def test_header_names_come_in_any_case(one):
     with Wire(one.host, one.http) as wire:
         wire.send(f"POST /api/events HTTP/1.1\r\nhOsT: localhost\r\ncontent-TYPE: Application/JSON; charset=utf-8\r\n"
                   f"CONTENT-length: {len(body)}\r\n\r\n".encode() + body)
-        assert wire.answer().status == 201
+        assert wire.response().status == 201
 
 
 def _json(body) -> bytes:

@@ -33,9 +33,9 @@ class Service:
 
     def __exit__(self, *_):
         self.child.terminate()
-        assert self.child.wait(10) == 0, self.said()
+        assert self.child.wait(10) == 0, self.output()
 
-    def said(self) -> str:
+    def output(self) -> str:
         return self.log.read_text()
 
 
@@ -92,7 +92,7 @@ def test_a_closed_terminal_makes_the_node_leave_in_good_order(one, tmp_path):
     os.close(terminal)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     assert one.get(f"/api/events/{id}").status_code == 200
-    one.wait_said("typed", 5)
+    one.wait_for_output("typed", 5)
 
 
 def test_with_all_connections_taken_a_node_can_still_be_asked_how_it_is(tmp_path):
@@ -106,8 +106,8 @@ def test_with_all_connections_taken_a_node_can_still_be_asked_how_it_is(tmp_path
         poll(lambda: requests.get(service.url + "/metrics", timeout=5).status_code == 200, 5, "metrics")
         with Wire(LOOPBACK, service.http) as wire:
             wire.send(request("GET", "/api/events"))
-            assert wire.answer().status == 503
-        assert service.said().count("LimitNOFILE") == 1, "one warning, which names the limit"
+            assert wire.response().status == 503
+        assert service.output().count("LimitNOFILE") == 1, "one warning, which names the limit"
         for wire in wires:
             wire.socket.close()
         poll(lambda: requests.get(service.url + "/api/events", timeout=5).status_code == 200, 10, "it serves again")

@@ -48,8 +48,8 @@ def test_each_agent_at_another_peer(make_cluster, tmp_path, version, durable):
         events = collections.Counter(line["event"] for line in listener.read() if line["did"] == "heard")
         assert set(events.values()) == {1}
         for program in stage.programs:
-            assert not program.said("", "ERROR"), program.said("", "ERROR")[:5]
-            assert len(program.said("Connecting to SSE stream")) == 1, "nobody connects again"
+            assert not program.output("", "ERROR"), program.output("", "ERROR")[:5]
+            assert len(program.output("Connecting to SSE stream")) == 1, "nobody connects again"
 
         # What is left behind: no task is open, each plan is over, at every peer.
         for node in cluster:

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from test_access import Guarded, ask, bearer
-from test_access_ways import listen
+from test_access_bypasses import listen
 from test_roles import status
 
 

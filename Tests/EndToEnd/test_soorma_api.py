@@ -43,7 +43,7 @@ class Stream(Wire):
         query = urlencode({key: value for key, value in query.items() if value is not None}, safe=",")
         self.agent_id = agent_id
         self.send(request("GET", f"/v1/events/stream?{query}", headers=("Accept: */*",)))
-        self.head = self.answer(head=True)
+        self.head = self.response(head=True)
         assert self.head.status == 200, self.take(int(self.head.headers["content-length"]))
         assert self.head.headers["content-type"].split(";")[0] == "text/event-stream"
         assert self.head.headers["transfer-encoding"] == "chunked"
@@ -111,9 +111,9 @@ def known(nodes, agent_name: str, topic: str = "business-facts"):
 
 def test_a_publication_is_answered_with_200_and_three_members(three):
     event = envelope()
-    answer = publish(three[0], event)
-    assert answer.keys() == {"success", "event_id", "message"}
-    assert answer["success"] is True and answer["event_id"] == event["id"] and isinstance(answer["message"], str)
+    response = publish(three[0], event)
+    assert response.keys() == {"success", "event_id", "message"}
+    assert response["success"] is True and response["event_id"] == event["id"] and isinstance(response["message"], str)
     again = publish(three[0], event)
     assert again["success"] is True and again["event_id"] == event["id"], "the same id is the same event"
     without = publish(three[1], {key: value for key, value in envelope().items() if key != "id"})
@@ -132,8 +132,8 @@ def test_each_topic_is_taken(three, topic):
     ({"correlation_id": []}, "correlation"),
 ])
 def test_what_is_no_event_is_422_with_a_detail(three, change, word):
-    answer = publish(three[0], envelope() | change, status=422)
-    assert word in json.dumps(answer["detail"]), answer
+    response = publish(three[0], envelope() | change, status=422)
+    assert word in json.dumps(response["detail"]), response
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"[]", b"{}", b'{"event": null}', b'{"event": []}', b'{"event": "x"}'])

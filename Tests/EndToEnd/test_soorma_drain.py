@@ -106,7 +106,7 @@ def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
             leaving.start()
             cluster.wait_ready(30)
         for agent in agents:
-            poll(lambda: len(agent.said("Connected to Event Service")) > 1, 60, f"{agent.part.name} is back", every=0.1)
+            poll(lambda: len(agent.output("Connected to Event Service")) > 1, 60, f"{agent.part.name} is back", every=0.1)
 
         def lost() -> set[str]:
             return set().union(*(lost_by(agent, parts_of(listener)) for agent in agents))
@@ -115,24 +115,24 @@ def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
         settled(stage)
         # Who was not at that peer is given no event twice, which is looked at last.
         heard = [line for line in listener.read() if line["did"] == "heard"]
-        answers = {line["event"]: line["id"] for line in heard if line["type"] == TASK_DONE}
-        done, gone = collections.Counter(answers.values()), lost()
+        responses = {line["event"]: line["id"] for line in heard if line["type"] == TASK_DONE}
+        done, gone = collections.Counter(responses.values()), lost()
         again = {id for id, count in done.items() if count > 1}
         parts = parts_of(listener)
         handled = [(agents[1].ids("began"), {}), (agents[1].ids("resumed"), parts), (agents[0].ids("invoked"), parts)]
         twice = {of.get(id, id) for ids, of in handled for id, count in ids.items() if count > 1}
         print(f"soorma-core {version}, {way}: {TASKS} tasks, {len(done)} done, {len(gone)} lost by the SDK, "
               f"{len(gone - done.keys())} of them not done; {len(twice)} worked on twice, {len(again)} done twice; "
-              f"attempts to connect {[len(agent.said('Connecting to SSE stream')) for agent in agents]}")
+              f"attempts to connect {[len(agent.output('Connecting to SSE stream')) for agent in agents]}")
         assert done.keys() | gone >= names_of(items, "task").keys()
         assert again <= gone | twice, "completed twice without a reason"
         assert len(done) > TASKS / 2, "too little was done to prove anything"
         for program in (client, listener):
-            assert len(program.said("Connecting to SSE stream")) == 1, "who was not at that peer did not notice"
-            assert not program.said("Error publishing event")
+            assert len(program.output("Connecting to SSE stream")) == 1, "who was not at that peer did not notice"
+            assert not program.output("Error publishing event")
         for agent in agents:
-            assert agent.said("Received disconnect from Event Service"), "the peer said that it leaves"
-            assert 2 <= len(agent.said("Connecting to SSE stream")) <= 12, "it comes back, but not all the time"
-            assert len(agent.said("Registering ")) == 1, "it is still registered"
+            assert agent.output("Received disconnect from Event Service"), "the peer said that it leaves"
+            assert 2 <= len(agent.output("Connecting to SSE stream")) <= 12, "it comes back, but not all the time"
+            assert len(agent.output("Registering ")) == 1, "it is still registered"
         again = [id for id, count in collections.Counter(line["event"] for line in heard).items() if count > 1]
         assert not again, f"{len(again)} events came twice to a stream that was never disturbed"

@@ -37,7 +37,7 @@ def test_fifty_agents_idle(make_cluster, tmp_path, version):
         stage.wait_started()
 
         def said(text: str) -> int:
-            return sum(len(crowd.said(text)) for crowd in crowds)
+            return sum(len(crowd.output(text)) for crowd in crowds)
 
         def asked(path: str) -> collections.Counter:
             return collections.Counter(line for crowd in crowds for line in crowd.asked(path))
@@ -64,8 +64,8 @@ def test_fifty_agents_idle(make_cluster, tmp_path, version):
         poll(same, 20, "what was asked is what was answered")
         for crowd in crowds:
             # Twenty-five agents that start in one process at once take longer than the SDK waits before it says so.
-            trouble = [text for text in crowd.said("", "WARNING") if "Connection not yet established" not in text]
-            assert not trouble and not crowd.said("", "ERROR"), crowd.tail()
+            trouble = [text for text in crowd.output("", "WARNING") if "Connection not yet established" not in text]
+            assert not trouble and not crowd.output("", "ERROR"), crowd.tail()
         print(f"soorma-core {version}: {AGENTS} agents idle for {SECONDS:.0f} s, {counts['PUT 200']} heartbeats")
 
         # All streams are open: each agent hears a fact once, wherever it is told.

@@ -61,10 +61,10 @@ def test_a_stream_is_what_a_browser_expects(one):
 def test_head_says_what_get_would_and_the_connection_goes_on(one):
     with Wire(one.host, one.http) as wire:
         wire.send(request("HEAD", "/api/stream?topic=a"))
-        reply = wire.answer(head=True)
+        reply = wire.response(head=True)
         assert reply.status == 200 and reply.headers["content-type"].startswith("text/event-stream")
         wire.send(request("GET", "/health"))
-        assert wire.answer().status == 200
+        assert wire.response().status == 200
 
 
 def test_http_1_0_gets_the_same_without_chunks(one):
@@ -83,7 +83,7 @@ def test_a_page_of_an_allowed_origin_may_ask_with_its_last_event_id(make_cluster
         wire.send(request("OPTIONS", "/api/stream", headers=(
             "Origin: http://page.test", "Access-Control-Request-Method: GET",
             "Access-Control-Request-Headers: last-event-id")))
-        reply = wire.answer()
+        reply = wire.response()
         assert reply.status in (200, 204) and reply.headers["access-control-allow-origin"] == "http://page.test"
         assert reply.headers["vary"] == "Origin"
         allowed = reply.headers["access-control-allow-headers"].lower()

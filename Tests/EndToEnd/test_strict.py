@@ -6,7 +6,7 @@ import pytest
 import requests
 
 from cluster import poll
-from test_posted_work import Worker
+from test_task_delivery import Worker
 
 
 @pytest.fixture

@@ -109,9 +109,9 @@ def test_a_socket_moves_to_the_tenant_of_its_new_token(rented):
     with connect(rented[0].ws_url, additional_headers=dict(rented[0].session.headers), proxy=None) as socket:
         token = rented.acme["Authorization"].split()[1]
         socket.send(json.dumps({"type": "authenticate", "token": token, "ref": 3}))
-        while (answer := json.loads(socket.recv(timeout=10)))["type"] != "authenticated":
+        while (response := json.loads(socket.recv(timeout=10)))["type"] != "authenticated":
             pass
-        assert answer["ref"] == 3 and answer["subject"] == "admin"
+        assert response["ref"] == 3 and response["subject"] == "admin"
         socket.send(json.dumps({"type": "subscribe", "filter": {"topic": "moved"}, "ref": 4}))
         while json.loads(socket.recv(timeout=10)).get("ref") != 4:
             pass

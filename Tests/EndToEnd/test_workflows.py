@@ -121,9 +121,9 @@ def test_people_events_and_time_are_waited_for(cluster):
     cluster[2].emit(event | {"correlation_id": "another"})
     cluster[2].emit(event | {"correlation_id": "o-17"})
     poll(lambda: any("Ship o-17?" in one["why"] for one in cluster[1].get("/api/executions/o1").json()["waiting"]), 5, "ann is asked")
-    answer = "/api/executions/o1/steps/agree/answer"
-    assert cluster[2].post(answer, {"approved": True, "agent_id": "bob"}).status_code == 403
-    assert cluster[2].post(answer, {"approved": True, "agent_id": "ann"}).status_code == 200
+    response = "/api/executions/o1/steps/agree/answer"
+    assert cluster[2].post(response, {"approved": True, "agent_id": "bob"}).status_code == 403
+    assert cluster[2].post(response, {"approved": True, "agent_id": "ann"}).status_code == 200
     run = cluster[1].get("/api/executions/o1?wait_ms=10000").json()
     assert run["status"] == "completed" and run["output"] == 14, run
     carl.close()

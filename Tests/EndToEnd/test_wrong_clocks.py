@@ -95,8 +95,8 @@ def test_a_clock_that_is_an_hour_ahead_is_named_everywhere(shifted):
     wrong = shifted("wrong", 3_600, [right.gossip_address])
     on = topic()
     early = wrong.emit(bus(on))
-    assert "right" in wrong.wait_said("this machine's clock is 60 minutes ahead of right's", 20)
-    right.wait_said("wrong's clock is 60 minutes ahead of this machine's", 20)
+    assert "right" in wrong.wait_for_output("this machine's clock is 60 minutes ahead of right's", 20)
+    right.wait_for_output("wrong's clock is 60 minutes ahead of this machine's", 20)
     skew = poll(lambda: wrong.get("/health").json()["clock_skews"], 10, "/health shows it")[0]
     assert skew["name"] == "right" and -3_700_000 < skew["ahead_ms"] < -3_500_000
     poll(lambda: has(right, early), 10, "its writes are applied although they come from the future")

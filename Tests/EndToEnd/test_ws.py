@@ -340,8 +340,8 @@ def test_frames_may_come_byte_by_byte_or_many_at_once(one):
 def test_a_close_is_answered_and_the_connection_ends(one, payload):
     with raw(one) as wire:
         wire.frame(CLOSE, payload)
-        opcode, answer = wire.next_frame()
-        assert opcode == CLOSE and (not payload or answer[:2] in (payload[:2], b"\x03\xe8"))
+        opcode, response = wire.next_frame()
+        assert opcode == CLOSE and (not payload or response[:2] in (payload[:2], b"\x03\xe8"))
         assert wire.ends()
 
 
@@ -368,7 +368,7 @@ KEY = "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ=="
 def shake(node, method, *headers):
     with Wire(node.host, node.http) as wire:
         wire.send(request(method, "/ws", headers=headers))
-        return wire.answer()
+        return wire.response()
 
 
 def test_the_handshake_gives_the_proof_of_the_rfc(one):

@@ -31,14 +31,14 @@ class Agent:
             pass
 
     def do(self, task):
-        answer = {"task": task["id"], "token": task["token"]}
+        response = {"task": task["id"], "token": task["token"]}
         try:
-            answer |= {"type": "complete", "result": self.work(task)} | ({"usage": self.usage} if self.usage else {})
+            response |= {"type": "complete", "result": self.work(task)} | ({"usage": self.usage} if self.usage else {})
         except Exception as error:
-            answer |= {"type": "fail", "reason": str(error)}
+            response |= {"type": "fail", "reason": str(error)}
         self.done.append(task)
         try:
-            self.socket.send(json.dumps(answer))
+            self.socket.send(json.dumps(response))
         except ConnectionClosed:
             pass
 

@@ -43,34 +43,34 @@ class Agent:
     """One agent with its own dice and its own keep-alive connection to each peer."""
 
     def __init__(self, name: str, seed: str, nodes):
-        self.name, self.nodes, self.dice = name, nodes, random.Random(seed)
+        self.name, self.nodes, self.rng = name, nodes, random.Random(seed)
         self.connections: dict[str, http.client.HTTPConnection] = {}
         self.known: list[str] = []
 
     def event(self, own_id: bool) -> dict:
         """The next event. Rewards and penalties come with a pattern, with parents, and with neither."""
-        dice, kind = self.dice, self.dice.choice(TYPES)
-        payload: dict = {"note": dice.choice(["", "grün", "line\nbreak", "🌱"]), "n": dice.random()}
-        event = {"type": kind, "scope": dice.choice(SCOPES), "trace_id": f"{self.name}-{dice.randrange(20)}",
+        rng, kind = self.rng, self.rng.choice(TYPES)
+        payload: dict = {"note": rng.choice(["", "grün", "line\nbreak", "🌱"]), "n": rng.random()}
+        event = {"type": kind, "scope": rng.choice(SCOPES), "trace_id": f"{self.name}-{rng.randrange(20)}",
                  "agent_id": self.name, "payload": payload}
         if kind == "proposal":
-            payload["action"] = dice.choice(PATTERNS)
+            payload["action"] = rng.choice(PATTERNS)
         elif kind in ("ready", "test"):
             payload["status"] = "complete"
-            if dice.random() < 0.5:
-                payload["pattern"] = dice.choice(PATTERNS)
+            if rng.random() < 0.5:
+                payload["pattern"] = rng.choice(PATTERNS)
         else:
-            payload["value"] = dice.uniform(0.001, 0.2)
-            if kind == "reward" and dice.random() < 0.5:
-                payload[dice.choice(["α", "alpha"])] = dice.choice(ALPHAS)
-            if kind == "penalty" and dice.random() < 0.5:
+            payload["value"] = rng.uniform(0.001, 0.2)
+            if kind == "reward" and rng.random() < 0.5:
+                payload[rng.choice(["α", "alpha"])] = rng.choice(ALPHAS)
+            if kind == "penalty" and rng.random() < 0.5:
                 payload["value"] = -payload["value"]
-            if dice.random() < 0.6:
-                payload[dice.choice(["pattern", "action"])] = dice.choice(PATTERNS)
-        if self.known and dice.random() < 0.5:
-            event["parent_ids"] = dice.sample(self.known, min(len(self.known), dice.randint(1, 3)))
+            if rng.random() < 0.6:
+                payload[rng.choice(["pattern", "action"])] = rng.choice(PATTERNS)
+        if self.known and rng.random() < 0.5:
+            event["parent_ids"] = rng.sample(self.known, min(len(self.known), rng.randint(1, 3)))
         if own_id:
-            event["id"] = str(uuid.UUID(int=dice.getrandbits(128), version=4))
+            event["id"] = str(uuid.UUID(int=rng.getrandbits(128), version=4))
         return event
 
     def remember(self, id: str):
@@ -87,10 +87,10 @@ class Agent:
         encoded = None if body is None else json.dumps(body, ensure_ascii=False).encode()
         connection.request(method, path, encoded, {} if body is None else {"Content-Type": "application/json"})
         reply = connection.getresponse()
-        answer = json.loads(reply.read())
+        response = json.loads(reply.read())
         # Kept only after a whole answer: a connection that failed is not used again.
         self.connections[node.name] = connection
-        return reply.status, answer
+        return reply.status, response
 
     def post(self, node, event: dict) -> tuple[int, dict]:
         return self.request(node, "POST", "/api/events", event)
@@ -113,8 +113,8 @@ class Load:
         self.outcome, self.gone, self.lock = Outcome(), set(), threading.Lock()
         self.done = 0
         self.agents = [Agent(f"agent-{n:02d}", f"{seed}-{n}", self.nodes) for n in range(agents)]
-        dice = random.Random(seed)
-        self.twice = set(dice.sample(range(count), twice))
+        rng = random.Random(seed)
+        self.twice = set(rng.sample(range(count), twice))
         self.pairs = ThreadPoolExecutor(max_workers=agents, thread_name_prefix="pair")
 
     def run(self, halfway=None) -> Outcome:
@@ -134,7 +134,7 @@ class Load:
             if number in self.twice:
                 self.post_twice(agent, agent.event(own_id=True))
             else:
-                event = agent.event(self.always_own_ids or agent.dice.random() < 0.5)
+                event = agent.event(self.always_own_ids or agent.rng.random() < 0.5)
                 self.post_until_accepted(agent, event)
             with self.lock:
                 self.done += 1
@@ -144,7 +144,7 @@ class Load:
 
     def post_twice(self, agent: Agent, event: dict):
         """One id, one body, two peers, at the same time."""
-        first, second = agent.dice.sample(self.nodes, 2)
+        first, second = agent.rng.sample(self.nodes, 2)
         other = Agent(agent.name, f"{agent.name}-{event['id']}", self.nodes)
         start = threading.Barrier(2)
 
@@ -161,9 +161,9 @@ class Load:
 
     def post_until_accepted(self, agent: Agent, event: dict, node=None):
         for _ in range(20):
-            node = node or agent.dice.choice(self.nodes)
+            node = node or agent.rng.choice(self.nodes)
             try:
-                status, answer = agent.post(node, event)
+                status, response = agent.post(node, event)
             except (OSError, http.client.HTTPException) as error:
                 if node.name in self.gone and "id" in event:
                     node = None
@@ -173,10 +173,10 @@ class Load:
                 return
             with self.lock:
                 if status in (200, 201):
-                    self.outcome.acknowledged.append(Acknowledged(answer["id"], node.name, status))
-                    agent.remember(answer["id"])
+                    self.outcome.acknowledged.append(Acknowledged(response["id"], node.name, status))
+                    agent.remember(response["id"])
                 else:
-                    self.outcome.failures.append(f"{node.name}: {status} {answer} to {event}")
+                    self.outcome.failures.append(f"{node.name}: {status} {response} to {event}")
             return
         with self.lock:
             self.outcome.failures.append(f"no peer accepted {event}")

@@ -4,7 +4,7 @@ import json
 from urllib.parse import urlencode
 
 import schemas
-from rawsocket import Answer
+from rawsocket import Response
 
 from .connections import HTTP, NATS, Connection, Endpoint, WebSocket, bearer, http_request
 from .inputs import Inputs, Request
@@ -40,7 +40,7 @@ class Client:
     def endpoint(self) -> Endpoint:
         return self.draw.pick(*self.operator.endpoints)
 
-    def http(self, request: Request, authorized: bool = True) -> Answer:
+    def http(self, request: Request, authorized: bool = True) -> Response:
         endpoint = self.endpoint()
         connection = self.idle.pop(endpoint, None) or HTTP(endpoint)
         target = f"{request.path}?{urlencode(request.query)}" if request.query else request.path

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from urllib.parse import urlencode
 
 from cluster import LOOPBACK
-from rawsocket import TEXT, Answer, WebSocketWire, Wire, frame_bytes, request
+from rawsocket import TEXT, Response, WebSocketWire, Wire, frame_bytes, request
 
 UPGRADE = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "13",
            "Sec-WebSocket-Key": "A" * 22 + "=="}
@@ -103,7 +103,7 @@ class HTTP(Connection):
         self.secure(endpoint)
         self.is_reusable = True
 
-    def exchange(self, data: bytes) -> Answer:
+    def exchange(self, data: bytes) -> Response:
         """Sends a request and returns the response. For a stream it returns only the head; `drain` reads the rest."""
         self.send(data)
         while b"\r\n\r\n" not in self.buffer:
@@ -112,7 +112,7 @@ class HTTP(Connection):
         head = self.buffer.partition(b"\r\n\r\n")[0].lower()
         is_stream = b"text/event-stream" in head or head.startswith(b"http/1.1 101")
         self.is_reusable = not is_stream and b"connection: close" not in head
-        return self.answer(head=is_stream)
+        return self.response(head=is_stream)
 
 
 class WebSocket(Connection):

@@ -95,8 +95,8 @@ def nesting_of_stored_values(t):
             (introduce(id, metadata={"x": deep[0]}), "/api/agents"),
             (PUT(f"/v1/memory/working/p/{id}", {"value": deep}), f"/v1/memory/working/p/{id}"),
         ):
-            if (answer := t.exchange(write)).status not in (400, 422) or levels == 90:
-                t.require(answer, None)
+            if (response := t.exchange(write)).status not in (400, 422) or levels == 90:
+                t.require(response, None)
                 t.read(path)
 
 
@@ -120,9 +120,9 @@ def slow_requests(t):
     punctual_head, late_head = (t.connect().send(request[:20]) for _ in range(2))
     punctual_body, late_body = (t.connect().send(request[:-1]) for _ in range(2))
     time.sleep(8)
-    assert punctual_head.send(request[20:]).answer().status == 201 and late_head.answer().status == 408
+    assert punctual_head.send(request[20:]).response().status == 201 and late_head.response().status == 408
     time.sleep(16)
-    assert punctual_body.send(request[-1:]).answer().status == 201 and late_body.answer().status == 408
+    assert punctual_body.send(request[-1:]).response().status == 201 and late_body.response().status == 408
     assert t.metric("client_timeouts_total") == 2
 
 
@@ -198,7 +198,7 @@ def turn_time(t):
     request = GET("/api/context/n/k")
     t.fill(128, lambda _: request)
     for wire in [t.connect().send(request) for _ in range(128)]:
-        t.require(wire.answer(), 200)
+        t.require(wire.response(), 200)
 
 
 @probe("life of a key of shared context (`ttl_ms`)")
@@ -211,16 +211,16 @@ def io_threads(t):
     request = publish(bus("x" * (MIB - 100)))
     wires = [t.connect().send(request[:-1]) for _ in range(24)]
     for wire in [wire.send(request[-1:]) for wire in wires]:
-        t.require(wire.answer(), 201)
+        t.require(wire.response(), 201)
     for wire in [wire.send(GET("/api/events/topic/probe?limit=3")) for wire in wires]:
-        t.require(wire.answer(), 200)
+        t.require(wire.response(), 200)
 
 
 @probe("posts that a client sends ahead of their answers (pipelining)")
 def pipelining(t):
     ids = [[uid(client * 300 + number) for number in range(300)] for client in range(16)]
     wires = [t.connect().send(b"".join(publish(bus(id=id)) for id in own)) for own in ids]
-    assert [[json.loads(wire.answer().body)["id"] for _ in range(300)] for wire in wires] == ids
+    assert [[json.loads(wire.response().body)["id"] for _ in range(300)] for wire in wires] == ids
 
 
 @probe("answers that a client has not taken")
@@ -229,7 +229,7 @@ def unread_responses(t):
     wire = t.connect(receive_buffer=64 * KIB).send(GET("/api/context/n/large") * 64 + PUT("/api/context/n/last", {"value": 1}))
     for _ in range(100):
         t.send(GET("/api/context/n/last"), 404)
-    assert [wire.answer().status for _ in range(65)] == [200] * 64 + [201]
+    assert [wire.response().status for _ in range(65)] == [200] * 64 + [201]
 
 
 @probe("one list", slow=True)

@@ -498,7 +498,7 @@ def waiting_requests(t):
     wires = t.hold(10_000, request, 'requests_waiting{route="request"}')
     assert len(t.get(f"/api/events/topic/probe?{ALL}")) == 10_000
     t.send(publish(bus(numbers(10_000), topic="replies", correlation_id="c")))
-    assert {wire.answer().status for wire in wires} == {200}
+    assert {wire.response().status for wire in wires} == {200}
 
 
 probe = Section("Shared context")

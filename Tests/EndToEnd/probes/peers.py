@@ -32,7 +32,7 @@ def clock_size(t):
 def ack_waits(t):
     with t.frozen_peer():
         wires = t.hold(4_096, lambda _: POST("/api/events?ack=mem:2", bus()), "ack_waiting")
-    assert {wire.answer().status for wire in wires} == {201}
+    assert {wire.response().status for wire in wires} == {201}
     assert t.metric("ack_refused_total") == 1
 
 
@@ -48,7 +48,7 @@ def coordinator_waits(t):
             break
     with t.frozen_peer():
         wires = t.hold(4_096, lambda _: conditional_write(name(number)), "forwards_waiting")
-    assert {wire.answer().status for wire in wires} == {412}
+    assert {wire.response().status for wire in wires} == {412}
 
 
 @probe("decisions remembered for nodes that ask again", peer=True, flags=("--ack-timeout", "60s"), slow=True)

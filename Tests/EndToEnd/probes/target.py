@@ -19,7 +19,7 @@ import test_nats
 from cluster import Cluster, Node, clean_environment, hypha_binary, poll
 from probes.inputs import GET, KIB, MINUTE, POST, bus, publish, semp
 from probes.table import Probe
-from rawsocket import CLOSE, PONG, Answer, WebSocketWire, Wire, frame_bytes
+from rawsocket import CLOSE, PONG, Response, WebSocketWire, Wire, frame_bytes
 from readers import EventStream
 from test_wrong_clocks import compile_library
 
@@ -162,28 +162,28 @@ class Target:
 
     # Requests
 
-    def exchange(self, request: bytes, wire: Wire | None = None) -> Answer:
+    def exchange(self, request: bytes, wire: Wire | None = None) -> Response:
         self.note(request)
-        answer = (wire or self.connection).send(request).answer()
+        response = (wire or self.connection).send(request).response()
         line, is_whole, _ = request.partition(b" HTTP/")
         if is_whole and "{}:{}".format(*(wire or self.connection).address) in Node.addresses:
-            schemas.check(*line.decode().split(" ", 1), answer.status, answer.headers.get("content-type"), answer.body)
-        if not wire and answer.headers.get("connection") == "close":
+            schemas.check(*line.decode().split(" ", 1), response.status, response.headers.get("content-type"), response.body)
+        if not wire and response.headers.get("connection") == "close":
             self.connection = self.connect()
-        return answer
+        return response
 
     def note(self, request: bytes):
         self.step = f"{request[:70].partition(b' HTTP/')[0].decode()} ({len(request):,} bytes)"
 
-    def require(self, answer: Answer, status: int | None, detail: str = ""):
-        is_expected = answer.status == status if status else 200 <= answer.status < 300
-        assert is_expected, f"{self.step}{detail}: expected {status or '2xx'}, got {answer.status} {answer.body[:300]!r}"
+    def require(self, response: Response, status: int | None, detail: str = ""):
+        is_expected = response.status == status if status else 200 <= response.status < 300
+        assert is_expected, f"{self.step}{detail}: expected {status or '2xx'}, got {response.status} {response.body[:300]!r}"
 
     def send(self, request: bytes, status: int | None = None, wire: Wire | None = None):
         """Returns the JSON of the response, which must have this status, or 2xx by default."""
-        answer = self.exchange(request, wire)
-        self.require(answer, status)
-        return json.loads(answer.body) if answer.body else None
+        response = self.exchange(request, wire)
+        self.require(response, status)
+        return json.loads(response.body) if response.body else None
 
     def get(self, path: str, **options):
         return self.send(GET(path, **options))
@@ -195,10 +195,10 @@ class Target:
     def search(self, request: bytes):
         """Repeats a search while it gets 503, because each attempt adds only some text to the index."""
         for _ in range(10_000):
-            if (answer := self.exchange(request)).status != 503:
+            if (response := self.exchange(request)).status != 503:
                 break
-        self.require(answer, 200)
-        return json.loads(answer.body)
+        self.require(response, 200)
+        return json.loads(response.body)
 
     def credential(self, subject: str) -> tuple[str]:
         """The header with a new token for an agent, to which the default limits of a caller apply."""
@@ -207,9 +207,9 @@ class Target:
     def count_until(self, refused: int, most: int, build) -> int:
         """Sends `build(0)`, `build(1)`, … until one gets the status `refused`. Returns how many succeeded before."""
         for number in range(most):
-            if (answer := self.exchange(build(number))).status == refused:
+            if (response := self.exchange(build(number))).status == refused:
                 return number
-            self.require(answer, None)
+            self.require(response, None)
         raise AssertionError(f"{self.step}: none of {most} requests got {refused}")
 
     def metric(self, name: str) -> float:
@@ -242,7 +242,7 @@ class Target:
             wire.send(b"".join(window))
             for _ in window:
                 done += 1
-                self.require(wire.answer(), None, f", request {done} of {count}")
+                self.require(wire.response(), None, f", request {done} of {count}")
         if refused:
             self.send(build(count), refused)
 
@@ -266,7 +266,7 @@ class Target:
         with self.frozen_peer():
             for wire in wires:
                 wire.send(request[-1:])
-            return Counter(wire.answer().status for wire in wires)
+            return Counter(wire.response().status for wire in wires)
 
     # Faults and time
 

@@ -236,7 +236,7 @@ def execution_waits(t):
     t.send(execute("e", [WORK], numbers(10_000)))
     wires = [t.connect().send(GET("/api/executions/e?wait_ms=600000")) for _ in range(10_001)]
     t.send(POST("/api/executions/e/cancel"), wire=t.connect())
-    assert Counter(wire.answer().status for wire in wires) == {200: 10_000, 503: 1}
+    assert Counter(wire.response().status for wire in wires) == {200: 10_000, 503: 1}
 
 
 @probe("requests that wait for work or the end of an execution, at one node", slow=True)

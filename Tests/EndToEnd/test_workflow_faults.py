@@ -1,6 +1,6 @@
 """Executions go on while nodes are killed and the network is parted: each ends, and each step has one result.
 
-HYPHA_STORM_SECONDS and HYPHA_STORM_EXECUTIONS make it longer.
+HYPHA_WORKFLOW_SECONDS and HYPHA_WORKFLOW_EXECUTIONS make it longer.
 """
 
 import asyncio
@@ -16,8 +16,8 @@ from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
 from cluster import poll
 
-SECONDS = float(os.environ.get("HYPHA_STORM_SECONDS", "8"))
-EXECUTIONS = int(os.environ.get("HYPHA_STORM_EXECUTIONS", "60"))
+SECONDS = float(os.environ.get("HYPHA_WORKFLOW_SECONDS", "8"))
+EXECUTIONS = int(os.environ.get("HYPHA_WORKFLOW_EXECUTIONS", "60"))
 STEPS = 5
 
 
@@ -45,8 +45,8 @@ class Worker:
                 async with connect(random.choice(self.cluster.nodes).ws_url + f"?agent={self.name}", proxy=None,
                                    open_timeout=1) as socket:
                     await socket.send(json.dumps({"type": "work", "max": 50}))
-                    for answer in unsure.values():
-                        await socket.send(answer)
+                    for response in unsure.values():
+                        await socket.send(response)
                     while not self.is_over:
                         try:
                             message = json.loads(await asyncio.wait_for(socket.recv(), 0.5))
@@ -71,7 +71,7 @@ def test_every_execution_ends(hosts, make_cluster):
     steps = [{"id": f"s{n}", "agent_id": f"agent{n % 4}", "input": f"{{{{s{n - 1}.output}}}}" if n else "{{input}}"}
              for n in range(STEPS)]
     assert cluster[0].post("/api/workflows?ack=3", {"name": "storm", "steps": steps}).status_code == 201
-    dice, begun, until = random.Random(7), 0, time.monotonic() + SECONDS
+    rng, begun, until = random.Random(7), 0, time.monotonic() + SECONDS
     fault_at, cut, faults = time.monotonic() + 1, None, {"kills": 0, "cuts": 0}
     with requests.Session() as session:
         session.trust_env = False
@@ -80,20 +80,20 @@ def test_every_execution_ends(hosts, make_cluster):
                 if cut is not None:
                     hosts.join(cut)
                     cut = None
-                elif dice.random() < 0.5:
-                    node = dice.choice(cluster.nodes)
+                elif rng.random() < 0.5:
+                    node = rng.choice(cluster.nodes)
                     node.kill()
                     node.start()
                     faults["kills"] += 1
                 else:
-                    cut = dice.randrange(3)
+                    cut = rng.randrange(3)
                     hosts.cut(cut)
                     faults["cuts"] += 1
-                fault_at = time.monotonic() + dice.uniform(1, 4)
+                fault_at = time.monotonic() + rng.uniform(1, 4)
             if begun < EXECUTIONS:
                 # The same id again, at whichever node answers, begins nothing twice.
                 try:
-                    url = f"{dice.choice(cluster.nodes).url}/api/workflows/storm/execute?wait_ms=0&ack=2"
+                    url = f"{rng.choice(cluster.nodes).url}/api/workflows/storm/execute?wait_ms=0&ack=2"
                     body = {"id": f"x{begun}", "input": begun}
                     if session.post(url, json=body, timeout=5).status_code in (200, 202):
                         begun += 1

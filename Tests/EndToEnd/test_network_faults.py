@@ -42,13 +42,13 @@ class Traveller(Agent):
 
     def __init__(self, name: str, nodes):
         super().__init__(name, f"weather-{name}", nodes)
-        self.at, self.last = self.dice.choice(nodes), None
+        self.at, self.last = self.rng.choice(nodes), None
         self.accepted: list[str] = []
         # From one peer's name to another's: the moments at which the chain was carried on there.
         self.hops: list[tuple[str, str, float]] = []
 
     def hop(self):
-        here = self.dice.choice([node for node in self.nodes if node is not self.at])
+        here = self.rng.choice([node for node in self.nodes if node is not self.at])
         if self.last:
             poll(lambda: self.request(here, "GET", f"/api/events/{self.last}")[0] == 200, SPREAD_S,
                  f"{here.name} shows {self.last}, which {self.at.name} accepted", every=0.03)
@@ -56,13 +56,13 @@ class Traveller(Agent):
         status, seen = self.request(here, "GET", "/api/events?limit=10")
         assert status == 200, f"{here.name} answered {status} {seen}"
         self.known = [event["id"] for event in seen]
-        event = self.event(own_id=self.dice.random() < 0.5)
+        event = self.event(own_id=self.rng.random() < 0.5)
         if self.last and self.last not in event.get("parent_ids", []):
             event["parent_ids"] = [self.last, *event.get("parent_ids", [])]
-        status, answer = self.post(here, event)
-        assert status == 201, f"{here.name} answered {status} {answer} to {event}"
-        self.at, self.last = here, answer["id"]
-        self.accepted.append(answer["id"])
+        status, response = self.post(here, event)
+        assert status == 201, f"{here.name} answered {status} {response} to {event}"
+        self.at, self.last = here, response["id"]
+        self.accepted.append(response["id"])
 
 
 class Travellers:

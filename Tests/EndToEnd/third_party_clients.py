@@ -1,4 +1,4 @@
-"""Unmodified clients of MCP, A2A and NATS, as programs: `python outsiders.py ROLE URL URL URL`, each URL one of a node.
+"""Unmodified clients of MCP, A2A and NATS, as programs: `python third_party_clients.py ROLE URL URL URL`, each URL one of a node.
 
 An agent `painter` answers in capitals, asks for a colour if a task contains "ask", and takes its time if it contains "slow". Each
 program says `lose` when it no longer wants its first node, waits until that is dead, and goes on at the others.
@@ -132,7 +132,7 @@ async def langgraph(urls):
         return str(state["messages"][-1].content)
 
     if len(urls) == 1:
-        # A part of a longer story: see test_doors.py.
+        # A part of a longer story: see test_adapters.py.
         print(await delegate(urls[0], **json.loads(await asyncio.to_thread(sys.stdin.readline))), flush=True)
         return
     await delegate_twice(urls, delegate)

@@ -17,17 +17,17 @@ import pytest
 import environments
 from cluster import clean_environment, free_ports, hypha_binary, poll
 
-OUTSIDERS = Path(__file__).with_name("outsiders.py")
+CLIENTS_SCRIPT = Path(__file__).with_name("third_party_clients.py")
 
 
-class Outsider:
+class ThirdPartyClient:
     """A program of a client in an environment of its own."""
 
     def __init__(self, environment: str, role: str, *arguments: str, log: Path, **more: str):
         self.log = log
         with open(log, "wb") as errors:
             self.child = subprocess.Popen(
-                [environments.require(environment), "-P", str(OUTSIDERS), role, *arguments], stdin=subprocess.PIPE,
+                [environments.require(environment), "-P", str(CLIENTS_SCRIPT), role, *arguments], stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE, stderr=errors, text=True, env=clean_environment(NO_PROXY="*", **more))
 
     def hear(self) -> str:
@@ -102,7 +102,7 @@ def go_on(cluster, tmp_path, environment, role):
     arguments = [node.nats if role == "nats" else node.url for node in cluster]
     if role == "stdio":
         arguments.insert(0, hypha_binary())
-    client = Outsider(environment, role, *arguments, log=tmp_path / "client.txt")
+    client = ThirdPartyClient(environment, role, *arguments, log=tmp_path / "client.txt")
     try:
         client.wait("lose")
         cluster[0].kill()
@@ -113,7 +113,7 @@ def go_on(cluster, tmp_path, environment, role):
 
 
 def test_agents_of_synadia_and_all_others_ask_each_other(cluster, tmp_path):
-    client = Outsider("newer", "synadia", *[node.nats for node in cluster], log=tmp_path / "client.txt")
+    client = ThirdPartyClient("newer", "synadia", *[node.nats for node in cluster], log=tmp_path / "client.txt")
     try:
         assert client.hear() == "lose"
         cluster[0].kill()
@@ -131,9 +131,9 @@ def test_agents_of_synadia_and_all_others_ask_each_other(cluster, tmp_path):
 def test_one_conversation_goes_through_four_doors(cluster, tmp_path):
     """An agent of LangGraph (MCP) lets a worker of Soorma write, which asks `painter` (A2A), whose question a client of NATS answers."""
     programs = [
-        Outsider("soorma-0.9.1", "soorma", cluster[1].url, environments.require("newer"), log=tmp_path / "soorma.txt"),
-        Outsider("newer", "answer", cluster[2].nats, log=tmp_path / "answer.txt"),
-        Outsider("older", "langgraph", cluster[0].url, log=tmp_path / "graph.txt"),
+        ThirdPartyClient("soorma-0.9.1", "soorma", cluster[1].url, environments.require("newer"), log=tmp_path / "soorma.txt"),
+        ThirdPartyClient("newer", "answer", cluster[2].nats, log=tmp_path / "answer.txt"),
+        ThirdPartyClient("older", "langgraph", cluster[0].url, log=tmp_path / "graph.txt"),
     ]
     try:
         assert programs[0].hear() == "ready"

@@ -1,7 +1,7 @@
 """Soorma's memory by meaning with a real model: what the unmodified SDK stores at one node, it finds at another.
 
     pip install onnxruntime tokenizers huggingface_hub
-    python check_meaning.py
+    python check_embeddings.py
 
 Not run by CI, as it downloads a model of 23 MB (all-MiniLM-L6-v2, from huggingface.co).
 """

@@ -11,7 +11,7 @@ import time
 
 from cluster import poll
 from durable import seed_of
-from hoppers import Crew, Crews, Posted, matches
+from failover_clients import ProcessConfig, ClientProcesses, Posted, matches
 
 SECONDS = float(os.environ.get("HYPHA_HOPPING_SECONDS", "25"))
 FILTERS = [
@@ -21,13 +21,13 @@ FILTERS = [
 ]
 
 
-def crews(cluster, seed: str) -> Crews:
+def crews(cluster, seed: str) -> ClientProcesses:
     """30 clients, three with each filter and both forms among them, and six writers, in two processes."""
     clients = [{"form": ["stream", "socket"][(n + n // 10) % 2], "filter": FILTERS[n % 10]} for n in range(30)]
     # Two of those who see what is asked answer it.
     clients[6]["answers"], clients[15]["answers"] = "answerer-1", "answerer-2"
     peers = [(node.host, node.http) for node in cluster]
-    return Crews([Crew(peers, clients[n::2], [f"w{w}" for w in range(n, 6, 2)], f"{seed}-{n}", pause_s=0.08)
+    return ClientProcesses([ProcessConfig(peers, clients[n::2], [f"w{w}" for w in range(n, 6, 2)], f"{seed}-{n}", pause_s=0.08)
                   for n in range(2)])
 
 
@@ -35,27 +35,27 @@ class Faults:
     """One after the other, drawn at random, until a moment; afterwards all peers run and are joined."""
 
     def __init__(self, cluster, hosts, seed: str):
-        self.cluster, self.hosts, self.dice = cluster, hosts, random.Random(seed)
+        self.cluster, self.hosts, self.rng = cluster, hosts, random.Random(seed)
         self.counts: collections.Counter[str] = collections.Counter()
 
     def run(self, seconds: float):
         until = time.monotonic() + seconds
         while time.monotonic() < until:
-            fault = self.dice.choices([self.kill, self.kill_all, self.cut, self.cut_and_kill, self.leave],
+            fault = self.rng.choices([self.kill, self.kill_all, self.cut, self.cut_and_kill, self.leave],
                                       [5, 1, 4, 2, 2])[0]
             self.counts[fault.__name__] += 1
             fault()
             self.pause(0.2, 2)
-            if self.dice.random() < 0.6:
+            if self.rng.random() < 0.6:
                 self.cluster.wait_ready(60)
         self.cluster.wait_ready(60)
 
     def pause(self, least: float, most: float):
         # Moments drawn at random, not waits for something.
-        time.sleep(self.dice.uniform(least, most))
+        time.sleep(self.rng.uniform(least, most))
 
     def node(self):
-        return self.dice.choice(self.cluster.nodes)
+        return self.rng.choice(self.cluster.nodes)
 
     def kill(self, node=None):
         node = node or self.node()
@@ -67,12 +67,12 @@ class Faults:
     def kill_all(self):
         for node in self.cluster:
             node.kill()
-        for node in self.dice.sample(self.cluster.nodes, 3):
+        for node in self.rng.sample(self.cluster.nodes, 3):
             self.pause(0, 0.5)
             node.start()
 
     def cut(self):
-        index = self.dice.randrange(3)
+        index = self.rng.randrange(3)
         self.hosts.cut(index)
         try:
             self.pause(1, 6)
@@ -81,7 +81,7 @@ class Faults:
 
     def cut_and_kill(self):
         """A peer falls on one side of a cut, the same or another one."""
-        index = self.dice.randrange(3)
+        index = self.rng.randrange(3)
         self.hosts.cut(index)
         try:
             self.pause(0.5, 3)

@@ -129,7 +129,7 @@ def test_of_too_many_messages_the_oldest_are_dropped_and_counted(three):
     with Wire(three[0].host, three[0].http) as wire:
         for _ in range(11):
             wire.send(request("POST", "/api/bus/messages", body) * 100)
-            last = [json.loads(wire.answer().body)["id"] for _ in range(100)]
+            last = [json.loads(wire.response().body)["id"] for _ in range(100)]
     for node in three:
         waits(node, bob, 1_000)
         poll(lambda: node.get("/api/bus/count", params={"agent_id": bob}).json()["dropped"] == 100, 10, "counted")
@@ -158,14 +158,14 @@ def test_the_same_id_again_is_the_same_message(three):
 def test_messages_survive_kills_of_durable_peers(make_cluster):
     """Sent, and taken at any node, while peers are killed: nothing is lost, and nothing that was taken comes again."""
     cluster = make_cluster(3, durable=True).start()
-    dice, bob = random.Random(5), agent("bob")
+    rng, bob = random.Random(5), agent("bob")
     sent, taken, unsure = set(), [], set()
 
-    def patiently(ask):
+    def retry_on_503(ask):
         deadline = time.monotonic() + 60
         while True:
             try:
-                reply = ask(dice.choice(cluster.nodes))
+                reply = ask(rng.choice(cluster.nodes))
                 if reply.status_code in (200, 201):
                     return reply.json()
                 assert reply.status_code in (503, 504), reply.text
@@ -177,16 +177,16 @@ def test_messages_survive_kills_of_durable_peers(make_cluster):
 
     for round in range(6):
         for n in range(20):
-            sent.add(patiently(lambda node: node.post(
+            sent.add(retry_on_503(lambda node: node.post(
                 "/api/bus/messages", message("ada", bob, content=n, id=str(uuid.uuid4())), timeout=10))["id"])
-        victim = dice.choice(cluster.nodes)
+        victim = rng.choice(cluster.nodes)
         victim.kill()
         # While one is away.
-        taken += ids(patiently(lambda node: node.request(
+        taken += ids(retry_on_503(lambda node: node.request(
             "POST", f"/api/bus/mailbox/{bob}/take?max=7", timeout=10)))
         victim.start()
         cluster.wait_ready(30)
-    while batch := ids(patiently(lambda node: node.request("POST", f"/api/bus/mailbox/{bob}/take?max=50", timeout=10))):
+    while batch := ids(retry_on_503(lambda node: node.request("POST", f"/api/bus/mailbox/{bob}/take?max=50", timeout=10))):
         taken += batch
     poll(lambda: all(count(node, bob) == 0 for node in cluster), 20, "nothing waits any more")
     assert len(taken) == len(set(taken)), "something came twice"

@@ -1,6 +1,6 @@
 """Clients that hop between peers, and writers that build chains across them, as a program with one event loop.
 
-As a program: `python hoppers.py` reads one line of JSON, the `Crew` that it is to be. Each further line asks: `count`
+As a program: `python failover_clients.py` reads one line of JSON, the `Crew` that it is to be. Each further line asks: `count`
 is answered with how many different events each client has, `rest` ends the writers once each event they are at is
 acknowledged and answers with all that were, `dump` ends the clients and answers with what they received and what went
 wrong.
@@ -54,7 +54,7 @@ class Posted:
 
 
 @dataclass
-class Crew:
+class ProcessConfig:
     """What one process does: the peers as (host, port), each client's form and filter, the names of writers."""
 
     peers: list
@@ -65,7 +65,7 @@ class Crew:
     dwell_s: tuple[float, float] = (0.1, 2.5)
 
 
-class Crews:
+class ClientProcesses:
     """Several processes of one program, as the test sees them: each is told what it is to be, and then asked."""
 
     def __init__(self, crews: list, program: str = __file__):
@@ -125,7 +125,7 @@ class Program:
 
     # Writing
 
-    async def post(self, peer, event: dict, clock: str | None, dice) -> tuple[Posted, str | None]:
+    async def post(self, peer, event: dict, clock: str | None, rng) -> tuple[Posted, str | None]:
         """Posts an event, at one peer after the other until one has acknowledged it; also the answer's clock."""
         tries = 0
         while True:
@@ -141,7 +141,7 @@ class Program:
                 if status not in (503, 504, 507):
                     raise RuntimeError(f"{peer} answered {status} {answer} to {event}")
             await asyncio.sleep(0.05)
-            peer = dice.choice(self.peers)
+            peer = rng.choice(self.peers)
 
     async def exchange(self, peer, event: dict, clock: str | None):
         reader, writer = await asyncio.open_connection(*peer)
@@ -156,21 +156,21 @@ class Program:
             writer.transport.abort()
 
     async def write(self, name: str):
-        dice, known, clock = random.Random(f"{self.crew['seed']}-{name}"), [], None
+        rng, known, clock = random.Random(f"{self.crew['seed']}-{name}"), [], None
         while not self.resting.is_set():
-            event = {"id": str(uuid.UUID(int=dice.getrandbits(128), version=4)),
-                     "parent_ids": known[-1:] + dice.sample(known[:-1], min(len(known[:-1]), dice.randrange(3)))}
-            if dice.random() < 0.5:
-                event |= {"topic": dice.choice(TOPICS), "type": dice.choice(["ask", "tell"]), "source": name,
+            event = {"id": str(uuid.UUID(int=rng.getrandbits(128), version=4)),
+                     "parent_ids": known[-1:] + rng.sample(known[:-1], min(len(known[:-1]), rng.randrange(3)))}
+            if rng.random() < 0.5:
+                event |= {"topic": rng.choice(TOPICS), "type": rng.choice(["ask", "tell"]), "source": name,
                           "data": {"n": len(self.posted)}}
             else:
-                event |= {"type": dice.choice(TYPES), "scope": dice.choice(SCOPES), "trace_id": name, "agent_id": name,
+                event |= {"type": rng.choice(TYPES), "scope": rng.choice(SCOPES), "trace_id": name, "agent_id": name,
                           "payload": {"action": "a", "status": "s", "value": 0.01}}
-            posted, clock = await self.post(dice.choice(self.peers), event, clock, dice)
+            posted, clock = await self.post(rng.choice(self.peers), event, clock, rng)
             # A peer that had not read the parents breaks the chain: the next event begins a new one.
             known = [*(known[-20:] if posted.is_effect else []), event["id"]]
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.resting.wait(), dice.uniform(0, 2 * self.crew["pause_s"]))
+                await asyncio.wait_for(self.resting.wait(), rng.uniform(0, 2 * self.crew["pause_s"]))
 
     def answer(self, client: Client, peer, asked: dict):
         """Answers what a client was shown, where it was shown."""
@@ -182,11 +182,11 @@ class Program:
     # Reading
 
     async def hop(self, client: Client, seed: str):
-        dice = random.Random(seed)
+        rng = random.Random(seed)
         while True:
-            peer = dice.choice(self.peers)
+            peer = rng.choice(self.peers)
             with contextlib.suppress(OSError, EOFError, TimeoutError, asyncio.IncompleteReadError):
-                async with asyncio.timeout(dice.uniform(*self.crew["dwell_s"])):
+                async with asyncio.timeout(rng.uniform(*self.crew["dwell_s"])):
                     await (self.listen if client.form == "stream" else self.talk)(client, peer)
             client.hops += 1
             await asyncio.sleep(0.02)

@@ -1,6 +1,6 @@
 """What agents and chats cost, in figures; not a test, and not run by CI.
 
-    python bench_social.py [MANIFESTS [MESSAGES]]     100,000 and 1,000,000 unless said otherwise
+    python bench_agents.py [MANIFESTS [MESSAGES]]     100,000 and 1,000,000 unless said otherwise
 
 One node on one core, in memory; the load and the client that measures run on the others. It introduces the agents,
 fills their chats, and says what both take of the memory. Then one client asks 2,000 times of each kind, one request after
@@ -43,7 +43,7 @@ class Pipe:
         self.buffer = b""
         self.at = 0
 
-    def answer(self) -> tuple[int, bytes]:
+    def response(self) -> tuple[int, bytes]:
         while (end := self.buffer.find(b"\r\n\r\n", self.at)) < 0:
             self._fill()
         status = int(self.buffer[self.at + 9 : self.at + 12])
@@ -64,9 +64,9 @@ class Pipe:
     def ask(self, method: str, path: str, body=None, expected: int = 200, agent: str | None = None):
         headers = (f"Hypha-Agent: {agent}",) if agent else ()
         self.socket.sendall(request(method, path, json.dumps(body).encode() if body is not None else b"", headers))
-        status, answer = self.answer()
-        assert status == expected, (method, path, status, answer[:500])
-        return json.loads(answer) if answer else None
+        status, response = self.response()
+        assert status == expected, (method, path, status, response[:500])
+        return json.loads(response) if response else None
 
     def load(self, requests, expected: int, what: str) -> float:
         """Sends all, `AT_ONCE` under way at a time, and returns how long that took."""
@@ -75,7 +75,7 @@ class Pipe:
         def flush():
             self.socket.sendall(b"".join(batch))
             for _ in batch:
-                status, body = self.answer()
+                status, body = self.response()
                 assert status == expected, (status, body[:500])
             batch.clear()
 
@@ -115,11 +115,11 @@ def skills(agents: int) -> int:
     return max(3, min(SKILLS, agents // 20))
 
 
-def manifests(count: int, dice: random.Random):
+def manifests(count: int, rng: random.Random):
     for n in range(count):
         body = {
-            "status": dice.choice(["active", "busy", "idle"]), "current_activities": [f"task-{n % 977}"],
-            "available_resources": [f"skill-{k}" for k in dice.sample(range(skills(count)), 3)],
+            "status": rng.choice(["active", "busy", "idle"]), "current_activities": [f"task-{n % 977}"],
+            "available_resources": [f"skill-{k}" for k in rng.sample(range(skills(count)), 3)],
             "public_profile": {"name": f"Agent {n}", "bio": "Specialist in data analysis and translation"},
         }
         yield request("PUT", f"/api/agents/{agent(n)}", json.dumps(body).encode())
@@ -166,7 +166,7 @@ def measure(pipe: Pipe, node, what: str, paths: list[str], agents: list[str | No
     for wanted in asked:
         began = time.perf_counter()
         pipe.socket.sendall(wanted)
-        status, body = pipe.answer()
+        status, body = pipe.response()
         times.append((time.perf_counter() - began) * 1e3)
         assert status == 200, (status, body[:500], wanted)
         bytes_ += len(body)
@@ -178,22 +178,22 @@ def measure(pipe: Pipe, node, what: str, paths: list[str], agents: list[str | No
 
 
 def main(agents: int = 100_000, messages: int = 1_000_000):
-    dice = random.Random(6)
+    rng = random.Random(6)
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, cores[:-1] or cores)
     with tempfile.TemporaryDirectory() as directory:
         cluster = Cluster(1, Path(directory), profile="lan", extra=("--log-bytes", "8GiB"),
                           wrap=lambda index: ("taskset", "-c", str(cores[-1]))).start()
         try:
-            run(cluster[0], agents, messages, dice)
+            run(cluster[0], agents, messages, rng)
         finally:
             cluster.stop()
 
 
-def run(node, agents: int, messages: int, dice: random.Random):
+def run(node, agents: int, messages: int, rng: random.Random):
     pipe = Pipe(node)
     start = resident(node.pid)
-    took = pipe.load(manifests(agents, dice), 201, "manifests")
+    took = pipe.load(manifests(agents, rng), 201, "manifests")
     with_agents = resident(node.pid)
     documents = node.metric("hypha_documents_bytes")
     print(f"{agents:,} manifests in {took:.1f} s, {agents / took:,.0f}/s; memory {start >> 20} → {with_agents >> 20} "
@@ -216,18 +216,18 @@ def run(node, agents: int, messages: int, dice: random.Random):
         rows.append(measure(pipe, node, what, paths, [by(n) if by else None for n in range(REQUESTS)]))
 
     def skill(n: int) -> str:
-        return f"skill-{dice.randrange(skills(agents))}"
+        return f"skill-{rng.randrange(skills(agents))}"
 
     row("agents by capability, 100 of about 300", lambda n: f"/api/agents?capability={skill(n)}")
     row("agents by capability and status", lambda n: f"/api/agents?capability={skill(n)}&status=idle")
     row("agents by status, 100 of a third of all", lambda n: "/api/agents?status=idle")
     row("registry by capability", lambda n: f"/compat/registry/agents?capability={skill(n)}")
     row("least busy by capability", lambda n: f"/api/least-busy-agent?capability={skill(n)}&key={n}")
-    row("one manifest", lambda n: f"/api/agents/{agent(dice.randrange(agents))}")
+    row("one manifest", lambda n: f"/api/agents/{agent(rng.randrange(agents))}")
     row("page of an agent's chats", lambda n: f"/api/chats?agent_id={agent(agents - 1)}")
     large = f"/api/chats/{chats.ids[0]}/messages"
-    middle = [pipe.ask("GET", f"{large}?limit=1&after={stamp}")[0] for stamp in stamps(pipe, large, dice)]
-    small = [dice.randrange(1, len(chats.ids)) if len(chats.ids) > 1 else 0 for _ in range(REQUESTS)]
+    middle = [pipe.ask("GET", f"{large}?limit=1&after={stamp}")[0] for stamp in stamps(pipe, large, rng)]
+    small = [rng.randrange(1, len(chats.ids)) if len(chats.ids) > 1 else 0 for _ in range(REQUESTS)]
     row("history, newest 100, a chat of a thousand", lambda n: f"/api/chats/{chats.ids[small[n]]}/messages")
     row(f"history, newest 100, a chat of {chats.sizes[0]:,}", lambda n: large)
     row("history, 100 before a message in the middle, by id", lambda n: f"{large}?before={middle[n % 100]['id']}")
@@ -247,12 +247,12 @@ def run(node, agents: int, messages: int, dice: random.Random):
     print(f"\nover 5 ms at p99: {', '.join(late) or 'none'}; memory at the end {resident(node.pid) >> 20} MiB")
 
 
-def stamps(pipe: Pipe, path: str, dice: random.Random) -> list[str]:
+def stamps(pipe: Pipe, path: str, rng: random.Random) -> list[str]:
     """A hundred stamps between the first and the last message."""
     first = pipe.ask("GET", f"{path}?limit=1&after=1970-01-01T00:00:00.000Z")[0]["stamp"]
     last = pipe.ask("GET", f"{path}?limit=1")[0]["stamp"]
     low, high = int(first[:16], 16), int(last[:16], 16)
-    return [f"{low + int((high - low) * (0.25 + dice.random() / 2)):016x}-{first[17:]}" for _ in range(100)]
+    return [f"{low + int((high - low) * (0.25 + rng.random() / 2)):016x}-{first[17:]}" for _ in range(100)]
 
 
 if __name__ == "__main__":

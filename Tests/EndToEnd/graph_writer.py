@@ -8,12 +8,12 @@ import time
 import uuid
 
 
-class Gardener:
+class GraphWriter:
     """Changes nodes of the graph that are its own at one peer, one request after the other; `model` is what the graph
     must show of them whenever no request is under way."""
 
     def __init__(self, node, seed: str, pause_s: float = 0.005):
-        self.node, self.dice, self.pause_s = node, random.Random(seed), pause_s
+        self.node, self.rng, self.pause_s = node, random.Random(seed), pause_s
         self.model: dict[str, dict] = {}
         self.removed: list[str] = []
         self.failure: str | None = None
@@ -41,27 +41,27 @@ class Gardener:
 
     def step(self):
         """One change. Each may be sent again after an answer that did not come: done twice it is done once."""
-        dice = self.dice
-        id = dice.choice(list(self.model)) if len(self.model) > 3 else None
-        kind = dice.choice(["make", "patch", "patch", "edge", "edge", "unedge", "remove"]) if id else "make"
+        rng = self.rng
+        id = rng.choice(list(self.model)) if len(self.model) > 3 else None
+        kind = rng.choice(["make", "patch", "patch", "edge", "edge", "unedge", "remove"]) if id else "make"
         if kind == "make":
-            id = str(uuid.UUID(int=dice.getrandbits(128), version=4))
-            body = {"id": id, "type": "idea", "data": {"n": dice.randrange(100), "text": "grün 🌱"}}
+            id = str(uuid.UUID(int=rng.getrandbits(128), version=4))
+            body = {"id": id, "type": "idea", "data": {"n": rng.randrange(100), "text": "grün 🌱"}}
             self.ask("POST", "/api/graph/nodes", body, {200, 201})
             self.model[id] = {**body, "edges": []}
         elif kind == "patch":
-            name, value = f"m{dice.randrange(4)}", dice.choice([None, dice.random(), ["a", {"b": 1}]])
+            name, value = f"m{rng.randrange(4)}", rng.choice([None, rng.random(), ["a", {"b": 1}]])
             self.ask("PATCH", f"/api/graph/nodes/{id}", {"data": {name: value}}, {200})
             self.model[id]["data"].pop(name, None)
             if value is not None:
                 self.model[id]["data"][name] = value
         elif kind == "edge":
-            edge = {"to": dice.choice(list(self.model)), "type": dice.choice(["feeds", "reads"])}
+            edge = {"to": rng.choice(list(self.model)), "type": rng.choice(["feeds", "reads"])}
             self.ask("POST", f"/api/graph/nodes/{id}/edges", edge, {201})
             if edge not in self.model[id]["edges"]:
                 self.model[id]["edges"].append(edge)
         elif kind == "unedge" and self.model[id]["edges"]:
-            edge = dice.choice(self.model[id]["edges"])
+            edge = rng.choice(self.model[id]["edges"])
             self.ask("DELETE", f"/api/graph/nodes/{id}/edges/{edge['to']}?type={edge['type']}", None, {204, 404})
             self.model[id]["edges"].remove(edge)
         elif kind == "remove":

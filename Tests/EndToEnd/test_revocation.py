@@ -46,7 +46,7 @@ def test_a_revocation_ends_every_stream_and_ticket_at_another_node(pair):
             read_until(stream, LAST_CHUNK)
         assert socket.wait_for(type="no such message") is None
     with nobody.send("GET", with_ticket) as wire:
-        assert wire.answer(head=True).status == 401
+        assert wire.response(head=True).status == 401
 
 
 def test_a_revocation_ends_waiting_requests_at_another_node(pair):
@@ -57,7 +57,7 @@ def test_a_revocation_ends_waiting_requests_at_another_node(pair):
           remote.send("POST", "/api/request?timeout_ms=15000", event("q", source="bob")) as ask):
         poll(lambda: pair[1].metric('hypha_requests_waiting{route="request"}') == 1 and pair[1].metric("hypha_workers") == 1, 5, "the requests wait")
         pair.revoke(bob)
-        assert [wire.answer().status for wire in (claim, take, ask)] == [401] * 3
+        assert [wire.response().status for wire in (claim, take, ask)] == [401] * 3
 
 
 def test_a_node_that_was_cut_off_learns_of_a_revocation(secured):
@@ -119,7 +119,7 @@ def test_after_an_eviction_the_old_key_opens_no_connection_and_gets_no_events(se
         mark = evict_second_node(cluster)
         assert mark not in drain(stream, 0.5) + evicted.get("/api/events/topic/news").text
     with old.send("GET", "/api/events") as wire:
-        assert wire.answer().status == 401
+        assert wire.response().status == 401
 
 
 def test_after_an_eviction_a_websocket_of_the_old_key_reads_nothing(secured):
@@ -254,7 +254,7 @@ def test_a_denied_line_is_audited(secured):
 
 def reads_events(wire: Wire) -> bool:
     try:
-        return wire.send(request("GET", "/api/events")).answer().status == 200
+        return wire.send(request("GET", "/api/events")).response().status == 200
     except (OSError, AssertionError):
         return False
 
