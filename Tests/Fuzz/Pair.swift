@@ -62,7 +62,7 @@ struct Pair: ~Copyable {
         }
     }
 
-    mutating func give(_ input: NodeCore.Input, _ bytes: [UInt8] = [], to node: Int) { run([(node, input, bytes)]) }
+    mutating func feed(_ input: NodeCore.Input, _ bytes: [UInt8] = [], to node: Int) { run([(node, input, bytes)]) }
 
     /// Handles inputs, and those that follow from their effects.
     private mutating func run(_ first: [(node: Int, input: NodeCore.Input, bytes: [UInt8])]) {

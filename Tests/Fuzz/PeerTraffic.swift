@@ -21,8 +21,8 @@ enum PeerTraffic {
             message += body
             pair.connect()
             switch kind {
-            case 0: if let link = pair.link { pair.give(.linkFrame(link), message, to: 0) }
-            case 1: pair.give(.datagram(from: Pair.address(1)), message, to: 0)
+            case 0: if let link = pair.link { pair.feed(.linkFrame(link), message, to: 0) }
+            case 1: pair.feed(.datagram(from: Pair.address(1)), message, to: 0)
             default: pair.pass(milliseconds: UInt64(body.first ?? 0) * 100)
             }
         }

@@ -42,7 +42,7 @@ struct Script: ~Copyable {
 
     private mutating func send(_ request: Request, _ body: some Sequence<UInt8>, by claim: Claim, to node: Int) {
         requests += 1
-        pair.give(.request(RequestID(requests), request, by: claim), Array(body), to: node)
+        pair.feed(.request(RequestID(requests), request, by: claim), Array(body), to: node)
     }
 
     private mutating func perform(_ line: [UInt8]) {
@@ -59,25 +59,25 @@ struct Script: ~Copyable {
         case "cut": pair.disconnect()
         case "heal": pair.connect()
         case "close":
-            pair.give(.sessionClosed(socket), to: node)
-            pair.give(.subjects(.closed(nats)), to: node)
-            pair.give(.requestAbandoned(RequestID(requests)), to: node)
+            pair.feed(.sessionClosed(socket), to: node)
+            pair.feed(.subjects(.closed(nats)), to: node)
+            pair.feed(.requestAbandoned(RequestID(requests)), to: node)
             sessions.subtract([[node, caller, 0], [node, caller, 1]])
         case "ws":
             // The transport passes on only valid UTF-8.
             guard String(validating: rest, as: UTF8.self) != nil else { return }
             if sessions.insert([node, caller, 0]).inserted {
-                pair.give(.sessionOpened(socket, by: Claim(nil, credential)), to: node)
+                pair.feed(.sessionOpened(socket, by: Claim(nil, credential)), to: node)
             }
-            pair.give(.sessionText(socket), rest, to: node)
+            pair.feed(.sessionText(socket), rest, to: node)
         case "nats":
             if sessions.insert([node, caller, 1]).inserted {
                 var client = SubjectClient()
                 (client.wantsHeaders, client.wantsNoResponders) = (true, true)
-                pair.give(.subjects(.opened(nats, client, credential: credential)), to: node)
+                pair.feed(.subjects(.opened(nats, client, credential: credential)), to: node)
             }
             let bytes = rest.flatMap { $0 == UInt8(ascii: "~") ? [13, 10] : [$0] }
-            pair.give(.subjects(.commands(nats, Self.commands(in: bytes))), bytes, to: node)
+            pair.feed(.subjects(.commands(nats, Self.commands(in: bytes))), bytes, to: node)
         default:
             let parts = rest.split(separator: UInt8(ascii: " "), maxSplits: 1)
             guard let target = parts.first.flatMap({ String(validating: $0, as: UTF8.self) }),

@@ -15,15 +15,15 @@ import Testing
 struct RegistryTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    private mutating func register(_ i: Int, _ body: String) -> Answer {
-        world.ask(i, .post("/compat/registry/agents"), body)
+    private mutating func register(_ i: Int, _ body: String) -> TestResponse {
+        world.send(i, .post("/compat/registry/agents"), body)
     }
 
     private mutating func names(
         _ i: Int, type: String? = nil, status: String? = nil, capability: String? = nil, cursor: String? = nil,
         limit: Int = 100
     ) -> [String] {
-        world.ask(
+        world.send(
             i,
             .get(
                 "/compat/registry/agents",
@@ -32,7 +32,7 @@ struct RegistryTests {
     }
 
     private mutating func leastBusy(_ i: Int, _ capability: String? = nil, key: String? = nil) -> String? {
-        world.ask(i, .get("/compat/registry/least-busy", query: ["capability": capability, "key": key])).object["name"]
+        world.send(i, .get("/compat/registry/least-busy", query: ["capability": capability, "key": key])).object["name"]
             as? String
     }
 
@@ -48,7 +48,7 @@ struct RegistryTests {
             made.text
                 == #"{"name":"w","agent_type":"coder","capabilities":["x",{"name":"y","metadata":{"v":1.0}}],"status":"active","#
                 + #""metadata":{"m":[1]},"registered_at":"\#(time)","last_heartbeat":"\#(time)","message_count":0}"#)
-        #expect(world.ask(0, .get("/api/agents/w")).text.contains(#""metadata":{"m":[1]}"#), "one document, two views")
+        #expect(world.send(0, .get("/api/agents/w")).text.contains(#""metadata":{"m":[1]}"#), "one document, two views")
         #expect(world.announced(0, "AgentLifecycle").count == 1)
         world.pass(milliseconds: 1_000)
         let again = register(0, #"{"name":"w","capabilities":["x"],"description":"d"}"#)
@@ -60,29 +60,29 @@ struct RegistryTests {
 
     @Test("An agent with a manifest is in the registry too, and registering it is no second introduction")
     mutating func bothViews() {
-        _ = world.ask(0, .put("/api/agents/m"), #"{"available_resources":["x"],"status":"pondering"}"#)
+        _ = world.send(0, .put("/api/agents/m"), #"{"available_resources":["x"],"status":"pondering"}"#)
         #expect(names(0, capability: "x") == ["m"] && names(0, status: "pondering") == ["m"])
         #expect(register(0, #"{"name":"m","agent_type":"t"}"#).status == 201)
         #expect(world.announced(0, "AgentLifecycle").count == 1)
-        #expect(world.ask(0, .get("/compat/registry/agents/m")).text.contains(#""status":"pondering""#))
-        #expect(world.found(0, resource: "x") == ["m"])
+        #expect(world.send(0, .get("/compat/registry/agents/m")).text.contains(#""status":"pondering""#))
+        #expect(world.findAgents(0, resource: "x") == ["m"])
     }
 
     @Test("Heartbeats are written every ten seconds at most")
     mutating func heartbeats() {
         _ = register(0, #"{"name":"w"}"#)
-        let first = world.ask(0, .post("/compat/registry/agents/w/heartbeat"))
+        let first = world.send(0, .post("/compat/registry/agents/w/heartbeat"))
         #expect(first.status == 200 && !first.stamp.isEmpty)
         for (laterMs, isWritten) in [(1, false), (9_998, false), (1, true), (9_999, false), (1, true)]
             as [(UInt64, Bool)]
         {
             world.pass(milliseconds: laterMs)
             let before = world.nodes[0].engine.cluster.log.end
-            let answer = world.ask(0, .post("/compat/registry/agents/w/heartbeat"))
-            #expect(answer.status == 200 && (world.nodes[0].engine.cluster.log.end > before) == isWritten)
-            #expect(answer.stamp.isEmpty != isWritten)
+            let response = world.send(0, .post("/compat/registry/agents/w/heartbeat"))
+            #expect(response.status == 200 && (world.nodes[0].engine.cluster.log.end > before) == isWritten)
+            #expect(response.stamp.isEmpty != isWritten)
         }
-        #expect(world.ask(0, .get("/api/agents/w")).text.contains(#""last_seen_at":"2025-02-19T21:20:50.123Z""#))
+        #expect(world.send(0, .get("/api/agents/w")).text.contains(#""last_seen_at":"2025-02-19T21:20:50.123Z""#))
     }
 
     @Test("An agent is offline after 300 seconds without a heartbeat and active at the next, and that is published")
@@ -95,11 +95,11 @@ struct RegistryTests {
         world.pass(milliseconds: 1)
         for i in 0...1 {
             #expect(names(i, status: "offline") == ["w"] && names(i, status: "busy").isEmpty)
-            #expect(world.ask(i, .get("/compat/registry/agents/w")).object["status"] as? String == "offline")
-            #expect(world.ask(i, .get("/compat/registry/least-busy?capability=x")).status == 404)
-            #expect(names(i, capability: "x") == ["w"] && world.found(i, status: "busy") == ["w"])
+            #expect(world.send(i, .get("/compat/registry/agents/w")).object["status"] as? String == "offline")
+            #expect(world.send(i, .get("/compat/registry/least-busy?capability=x")).status == 404)
+            #expect(names(i, capability: "x") == ["w"] && world.findAgents(i, status: "busy") == ["w"])
         }
-        #expect(world.ask(1, .post("/compat/registry/agents/w/heartbeat")).text.contains(#""status":"active""#))
+        #expect(world.send(1, .post("/compat/registry/agents/w/heartbeat")).text.contains(#""status":"active""#))
         world.deliver()
         for i in 0...1 { #expect(names(i, status: "active") == ["w"] && names(i, status: "offline").isEmpty) }
         let told = world.announced(0, "AgentStatusUpdates")
@@ -110,29 +110,29 @@ struct RegistryTests {
     mutating func connected() {
         world.link(0, 1)
         _ = register(0, #"{"name":"w"}"#)
-        world.give(.sessionOpened(SessionID(5), by: Claim("w", .loopback)), [], to: 0)
+        world.feed(.sessionOpened(SessionID(5), by: Claim("w", .loopback)), [], to: 0)
         world.deliver()
         world.pass(milliseconds: 400_000)
         // A node that stood still for so long closes its links.
-        for i in 0...1 { world.give(.tick, [], to: i) }
+        for i in 0...1 { world.feed(.tick, [], to: i) }
         world.deliver()
         world.link(0, 1)
         for i in 0...1 { #expect(names(i, status: "active") == ["w"]) }
         #expect(
-            world.ask(0, .post("/compat/registry/agents/w/status"), #"{"status":"offline"}"#).text.contains(
+            world.send(0, .post("/compat/registry/agents/w/status"), #"{"status":"offline"}"#).text.contains(
                 #""status":"offline""#))
         world.deliver()
         for i in 0...1 { #expect(names(i, status: "offline") == ["w"]) }
         #expect(
-            world.ask(1, .post("/compat/registry/agents/w/status"), #"{"status":"idle"}"#).text.contains(
+            world.send(1, .post("/compat/registry/agents/w/status"), #"{"status":"idle"}"#).text.contains(
                 #""status":"idle""#))
         world.deliver()
         #expect(names(0, status: "idle") == ["w"])
         #expect(
-            world.ask(0, .post("/compat/registry/agents/w/status"), #"{"status":"odd"}"#).message.contains(
+            world.send(0, .post("/compat/registry/agents/w/status"), #"{"status":"odd"}"#).message.contains(
                 #"expected one of active, idle, busy, offline, found "odd""#))
         #expect(
-            world.ask(0, .post("/compat/registry/agents/w/status"), "{}").message.contains(
+            world.send(0, .post("/compat/registry/agents/w/status"), "{}").message.contains(
                 "status: required, one of active, idle, busy, offline"))
     }
 
@@ -155,7 +155,7 @@ struct RegistryTests {
         func send(_ world: inout NodeWorld, _ to: String) {
             let message =
                 #"{"sender":"s","receiver":"\#(to)","message_type":"query","content":1}"#
-            #expect(world.ask(0, .post("/api/bus/messages"), message).status == 201)
+            #expect(world.send(0, .post("/api/bus/messages"), message).status == 201)
         }
         send(&world, "b")
         world.deliver()
@@ -165,18 +165,18 @@ struct RegistryTests {
         world.deliver()
         for i in 0...1 { #expect(leastBusy(i, "x") == "b") }
         #expect(
-            world.ask(0, .get("/compat/registry/least-busy?capability=x")).text.hasSuffix(
+            world.send(0, .get("/compat/registry/least-busy?capability=x")).text.hasSuffix(
                 #""message_count":1,"claimed_tasks":0,"waiting_messages":1}"#))
         // Taken messages wait no more, but they were work.
-        _ = world.ask(0, .post("/api/bus/mailbox/c/take?max=9"))
+        _ = world.send(0, .post("/api/bus/mailbox/c/take?max=9"))
         world.deliver()
         #expect(leastBusy(0, "x") == "c")
-        _ = world.ask(0, .post("/api/bus/mailbox/b/take?max=9"))
+        _ = world.send(0, .post("/api/bus/mailbox/b/take?max=9"))
         world.deliver()
         #expect(leastBusy(0, "x") == "b")
-        for name in ["b", "c"] { _ = world.ask(0, .delete("/api/agents/\(name)")) }
+        for name in ["b", "c"] { _ = world.send(0, .delete("/api/agents/\(name)")) }
         #expect(leastBusy(0, "x") == "a", "a busy one is better than none")
-        let nobody = world.ask(0, .get("/compat/registry/least-busy?capability=z"))
+        let nobody = world.send(0, .get("/compat/registry/least-busy?capability=z"))
         #expect(nobody.status == 404 && nobody.message.hasPrefix("no agent with the capability z is here"))
     }
 
@@ -207,11 +207,11 @@ struct RegistryTests {
             (#"{"name":"w","agent_type":""}"#, 400, "agent_type: expected a string of 1 to 1024 bytes"),
         ])
     mutating func refusals(body: String, status: Int, message: String) {
-        let answer = register(0, body)
-        #expect(Int(answer.status) == status && answer.message.contains(message), "\(answer)")
-        #expect(world.ask(0, .post("/compat/registry/agents"), by: "v", #"{"name":"w"}"#).status == 403)
+        let response = register(0, body)
+        #expect(Int(response.status) == status && response.message.contains(message), "\(response)")
+        #expect(world.send(0, .post("/compat/registry/agents"), by: "v", #"{"name":"w"}"#).status == 403)
         #expect(
-            world.ask(0, .post("/compat/registry/agents"), by: "v", "{}").status == 201,
+            world.send(0, .post("/compat/registry/agents"), by: "v", "{}").status == 201,
             "whoever asks need not name itself")
     }
 }

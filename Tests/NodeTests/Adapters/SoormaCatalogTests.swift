@@ -15,20 +15,20 @@ import Testing
 struct SoormaCatalogTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    private mutating func event(_ i: Int, _ body: String) -> Answer { world.soorma(i, .registerEvent, body) }
-    private mutating func schema(_ i: Int, _ body: String) -> Answer { world.soorma(i, .registerSchema, body) }
+    private mutating func event(_ i: Int, _ body: String) -> TestResponse { world.soorma(i, .registerEvent, body) }
+    private mutating func schema(_ i: Int, _ body: String) -> TestResponse { world.soorma(i, .registerSchema, body) }
 
     private mutating func events(_ i: Int, name: String? = nil, topic: String? = nil) -> [String] {
-        let answer = world.soorma(i, .events(name: name, topic: topic))
-        let list = answer.object["events"] as? [[String: Any]] ?? []
-        #expect(answer.status == 200 && answer.object["count"] as? Int == list.count)
+        let response = world.soorma(i, .events(name: name, topic: topic))
+        let list = response.object["events"] as? [[String: Any]] ?? []
+        #expect(response.status == 200 && response.object["count"] as? Int == list.count)
         return list.compactMap { $0["eventName"] as? String }
     }
 
     private mutating func schemas(_ i: Int, owner: String? = nil) -> [String] {
-        let answer = world.soorma(i, .schemas(owner: owner))
-        let list = answer.object["schemas"] as? [[String: Any]] ?? []
-        #expect(answer.status == 200 && answer.object["count"] as? Int == list.count)
+        let response = world.soorma(i, .schemas(owner: owner))
+        let list = response.object["schemas"] as? [[String: Any]] ?? []
+        #expect(response.status == 200 && response.object["count"] as? Int == list.count)
         return list.map { "\($0["schemaName"] ?? "")@\($0["version"] ?? "")" }
     }
 

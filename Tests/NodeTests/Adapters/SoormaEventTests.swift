@@ -44,36 +44,36 @@ private struct EnvelopeWorld {
     mutating func listen(
         _ session: UInt64, at node: Int, as name: String, _ topics: [String] = ["action-requests", "action-results"],
         agent: String? = nil
-    ) -> Answer? {
+    ) -> TestResponse? {
         let request = Request.get(
             "/v1/events/stream",
             query: [
                 "topics": topics.joined(separator: ","), "agent_id": agent ?? "\(name)-\(session)", "agent_name": name,
             ])
-        let answer = world.give(.request(RequestID(session), request, by: .local), [], to: node)
+        let response = world.feed(.request(RequestID(session), request, by: .local), [], to: node)
         run(50)
-        return answer
+        return response
     }
 
     @discardableResult
-    mutating func publish(_ members: String, at node: Int, by source: String = "p") -> Answer {
-        let answer = world.ask(
+    mutating func publish(_ members: String, at node: Int, by source: String = "p") -> TestResponse {
+        let response = world.send(
             node, .post("/v1/events/publish"), #"{"event":{"source":"\#(source)",\#(members)}}"#)
         run(50)
-        return answer
+        return response
     }
 
     /// A request that asks for an answer; returns its id.
     mutating func ask(_ correlation: String, at node: Int) -> String {
-        let answer = publish(
+        let response = publish(
             #""topic":"action-requests","type":"do","correlation_id":"\#(correlation)","response_event":"done""#,
             at: node)
-        return answer.object["event_id"] as? String ?? ""
+        return response.object["event_id"] as? String ?? ""
     }
 
     /// The frames that a client has got, of one kind, as objects.
     func frames(_ session: UInt64, at node: Int, _ event: String = "message") -> [[String: Any]] {
-        (world.heard[node][SessionID(session)] ?? []).compactMap { frame in
+        (world.received[node][SessionID(session)] ?? []).compactMap { frame in
             let lines = frame.split(separator: "\n")
             guard lines.count == 2, lines[0] == "event: \(event)", lines[1].hasPrefix("data: ") else { return nil }
             return try? JSONSerialization.jsonObject(with: Data(lines[1].dropFirst(6).utf8)) as? [String: Any]
@@ -94,12 +94,12 @@ struct SoormaEventTests {
         let connected = it.frames(9, at: 0, "connected")
         #expect(connected.first?["topics"] as? [String] == ["action-requests", "action-results"])
         #expect(connected.first?["agent_id"] as? String == "w-9")
-        let answer = it.publish(
+        let response = it.publish(
             #""id":"\#(id(1))","topic":"action-results","type":"t","correlationId":"c","planId":"p1","subject":null,"data":{"a":null},"time":"2026-01-01T00:00:00Z""#,
             at: 0)
-        #expect(answer.status == 200)
-        #expect(answer.object["success"] as? Bool == true)
-        #expect(answer.object["event_id"] as? String == id(1))
+        #expect(response.status == 200)
+        #expect(response.object["success"] as? Bool == true)
+        #expect(response.object["event_id"] as? String == id(1))
         #expect(
             it.publish(#""topic":"action-results","type":"plain","id":"order-7""#, at: 0).object["event_id"] as? String
                 == "order-7")
@@ -115,7 +115,7 @@ struct SoormaEventTests {
         #expect(got[1]["specversion"] as? String == "1.0")
         #expect((got[1]["time"] as? String)?.hasSuffix("Z") == true)
         // It is on the bus like any other.
-        #expect(it.world.ask(0, .get("/api/events/topic/action-results?limit=9")).list.count == 2)
+        #expect(it.world.send(0, .get("/api/events/topic/action-results?limit=9")).list.count == 2)
         // And what others say there comes to SDKs.
         #expect(it.world.post(0, #"{"topic":"action-results","type":"b","source":"s"}"#).status == 201)
         it.run(50)
@@ -133,10 +133,10 @@ struct SoormaEventTests {
         ])
     func refusals(members: String, word: String) {
         var it = EnvelopeWorld(nodes: 1)
-        let answer = it.publish(members, at: 0)
-        #expect(answer.status == 422)
-        #expect(answer.message.contains(word), "\(answer.message)")
-        #expect(answer.object["detail"] as? String == answer.message)
+        let response = it.publish(members, at: 0)
+        #expect(response.status == 422)
+        #expect(response.message.contains(word), "\(response.message)")
+        #expect(response.object["detail"] as? String == response.message)
     }
 
     @Test("clients with one name share events across the cluster; each name gets every event once")
@@ -232,7 +232,7 @@ struct SoormaEventTests {
         it.listen(1, at: 1, as: "w")
         let request =
             #"{"event":{"id":"\#(id(1))","source":"p","topic":"action-requests","type":"do","correlation_id":"c","response_event":"done"}}"#
-        for node in 0..<2 { #expect(it.world.ask(node, .post("/v1/events/publish"), request).status == 200) }
+        for node in 0..<2 { #expect(it.world.send(node, .post("/v1/events/publish"), request).status == 200) }
         it.run(100)
         #expect(it.ids(1, at: 1) == [id(1)])
         if isAnswered { it.publish(#""topic":"action-results","type":"done","correlation_id":"c""#, at: 0, by: "w") }
@@ -293,7 +293,7 @@ struct SoormaEventTests {
         it.listen(2, at: 1, as: "x")
         let asked = [it.ask("c0", at: 1), it.ask("c1", at: 1)]
         #expect(it.ids(1, at: 0) == asked)
-        it.world.give(.leave, [], to: 0)
+        it.world.feed(.leave, [], to: 0)
         it.run(500)
         #expect(it.world.closedSessions[0].isEmpty, "they have something in hand")
         let late = it.listen(5, at: 0, as: "w")
@@ -318,7 +318,7 @@ struct SoormaEventTests {
     func leavingIdle() {
         var it = EnvelopeWorld()
         it.listen(1, at: 0, as: "w")
-        it.world.give(.leave, [], to: 0)
+        it.world.feed(.leave, [], to: 0)
         #expect(it.frames(1, at: 0, "disconnected").count == 1)
     }
 
@@ -341,7 +341,7 @@ struct SoormaEventTests {
         it.listen(2, at: 1, as: "x")
         let asked = (0..<5).map { it.ask("c\($0)", at: 0) }
         it.publish(#""topic":"action-results","type":"done","correlation_id":"c1""#, at: 2, by: "w")
-        it.world.give(.leave, [], to: 0)
+        it.world.feed(.leave, [], to: 0)
         it.run(5_000)
         let later = it.ask("later", at: 1)
         #expect(it.ids(1, at: 2).filter { asked.contains($0) } == asked)
@@ -370,7 +370,7 @@ struct SoormaEventTests {
         it.listen(1, at: 0, as: "w", ["action-requests"])
         it.listen(2, at: 0, as: "gone", ["action-requests"])
         it.world.close(2, at: 0)
-        #expect(it.world.ask(0, .delete("/api/groups/\("soorma/w/action-requests")")).status == 204)
+        #expect(it.world.send(0, .delete("/api/groups/\("soorma/w/action-requests")")).status == 204)
         it.run(50)
         let asked = it.ask("c", at: 0)
         #expect(it.ids(1, at: 0) == [asked])
@@ -378,8 +378,8 @@ struct SoormaEventTests {
             it.world.tick(0, afterMs: 60_000)
             it.run(10)
         }
-        #expect(it.world.ask(0, .get("/api/groups/\("soorma/gone/action-requests")")).status == 404)
-        #expect(it.world.ask(0, .get("/api/groups/\("soorma/w/action-requests")")).status == 200)
+        #expect(it.world.send(0, .get("/api/groups/\("soorma/gone/action-requests")")).status == 404)
+        #expect(it.world.send(0, .get("/api/groups/\("soorma/w/action-requests")")).status == 200)
         #expect(it.world.metric(0, "soorma_idle_groups_total") == 1)
     }
 
@@ -390,7 +390,7 @@ struct SoormaEventTests {
         for n in 0..<(Queues.maximumGroups / 8) {
             let session = UInt64(n) + 10
             let request = Request.get("/v1/events/stream?topics=*&agent_id=run-\(n)")
-            it.world.give(.request(RequestID(session), request, by: .local), [], to: 0)
+            it.world.feed(.request(RequestID(session), request, by: .local), [], to: 0)
             it.world.close(session, at: 0)
         }
         it.world.deliver()
@@ -410,7 +410,7 @@ struct SoormaEventTests {
         for n in 0..<12 {
             let event =
                 #"{"event":{"source":"p","topic":"action-requests","type":"big","data":{"n":\#(n),"x":"\#(data)"}}}"#
-            #expect(it.world.ask(0, .post("/v1/events/publish"), event).status == 200)
+            #expect(it.world.send(0, .post("/v1/events/publish"), event).status == 200)
         }
         #expect(it.frames(1, at: 0).count == 6)
         it.run(50)

@@ -16,14 +16,17 @@ struct SoormaMemoryTests {
     private var world = NodeWorld.linked(2)
     private let acme = Tenancy(tenant: "acme", user: "ada")
 
-    private mutating func plan(_ i: Int, _ id: String, session: String = "s", of tenancy: Tenancy = Tenancy()) -> Answer
+    private mutating func plan(_ i: Int, _ id: String, session: String = "s", of tenancy: Tenancy = Tenancy())
+        -> TestResponse
     {
         world.soorma(
             i, .createPlan, of: tenancy,
             #"{"planId":"\#(id)","sessionId":"\#(session)","goalEvent":"g","goalData":{"a":[1.0]}}"#)
     }
 
-    private mutating func keep(_ i: Int, _ id: String, _ more: String = "", of tenancy: Tenancy = Tenancy()) -> Answer {
+    private mutating func keep(_ i: Int, _ id: String, _ more: String = "", of tenancy: Tenancy = Tenancy())
+        -> TestResponse
+    {
         world.soorma(
             i, .storePlanContext, of: tenancy, #"{"planId":"\#(id)","goalEvent":"g","goalData":{}\#(more)}"#)
     }
@@ -47,7 +50,7 @@ struct SoormaMemoryTests {
                 == #"{"tenantId":"acme","userId":"ada","planId":"p/1","sessionId":"s","goalEvent":"g","goalData":{"a":[1.0]},"#
                 + #""status":"running","parentPlanId":null,"createdAt":"\#(time)","updatedAt":"\#(time)"}"#)
         #expect(made.status == 200)
-        world.later()
+        world.advanceStamp()
         #expect(world.soorma(1, .plans(status: nil, session: nil, limit: 9), of: acme).text == "[\(made.text)]")
         let before = world.written(1)
         #expect(plan(1, "p/1", of: Tenancy(tenant: "acme", user: "bob")).text == made.text)
@@ -58,11 +61,11 @@ struct SoormaMemoryTests {
     mutating func planLists() {
         for (i, id) in ["a", "b", "c"].enumerated() {
             _ = plan(i % 2, id, session: id == "b" ? "t" : "s", of: id == "c" ? Tenancy(user: "eve") : Tenancy())
-            world.later()
+            world.advanceStamp()
         }
         _ = plan(0, "other", of: acme)
         _ = world.soorma(0, .updatePlan("a"), #"{"status":"paused"}"#)
-        world.later()
+        world.advanceStamp()
         #expect(plans(1) == ["c running", "b running", "a paused"])
         #expect(plans(1, limit: 2) == ["c running", "b running"])
         #expect(plans(1, session: "s") == ["c running", "a paused"])
@@ -77,27 +80,27 @@ struct SoormaMemoryTests {
     @Test("shows the latest status, whether it was set on the plan or through its context")
     mutating func status() {
         _ = plan(0, "p")
-        world.later()
+        world.advanceStamp()
         _ = keep(1, "p", #","state":{"status":"pending","n":1}"#)
-        world.later()
+        world.advanceStamp()
         #expect(plans(0) == ["p pending"])
         let put = world.soorma(0, .updatePlan("p"), #"{"status":"paused"}"#)
         #expect(put.object["status"] as? String == "paused")
-        world.later()
+        world.advanceStamp()
         #expect(plans(1, status: "paused") == ["p paused"])
         // Its context is saved as it is: nothing new is said.
         _ = keep(1, "p", #","state":{"status":"pending","n":1},"currentState":"x""#)
-        world.later()
+        world.advanceStamp()
         #expect(plans(0) == ["p paused"])
         _ = keep(1, "p", #","state":{"status":"pending","n":2}"#)
-        world.later()
+        world.advanceStamp()
         #expect(plans(0) == ["p pending"])
         _ = world.soorma(0, .updatePlanContext("p"), #"{"state":{"n":3}}"#)
-        world.later()
+        world.advanceStamp()
         #expect(plans(1) == ["p paused"], "the context says nothing any more")
         // What its context says already need not be said again; the plan's own word, later, counts again.
         _ = world.soorma(0, .updatePlanContext("p"), #"{"state":{"status":"completed"}}"#)
-        world.later()
+        world.advanceStamp()
         #expect(!world.isWritten(1) { $0.soorma(1, .updatePlan("p"), #"{"status":"completed"}"#) })
         #expect(world.isWritten(1) { $0.soorma(1, .updatePlan("p"), #"{"status":"paused"}"#) })
         #expect(plans(1) == ["p paused"])
@@ -108,11 +111,11 @@ struct SoormaMemoryTests {
         _ = plan(0, "p")
         _ = keep(0, "p", #","correlationIds":["c"]"#)
         _ = world.soorma(0, .setWorking(plan: "p", key: "k"), #"{"value":1}"#)
-        world.later()
+        world.advanceStamp()
         let deleted = world.soorma(1, .deletePlan("p"))
         #expect(deleted.status == 204 && deleted.text.isEmpty)
         #expect(world.soorma(1, .deletePlan("p")).status == 404)
-        world.later()
+        world.advanceStamp()
         #expect(plans(0) == [] && world.soorma(0, .planContext("p")).status == 404)
         #expect(world.soorma(0, .planContextOf(correlation: "c")).status == 404)
         #expect(world.soorma(0, .working(plan: "p", key: "k")).status == 404)
@@ -132,7 +135,7 @@ struct SoormaMemoryTests {
                 == #"{"tenantId":"\#(Tenancy.defaultTenant)","planId":"p","sessionId":"s","goalEvent":"g","goalData":{},"#
                 + #""responseEvent":"r","state":{"b":1,"a":2},"currentState":"x","correlationIds":["p","","c"],"#
                 + #""createdAt":"\#(time)","updatedAt":"\#(time)"}"#)
-        world.later()
+        world.advanceStamp()
         for request in [
             SoormaRequest.planContext("p"), .planContextOf(correlation: "c"), .planContextOf(correlation: "p"),
         ] {
@@ -163,13 +166,13 @@ struct SoormaMemoryTests {
     mutating func correlations() {
         for id in ["b", "a", "c"] {
             _ = keep(0, id, #","correlationIds":["same"]"#, of: id == "c" ? acme : Tenancy())
-            world.later()
+            world.advanceStamp()
         }
         let found = SoormaRequest.planContextOf(correlation: "same")
         #expect(world.soorma(1, found).object["planId"] as? String == "a")
         _ = world.soorma(1, .deletePlanContext("a"))
         #expect(world.soorma(1, found).object["planId"] as? String == "b")
-        world.later()
+        world.advanceStamp()
         _ = keep(1, "a", #","correlationIds":["same"]"#)
         #expect(world.soorma(1, found).object["planId"] as? String == "a")
     }
@@ -187,21 +190,21 @@ struct SoormaMemoryTests {
             made.text
                 == #"{"tenantId":"\#(Tenancy.defaultTenant)","userId":"\#(Tenancy.defaultUser)","sessionId":"s","#
                 + #""name":"talk","metadata":{"a":1},"createdAt":"\#(time)","lastInteraction":"\#(time)"}"#)
-        world.later()
+        world.advanceStamp()
         for (id, user) in [("t", "eve"), ("u", "ada")] {
             _ = world.soorma(1, .createSession, of: Tenancy(user: Name(user)), #"{"sessionId":"\#(id)"}"#)
-            world.later()
+            world.advanceStamp()
         }
         #expect(list() == ["u", "t", "s"] && list(1) == ["u"] && list(of: Tenancy(user: "eve")) == ["t"])
         #expect(!world.isWritten(1) { $0.soorma(1, .createSession, #"{"sessionId":"s","name":null}"#) })
         _ = plan(0, "p")
-        world.later()
+        world.advanceStamp()
         #expect(list() == ["s", "u", "t"])
         _ = world.soorma(0, .createSession, #"{"sessionId":"t","metadata":{"b":2}}"#)
-        world.later()
+        world.advanceStamp()
         #expect(list() == ["t", "s", "u"])
         _ = keep(0, "p", #","state":{"status":"completed"}"#)
-        world.later()
+        world.advanceStamp()
         #expect(list() == ["s", "t", "u"] && list(of: acme) == [])
         let last = world.soorma(0, .sessions(limit: 1)).list.first?["lastInteraction"] as? String
         #expect(
@@ -220,7 +223,7 @@ struct SoormaMemoryTests {
                 set.text
                     == #"{"id":"p/\#(key)","tenantId":"acme","planId":"p","key":"\#(key)","value":\#(value),"#
                     + #""updatedAt":"\#(time)"}"#)
-            world.later()
+            world.advanceStamp()
             #expect(world.soorma(1, .working(plan: "p", key: key), of: acme).text == set.text)
             let before = world.written(1)
             #expect(
@@ -232,11 +235,11 @@ struct SoormaMemoryTests {
         #expect(world.soorma(1, delete, of: acme).text.hasPrefix(#"{"success":true,"deleted":true,"message":""#))
         #expect(world.soorma(1, delete, of: acme).text.hasPrefix(#"{"success":true,"deleted":false,"message":""#))
         for key in ["a", "b/c"] { _ = world.soorma(0, .setWorking(plan: "p", key: key), #"{"value":1}"#) }
-        world.later()
+        world.advanceStamp()
         let all = SoormaRequest.deleteWorking(plan: "p")
         #expect(world.soorma(1, all).text.hasPrefix(#"{"success":true,"countDeleted":2,"message":""#))
         #expect(world.soorma(1, all).text.hasPrefix(#"{"success":true,"countDeleted":0,"message":""#))
-        world.later()
+        world.advanceStamp()
         #expect(world.soorma(0, .working(plan: "p", key: "a")).status == 404)
         _ = world.soorma(0, .setWorking(plan: "p", key: "a"), #"{"value":2}"#)
         #expect(world.soorma(0, .working(plan: "p", key: "b/c")).status == 404)
@@ -259,8 +262,8 @@ struct SoormaMemoryTests {
     @Test("refuses data that it cannot store, and suggests a fix")
     mutating func refusals() {
         func refused(_ request: SoormaRequest, _ body: String, _ status: UInt16, _ says: String) {
-            let answer = world.soorma(0, request, body)
-            #expect(answer.status == status && answer.message.contains(says), "\(answer.text)")
+            let response = world.soorma(0, request, body)
+            #expect(response.status == status && response.message.contains(says), "\(response.text)")
         }
         refused(.createPlan, #"{"goalEvent":"g"}"#, 422, "planId: required")
         refused(.createPlan, #"{"planId":"p"}"#, 422, "goalEvent: required")
@@ -306,7 +309,7 @@ struct SoormaMemoryTests {
 
     @Test("writes nothing while the node leaves")
     mutating func leaving() {
-        world.give(.leave, [], to: 0)
+        world.feed(.leave, [], to: 0)
         for request in [
             SoormaRequest.createPlan, .storeTaskContext, .storePlanContext, .createSession,
             .deletePlan("p"), .setWorking(plan: "p", key: "k"), .deleteWorking(plan: "p"),

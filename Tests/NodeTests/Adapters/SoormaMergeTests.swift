@@ -63,9 +63,9 @@ struct SoormaMergeTests {
         let count: Int
         let text: String
 
-        init(_ answer: Answer) {
-            (status, text) = (answer.status, answer.text)
-            count = answer.list.isEmpty ? answer.object["count"] as? Int ?? 1 : answer.list.count
+        init(_ response: TestResponse) {
+            (status, text) = (response.status, response.text)
+            count = response.list.isEmpty ? response.object["count"] as? Int ?? 1 : response.list.count
         }
     }
 

@@ -16,27 +16,27 @@ import Testing
 extension NodeWorld {
     fileprivate mutating func recall(
         _ i: Int, _ request: SoormaRequest, tenant: String? = nil, as user: String? = nil, _ body: String = ""
-    ) -> Answer {
+    ) -> TestResponse {
         soorma(i, request, of: Tenancy(tenant: tenant.map { Name($0) }, user: user.map { Name($0) }), body)
     }
 
     fileprivate mutating func learn(
         _ i: Int, _ content: String, tenant: String? = nil, as user: String? = nil, _ more: String = ""
-    ) -> Answer {
+    ) -> TestResponse {
         recall(i, .storeKnowledge, tenant: tenant, as: user, #"{"content":"\#(content)"\#(more)}"#)
     }
 
     fileprivate mutating func query(
         _ i: Int, _ query: String, limit: Int = 10, tenant: String? = nil, as user: String? = nil,
         includePublic: Bool = true, _ body: String = ""
-    ) -> Answer {
+    ) -> TestResponse {
         recall(
             i, .queryKnowledge(query, limit: limit, includePublic: includePublic), tenant: tenant, as: user, body)
     }
 
     fileprivate mutating func log(
         _ i: Int, _ content: String, agent: String = "bot", role: String = "user", as user: String? = nil
-    ) -> Answer {
+    ) -> TestResponse {
         recall(i, .logInteraction, as: user, #"{"agentId":"\#(agent)","role":"\#(role)","content":"\#(content)"}"#)
     }
 
@@ -49,7 +49,7 @@ extension NodeWorld {
     fileprivate mutating func pass() { now = now.advanced(milliseconds: 1) }
 }
 
-extension Answer {
+extension TestResponse {
     fileprivate var contents: [String] { list.compactMap { $0["content"] as? String } }
     fileprivate var scores: [Double] { list.compactMap { $0["score"] as? Double } }
 }
@@ -179,9 +179,9 @@ struct SoormaRecallTests {
             (#"{"content":"a","embedding":[\#(String(repeating: "1,", count: 4_096))1]}"#, 422),
         ] as [(String, UInt16)])
     mutating func refusals(body: String, status: UInt16) {
-        let answer = world.recall(0, .storeKnowledge, body)
-        #expect(answer.status == status)
-        #expect(status == 200 || answer.object["detail"] as? String == answer.message && !answer.message.isEmpty)
+        let response = world.recall(0, .storeKnowledge, body)
+        #expect(response.status == status)
+        #expect(status == 200 || response.object["detail"] as? String == response.message && !response.message.isEmpty)
     }
 
     @Test("A query needs words or a vector")
@@ -349,7 +349,7 @@ struct SoormaRecallTests {
 
     // MARK: - Procedures
 
-    private mutating func teach(_ i: Int, _ trigger: String, _ content: String, _ more: String = "") -> Answer {
+    private mutating func teach(_ i: Int, _ trigger: String, _ content: String, _ more: String = "") -> TestResponse {
         world.recall(
             i, .storeProcedure,
             #"{"agentId":"bot","triggerCondition":"\#(trigger)","procedureType":"system_prompt","content":"\#(content)"\#(more)}"#
@@ -372,7 +372,7 @@ struct SoormaRecallTests {
         world.pass()
         _ = teach(0, "greet", "Say hello", #","userId":"ada""#)
         world.deliver()
-        func found(_ world: inout NodeWorld, _ q: String, _ limit: Int = 3, as user: String? = nil) -> Answer {
+        func found(_ world: inout NodeWorld, _ q: String, _ limit: Int = 3, as user: String? = nil) -> TestResponse {
             world.recall(1, .procedures(agent: "bot", q, limit: limit), as: user)
         }
         #expect(found(&world, "Summarise this").contents == ["Write three sentences"])

@@ -16,18 +16,18 @@ import Testing
 struct SoormaRegistryTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    private mutating func register(_ i: Int, _ body: String) -> Answer { world.soorma(i, .registerAgent, body) }
+    private mutating func register(_ i: Int, _ body: String) -> TestResponse { world.soorma(i, .registerAgent, body) }
 
     private mutating func agents(
         _ i: Int, id: String? = nil, name: String? = nil, consumed: String? = nil, produced: String? = nil,
         expired: Bool = false
     ) -> [[String: Any]] {
-        let answer = world.soorma(
+        let response = world.soorma(
             i,
             .agents(
                 id: id, name: name, consumedEvent: consumed, producedEvent: produced, includeExpired: expired))
-        let list = answer.object["agents"] as? [[String: Any]] ?? []
-        #expect(answer.status == 200 && answer.object["count"] as? Int == list.count)
+        let list = response.object["agents"] as? [[String: Any]] ?? []
+        #expect(response.status == 200 && response.object["count"] as? Int == list.count)
         return list
     }
 
@@ -60,13 +60,13 @@ struct SoormaRegistryTests {
             shown.text
                 == #"{"agents":[{"agentId":"w","name":"W:1.2.0","description":"does","capabilities":[\#(Self.capability)],"#
                 + #""consumedEvents":["in","more"],"producedEvents":["out"],"team":["a"]}],"count":1}"#)
-        let manifest = world.ask(1, .get("/api/agents/w")).text
+        let manifest = world.send(1, .get("/api/agents/w")).text
         let metadata = #"{"consumedEvent":\#(Self.new),"producedEvents":[{"eventName":"out"}],"x":1.0}"#
         #expect(manifest.contains(#""capabilities":[{"name":"t","description":"d","metadata":\#(metadata)}]"#))
         #expect(manifest.contains(#""public_profile":{"name":"W"}"#) && !manifest.contains("team"))
-        let registration = world.ask(1, .get("/compat/registry/agents/w")).text
+        let registration = world.send(1, .get("/compat/registry/agents/w")).text
         #expect(registration.contains(#""agent_type":"soorma""#) && registration.contains(#""description":"does""#))
-        #expect(world.found(1, capability: "t") == ["w"])
+        #expect(world.findAgents(1, capability: "t") == ["w"])
         let told = world.announced(1, "AgentLifecycle")
         #expect(told.count == 1 && told.first?["type"] as? String == "AgentIntroduced")
     }
@@ -82,26 +82,27 @@ struct SoormaRegistryTests {
         #expect(shown["team"] == nil && (shown["consumedEvents"] as? [String])?.isEmpty == true)
         #expect(ids(0, consumed: "in").isEmpty && ids(0, name: "W").isEmpty && ids(0, name: "V") == ["w"])
         #expect(world.announced(0, "AgentLifecycle").count == 1)
-        #expect(world.ask(0, .get("/api/agents/w")).text.contains(#""public_profile":{"name":"V"}"#))
+        #expect(world.send(0, .get("/api/agents/w")).text.contains(#""public_profile":{"name":"V"}"#))
     }
 
     @Test("A profile name that another client set is kept, and so is the agent's type")
     mutating func othersStay() {
-        _ = world.ask(0, .put("/api/agents/w"), #"{"public_profile":{"name":"Wanda"}}"#)
-        _ = world.ask(0, .post("/compat/registry/agents"), #"{"name":"w","agent_type":"coder"}"#)
+        _ = world.send(0, .put("/api/agents/w"), #"{"public_profile":{"name":"Wanda"}}"#)
+        _ = world.send(0, .post("/compat/registry/agents"), #"{"name":"w","agent_type":"coder"}"#)
         _ = register(0, Self.agent)
-        #expect(world.ask(0, .get("/api/agents/w")).text.contains("Wanda"))
-        #expect(world.ask(0, .get("/compat/registry/agents/w")).text.contains(#""agent_type":"coder""#))
+        #expect(world.send(0, .get("/api/agents/w")).text.contains("Wanda"))
+        #expect(world.send(0, .get("/compat/registry/agents/w")).text.contains(#""agent_type":"coder""#))
     }
 
     @Test("Capabilities of SDK 0.7, whose events are strings, are returned unchanged and can be searched")
     mutating func oldCapabilities() {
         let old = #"{"taskName":"t","description":"","consumedEvent":"in","producedEvents":["out"]}"#
         _ = register(0, #"{"agent":{"agentId":"w","name":"W","description":"","capabilities":[\#(old),\#(old)]}}"#)
-        let answer = world.soorma(
+        let response = world.soorma(
             0, .agents(id: nil, name: nil, consumedEvent: "in", producedEvent: "out", includeExpired: false))
         #expect(
-            answer.text.contains(#""capabilities":[\#(old),\#(old)],"consumedEvents":["in"],"producedEvents":["out"]"#))
+            response.text.contains(
+                #""capabilities":[\#(old),\#(old)],"consumedEvents":["in"],"producedEvents":["out"]"#))
     }
 
     @Test("The flat form and Python's spelling are accepted too")
@@ -118,7 +119,7 @@ struct SoormaRegistryTests {
             0, .agents(id: "w", name: nil, consumedEvent: nil, producedEvent: nil, includeExpired: false)
         ).text
         #expect(text.contains(#""capabilities":[\#(placeholder)],"consumedEvents":["in"],"producedEvents":["out"]"#))
-        let registration = world.ask(0, .get("/compat/registry/agents/w")).text
+        let registration = world.send(0, .get("/compat/registry/agents/w")).text
         #expect(registration.contains(#""agent_type":"planner","capabilities":["x"]"#))
         #expect(registration.contains(#""metadata":{"k":1}"#))
         #expect(ids(0, consumed: "unknown").isEmpty && ids(0, consumed: "in") == ["w"])
@@ -126,7 +127,7 @@ struct SoormaRegistryTests {
 
     @Test("Agents of other protocols have all fields that SDKs require, and changes to an SDK's agent are visible")
     mutating func otherProtocols() {
-        _ = world.ask(
+        _ = world.send(
             0, .put("/api/agents/m"),
             #"{"capabilities":["b",{"name":"a","metadata":{"consumedEvent":"in","v":2}},"#
                 + #"{"name":"c","metadata":{"consumed_event":{"eventName":"e"}}}]}"#
@@ -144,7 +145,7 @@ struct SoormaRegistryTests {
         #expect(ids(0, consumed: "e") == ["m"] && ids(0, name: "m", consumed: "nothing").isEmpty)
 
         _ = register(0, Self.agent)
-        _ = world.ask(0, .post("/compat/registry/agents"), #"{"name":"w","capabilities":["z"],"description":"else"}"#)
+        _ = world.send(0, .post("/compat/registry/agents"), #"{"name":"w","capabilities":["z"],"description":"else"}"#)
         let changed = agents(0, id: "w").first ?? [:]
         #expect((changed["capabilities"] as? [[String: Any]])?.compactMap { $0["taskName"] as? String } == ["z"])
         #expect(changed["description"] as? String == "else" && changed["name"] as? String == "W:1.2.0")
@@ -154,7 +155,7 @@ struct SoormaRegistryTests {
     mutating func finding() {
         _ = register(0, Self.agent)
         _ = register(0, #"{"agent":{"agentId":"v","name":"W:2","description":"","producedEvents":["out"]}}"#)
-        _ = world.ask(0, .put("/api/agents/W"), "{}")
+        _ = world.send(0, .put("/api/agents/W"), "{}")
         #expect(ids(0) == ["W", "v", "w"])
         #expect(ids(0, name: "W") == ["W", "v", "w"] && ids(0, name: "W:2") == ["v"] && ids(0, name: "w").isEmpty)
         #expect(ids(0, consumed: "more") == ["w"] && ids(0, produced: "out") == ["v", "w"])
@@ -167,7 +168,7 @@ struct SoormaRegistryTests {
         world.link(0, 1)
         _ = register(0, Self.agent)
         _ = register(0, #"{"agent":{"agentId":"v","name":"V","description":""}}"#)
-        world.give(.sessionOpened(SessionID(5), by: Claim("v", .loopback)), [], to: 1)
+        world.feed(.sessionOpened(SessionID(5), by: Claim("v", .loopback)), [], to: 1)
         world.deliver()
         world.pass(milliseconds: 300_000)
         #expect(ids(0) == ["v", "w"])
@@ -185,11 +186,11 @@ struct SoormaRegistryTests {
         for (laterMs, isWritten) in [(9_999, true), (1, false), (9_998, false), (1, true)] as [(UInt64, Bool)] {
             world.pass(milliseconds: laterMs)
             let before = world.nodes[0].engine.cluster.log.end
-            let answer = world.soorma(0, .heartbeat(agent: "w"))
-            #expect(answer.status == 200 && answer.text.contains(#""agentId":"w","success":true"#))
+            let response = world.soorma(0, .heartbeat(agent: "w"))
+            #expect(response.status == 200 && response.text.contains(#""agentId":"w","success":true"#))
             #expect((world.nodes[0].engine.cluster.log.end > before) == isWritten)
         }
-        #expect(world.ask(0, .get("/api/agents/w")).text.contains(#""last_seen_at":"2025-02-19T21:20:50.122Z""#))
+        #expect(world.send(0, .get("/api/agents/w")).text.contains(#""last_seen_at":"2025-02-19T21:20:50.122Z""#))
     }
 
     @Test("A removed agent is retired at every node, and a second removal does not find it")
@@ -200,7 +201,7 @@ struct SoormaRegistryTests {
         #expect(world.soorma(1, .removeAgent("w")).status == 204)
         world.deliver()
         #expect(world.soorma(0, .removeAgent("w")).status == 404)
-        #expect(ids(0, expired: true).isEmpty && world.ask(0, .get("/api/agents/w")).status == 404)
+        #expect(ids(0, expired: true).isEmpty && world.send(0, .get("/api/agents/w")).status == 404)
         #expect(world.announced(0, "AgentLifecycle").last?["type"] as? String == "AgentRetired")
     }
 
@@ -217,8 +218,8 @@ struct SoormaRegistryTests {
             #"{"agent":{"agentId":"w","agent_id":"v","name":"W"}}"#, "[]", "{",
         ])
     mutating func refusals(_ body: String) {
-        let answer = register(0, body)
-        #expect(answer.status == 422 && answer.object["detail"] as? String == answer.message, "\(answer)")
+        let response = register(0, body)
+        #expect(response.status == 422 && response.object["detail"] as? String == response.message, "\(response)")
         #expect(ids(0).isEmpty)
     }
 
@@ -230,7 +231,7 @@ struct SoormaRegistryTests {
         world.deliver()
         world.unlink(0, 1)
         _ = register(0, Self.agent.replacingFirst("does", with: "did"))
-        _ = world.ask(1, .patch("/api/agents/w"), #"{"capabilities":["t",{"name":"extra"}],"status":"busy"}"#)
+        _ = world.send(1, .patch("/api/agents/w"), #"{"capabilities":["t",{"name":"extra"}],"status":"busy"}"#)
         world.link(0, 1)
         world.deliver()
         for i in [0, 1] {

@@ -17,7 +17,7 @@ extension NodeWorld {
     /// Posts the context of task `t`, as a worker does that has read these sub-tasks.
     fileprivate mutating func save(
         _ i: Int, _ subTasks: KeyValuePairs<String, String>, state: String = "", of tenancy: Tenancy = Tenancy()
-    ) -> Answer {
+    ) -> TestResponse {
         let ids = subTasks.map { "\"\($0.key)\"" }.joined(separator: ",")
         let infos = subTasks.map { #""\#($0.key)":{"sub_task_id":"\#($0.key)","status":"\#($0.value)"}"# }
             .joined(separator: ",")
@@ -26,7 +26,7 @@ extension NodeWorld {
             #"{"taskId":"t","eventType":"e","subTasks":[\#(ids)],"state":{\#(state)"_sub_tasks":{\#(infos)}}}"#)
     }
 
-    fileprivate mutating func context(_ i: Int, of tenancy: Tenancy = Tenancy()) -> Answer {
+    fileprivate mutating func context(_ i: Int, of tenancy: Tenancy = Tenancy()) -> TestResponse {
         soorma(i, .taskContext("t"), of: tenancy)
     }
 
@@ -61,7 +61,7 @@ struct SoormaTaskContextTests {
                 + #""responseTopic":"action-results","data":{"a":1.50},"subTasks":["s2","s1","s0"],"#
                 + #""state":{"b":null,"z":[null],"_sub_tasks":{"s2":{"status":"pending","x":1},"#
                 + #""s1":{"status":"completed","result":{}}}},"createdAt":"\#(time)","updatedAt":"\#(time)"}"#)
-        world.later()
+        world.advanceStamp()
         let tenancy = Tenancy(tenant: "a/b", user: "bob")
         #expect(world.soorma(1, .taskContext("t/é"), of: tenancy).text == made.text)
         for id in ["s0", "s1", "s2"] {
@@ -77,15 +77,15 @@ struct SoormaTaskContextTests {
     @Test("is merged if two replicas of a worker write it concurrently, and finished sub-tasks stay finished")
     mutating func merging() {
         #expect(world.save(0, ["a": "pending", "b": "pending"]).status == 200)
-        world.later()
+        world.advanceStamp()
         // Each has read both as pending, and writes the whole.
         #expect(world.save(0, ["a": "completed", "b": "pending"]).status == 200)
         #expect(world.save(1, ["a": "pending", "b": "failed"]).status == 200)
-        world.later()
+        world.advanceStamp()
         for i in 0...1 { #expect(world.subTasks(i) == ["a completed", "b failed"]) }
         // Much later still, somebody writes what it read at first.
         #expect(world.save(1, ["b": "pending", "a": "pending"]).object.count == 12)
-        world.later()
+        world.advanceStamp()
         for i in 0...1 { #expect(world.subTasks(i) == ["a completed", "b failed"]) }
         // Nobody takes a sub-task away by not knowing of it.
         #expect(world.save(0, ["c": "pending"]).status == 200)
@@ -96,7 +96,7 @@ struct SoormaTaskContextTests {
     @Test("is merged across a partition: sub-tasks of both sides, results of both sides, one order")
     mutating func partition() {
         _ = world.save(0, ["a": "pending", "b": "pending"], state: #""x":1,"y":1,"#)
-        world.later()
+        world.advanceStamp()
         world.unlink(0, 1)
         _ = world.save(0, ["a": "completed", "b": "pending", "n": "pending"], state: #""x":2,"y":1,"#)
         world.now = world.now.advanced(milliseconds: 5)
@@ -123,7 +123,7 @@ struct SoormaTaskContextTests {
     @Test("writes only the differences, and nothing if there are none")
     mutating func differences() {
         _ = world.save(0, ["a": "pending"], state: #""k":{"v":1},"#)
-        world.later()
+        world.advanceStamp()
         #expect(!world.isWritten(1) { $0.save(1, ["a": "pending"], state: #""k":{"v":1},"#) })
         #expect(!world.isWritten(1) { $0.save(1, [:]) }, "keys that are not named stay")
         let before = world.context(1).object
@@ -141,14 +141,14 @@ struct SoormaTaskContextTests {
     @Test("is changed by PUT, which removes keys that are null")
     mutating func patching() {
         _ = world.save(0, ["a": "pending"], state: #""k":1,"l":null,"#)
-        world.later()
+        world.advanceStamp()
         let body =
             #"{"sub_tasks":["z"],"state":{"k":null,"nothing":null,"m":{"n":null},"_sub_tasks":{"a":{"status":"completed"}}}}"#
         let put = world.soorma(1, .updateTaskContext("t"), body)
         #expect(put.status == 200)
         #expect(put.text.contains(#""state":{"l":null,"m":{"n":null},"_sub_tasks":{"a":{"status":"completed"}}}"#))
         #expect(world.subTasks(1) == ["a completed", "z -"])
-        world.later()
+        world.advanceStamp()
         let removed = world.soorma(1, .updateTaskContext("t"), #"{"state":{"l":null}}"#)
         #expect(removed.object["updatedAt"] as? String != put.object["updatedAt"] as? String)
         #expect(!world.isWritten(1) { $0.soorma(1, .updateTaskContext("t"), "{}") })
@@ -159,24 +159,24 @@ struct SoormaTaskContextTests {
     @Test("is gone once deleted, and inherits nothing when re-created")
     mutating func deletion() {
         _ = world.save(0, ["a": "completed", "b": "pending"], state: #""k":1,"#)
-        world.later()
+        world.advanceStamp()
         let deleted = world.soorma(1, .deleteTaskContext("t"))
         #expect(deleted.status == 204 && deleted.text.isEmpty && !deleted.stamp.isEmpty)
         #expect(world.soorma(1, .deleteTaskContext("t")).status == 404)
-        world.later()
+        world.advanceStamp()
         for i in 0...1 {
             #expect(world.context(i).status == 404)
             #expect(world.soorma(i, .taskContextOf(subTask: "a")).message.contains("sub-task a"))
         }
         _ = world.save(0, ["c": "pending"])
-        world.later()
+        world.advanceStamp()
         for i in 0...1 { #expect(world.subTasks(i) == ["c pending"] && world.state(i)["k"] == nil) }
     }
 
     @Test("that one side deleted stays deleted, despite concurrent posts on the other side")
     mutating func deletedAtOneSide() {
         _ = world.save(0, ["a": "pending"])
-        world.later()
+        world.advanceStamp()
         world.unlink(0, 1)
         _ = world.soorma(0, .deleteTaskContext("t"))
         world.now = world.now.advanced(milliseconds: 5)
@@ -186,7 +186,7 @@ struct SoormaTaskContextTests {
             #expect(world.context(i).status == 404 && world.soorma(i, .taskContextOf(subTask: "late")).status == 404)
         }
         _ = world.save(1, ["new": "pending"])
-        world.later()
+        world.advanceStamp()
         for i in 0...1 { #expect(world.subTasks(i) == ["new pending"] && world.state(i)["late"] == nil) }
     }
 
@@ -194,10 +194,10 @@ struct SoormaTaskContextTests {
     mutating func finding() {
         let other = Tenancy(tenant: "other")
         _ = world.save(0, ["a": "pending", "o": "pending"], of: other)
-        world.later()
+        world.advanceStamp()
         _ = world.save(0, ["a": "pending", "é": "pending"])
         _ = world.soorma(0, .storeTaskContext, #"{"taskId":"t/2","eventType":"e","subTasks":["b"]}"#)
-        world.later()
+        world.advanceStamp()
         #expect(world.soorma(1, .taskContextOf(subTask: "o")).status == 404)
         #expect(world.soorma(1, .taskContextOf(subTask: "a"), of: other).object["tenantId"] as? String == "other")
         #expect(
@@ -207,12 +207,12 @@ struct SoormaTaskContextTests {
         #expect(world.soorma(1, .taskContextOf(subTask: "é")).object["taskId"] as? String == "t")
         #expect(world.soorma(1, .taskContextOf(subTask: "e\u{301}")).status == 404, "names are bytes")
         _ = world.soorma(0, .deleteTaskContext("t"), of: other)
-        world.later()
+        world.advanceStamp()
         #expect(world.soorma(1, .taskContextOf(subTask: "a"), of: other).status == 404)
         #expect(world.soorma(1, .taskContextOf(subTask: "a")).object["taskId"] as? String == "t")
         // The one made last, if two name it.
         _ = world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"e","subTasks":["b"]}"#)
-        world.later()
+        world.advanceStamp()
         #expect(world.soorma(1, .taskContextOf(subTask: "b")).object["taskId"] as? String == "u")
     }
 
@@ -238,9 +238,9 @@ struct SoormaTaskContextTests {
             ("[]", 422, "must be one JSON object"), ("{", 422, "invalid JSON"),
         ])
     mutating func refusals(body: String, status: Int, says: String) {
-        let answer = world.soorma(0, .storeTaskContext, body)
-        #expect(Int(answer.status) == status && answer.message.contains(says), "\(answer.message)")
-        #expect(answer.object["detail"] as? String == answer.message)
+        let response = world.soorma(0, .storeTaskContext, body)
+        #expect(Int(response.status) == status && response.message.contains(says), "\(response.message)")
+        #expect(response.object["detail"] as? String == response.message)
         #expect(world.written(0) == 0)
     }
 
@@ -252,7 +252,7 @@ struct SoormaTaskContextTests {
         let pending = #"{"status":"pending"}"#
         let completed = #"{"status":"completed"}"#
         _ = world.save(0, [:])
-        world.later()
+        world.advanceStamp()
         world.unlink(0, 1)
         for i in 0...1 {
             let state = #"{\#(all("k\(i)-") { _ in "1" }),"_sub_tasks":{\#(all("s\(i)-") { _ in pending })}}"#

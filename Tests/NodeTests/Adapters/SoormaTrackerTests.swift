@@ -29,9 +29,9 @@ struct SoormaTrackerTests {
     ) {
         world.pass(milliseconds: 1_000)
         let correlation = correlation.map { #","correlation_id":"\#($0)""# } ?? ""
-        let answer = world.post(
+        let response = world.post(
             0, #"{"topic":"\#(topic)","type":"\#(type)","source":"\#(source)","data":\#(data)\#(correlation)\#(more)}"#)
-        #expect(answer.status == 201, "\(answer.text)")
+        #expect(response.status == 201, "\(response.text)")
     }
 
     private mutating func plan(_ id: String = "p", _ more: String = "") {
@@ -54,9 +54,9 @@ struct SoormaTrackerTests {
     }
 
     private mutating func progress(_ i: Int = 0, of tenancy: Tenancy = .init()) -> [String: Any] {
-        let answer = world.soorma(i, .plan("p"), of: tenancy)
-        #expect(answer.status == 200, "\(answer.text)")
-        return answer.object
+        let response = world.soorma(i, .plan("p"), of: tenancy)
+        #expect(response.status == 200, "\(response.text)")
+        return response.object
     }
 
     private mutating func actions() -> [[String: Any]] { world.soorma(0, .actions(plan: "p")).list }
@@ -197,7 +197,7 @@ struct SoormaTrackerTests {
         }
         world.pass(milliseconds: 1_000)
         _ = world.soorma(0, .updatePlan("b"), #"{"status":"failed"}"#)
-        func ids(_ answer: Answer) -> [String] { answer.list.compactMap { $0["plan_id"] as? String } }
+        func ids(_ response: TestResponse) -> [String] { response.list.compactMap { $0["plan_id"] as? String } }
         let parts = world.soorma(0, .subPlans(plan: "p"))
         #expect(ids(parts) == ["b", "a"] && parts.list.first?["completed_at"] as? String == "2025-02-19T21:20:33.123Z")
         #expect(
@@ -227,7 +227,7 @@ struct SoormaTrackerTests {
         var shown = progress()
         #expect(shown["status"] as? String == "running" && shown["task_count"] as? Int == 2)
         #expect(actions().first?["progress"] as? Double == 0.5 && states() == ["t1 task.progress running"])
-        let event = world.ask(0, .get("/api/events/topic/task-events?limit=9")).list[0]
+        let event = world.send(0, .get("/api/events/topic/task-events?limit=9")).list[0]
         #expect(event["source"] as? String == "pl" && event["plan_id"] as? String == "p")
         #expect(
             event["correlation_id"] as? String == "p" && event["tenant_id"] as? String == Tenancy.defaultTenant.text)

@@ -14,14 +14,14 @@ extension NodeWorld {
         var settings = SubjectClient()
         (settings.name, settings.wantsHeaders, settings.wantsNoResponders) = ("c\(session)", true, true)
         change(&settings)
-        give(.subjects(.opened(SessionID(session), settings, credential: .loopback)), [], to: i)
+        feed(.subjects(.opened(SessionID(session), settings, credential: .loopback)), [], to: i)
     }
 
     mutating func subscribe(_ session: UInt64, _ subject: String, queue: String = "", as number: UInt32 = 1, at i: Int)
     {
         let bytes = Array((subject + queue).utf8)
         let (end, all) = (subject.utf8.count, bytes.count)
-        give(
+        feed(
             .subjects(
                 .commands(SessionID(session), [.subscribe(number: number, subject: 0..<end, queue: end..<all)])),
             bytes, to: i)
@@ -35,13 +35,13 @@ extension NodeWorld {
         let command = SubjectCommand.publish(
             subject: 0..<first, reply: first..<second, headers: 0..<0, payload: second..<bytes.count, isStored: isStored
         )
-        give(.subjects(.commands(SessionID(session), [command])), bytes, to: i)
+        feed(.subjects(.commands(SessionID(session), [command])), bytes, to: i)
         deliver()
     }
 
     /// What a client got: the subscription, the line and the payload of each message.
-    func told(_ session: UInt64, at i: Int) -> [String] {
-        (heard[i][SessionID(session)] ?? []).map { $0.replacingOccurrences(of: "\r\n", with: "/") }
+    func lines(_ session: UInt64, at i: Int) -> [String] {
+        (received[i][SessionID(session)] ?? []).map { $0.replacingOccurrences(of: "\r\n", with: "/") }
     }
 }
 
@@ -56,21 +56,21 @@ struct SubjectTests {
         world.subscribe(2, "jobs.>", as: 7, at: 2)
         world.deliver()
         world.publish(1, "jobs.a", reply: "_INBOX.x", "hi", at: 1)
-        #expect(world.told(0, at: 0) == ["1: MSG jobs.a  _INBOX.x 2/hi/"])
-        #expect(world.told(2, at: 2) == ["7: MSG jobs.a  _INBOX.x 2/hi/"])
+        #expect(world.chatEvents(0, at: 0) == ["1: MSG jobs.a  _INBOX.x 2/hi/"])
+        #expect(world.chatEvents(2, at: 2) == ["7: MSG jobs.a  _INBOX.x 2/hi/"])
         world.publish(1, "jobs.a.b", "hi", at: 1)
-        #expect(world.told(0, at: 0).count == 1 && world.told(2, at: 2).count == 2)
+        #expect(world.chatEvents(0, at: 0).count == 1 && world.chatEvents(2, at: 2).count == 2)
         // Who is gone, or linked no more, gets nothing, and costs nothing.
-        world.give(.subjects(.closed(SessionID(2))), [], to: 2)
+        world.feed(.subjects(.closed(SessionID(2))), [], to: 2)
         world.deliver()
         #expect(world.metric(1, "nats_peer_interests") == 1)
         world.unlink(0, 1)
         #expect(world.metric(1, "nats_peer_interests") == 0)
         world.publish(1, "jobs.a", reply: "_INBOX.x", "hi", at: 1)
-        #expect(world.told(0, at: 0).count == 1 && world.metric(1, "nats_unheard_total") == 1)
+        #expect(world.chatEvents(0, at: 0).count == 1 && world.metric(1, "nats_unheard_total") == 1)
         world.link(0, 1)
         world.publish(1, "jobs.a", "hi", at: 1)
-        #expect(world.told(0, at: 0).count == 2)
+        #expect(world.chatEvents(0, at: 0).count == 2)
     }
 
     @Test("go to one member of each queue in the cluster, regardless of its pattern, preferably a local one")
@@ -83,11 +83,11 @@ struct SubjectTests {
         world.subscribe(3, "work.a", queue: "other", at: 0)
         world.deliver()
         for number in 0..<40 { world.publish(0, "work.a", "\(number)", at: 0) }
-        let shares = (1...5).map { world.told(UInt64($0), at: $0 % 3).count }
+        let shares = (1...5).map { world.chatEvents(UInt64($0), at: $0 % 3).count }
         #expect(shares[0] + shares[1] + shares[3] + shares[4] == 40 && shares[2] == 40)
         #expect(shares.allSatisfy { $0 >= 5 }, "\(shares)")
         world.publish(1, "work.a", "here", at: 1)
-        #expect(["1", "4"].contains { world.told(UInt64($0)!, at: 1).last?.hasSuffix("here/") ?? false })
+        #expect(["1", "4"].contains { world.chatEvents(UInt64($0)!, at: 1).last?.hasSuffix("here/") ?? false })
     }
 
     @Test("without a subscriber get an immediate `no responders` reply, if the client supports it")
@@ -98,17 +98,17 @@ struct SubjectTests {
             world.subscribe(session, "_INBOX.\(session)", at: 0)
             world.publish(session, "nobody", reply: "_INBOX.\(session)", "hi", at: 0)
         }
-        #expect(world.told(1, at: 0) == ["1: HMSG _INBOX.1  16 16/NATS/1.0 503///"])
-        #expect(world.told(2, at: 0) == [])
+        #expect(world.chatEvents(1, at: 0) == ["1: HMSG _INBOX.1  16 16/NATS/1.0 503///"])
+        #expect(world.chatEvents(2, at: 0) == [])
     }
 
     @Test("stop after the number of messages that the client requested")
     mutating func most() {
         world.connect(1, at: 0)
         world.subscribe(1, "a", at: 0)
-        world.give(.subjects(.commands(SessionID(1), [.unsubscribe(number: 1, after: 2)])), [], to: 0)
+        world.feed(.subjects(.commands(SessionID(1), [.unsubscribe(number: 1, after: 2)])), [], to: 0)
         for _ in 0..<4 { world.publish(1, "a", "", at: 0) }
-        #expect(world.told(1, at: 0).count == 2 && world.metric(0, "nats_subscriptions") == 0)
+        #expect(world.chatEvents(1, at: 0).count == 2 && world.metric(0, "nats_subscriptions") == 0)
     }
 
     @Test("that are stored become events, and each event reaches subscribers once and one member of a queue")
@@ -118,22 +118,22 @@ struct SubjectTests {
         for i in 1..<3 { world.subscribe(UInt64(i), "jobs.>", queue: "q", as: 2, at: i) }
         world.deliver()
         world.publish(0, "jobs.a", "{\"n\":1}", isStored: true, at: 0)
-        let found = world.ask(2, .get("/api/events/topic/jobs.a?limit=10")).list
+        let found = world.send(2, .get("/api/events/topic/jobs.a?limit=10")).list
         #expect(found.count == 1 && found[0]["source"] as? String == "c0")
         #expect((found[0]["data"] as? [String: Int]) == ["n": 1])
-        #expect(world.told(0, at: 0).isEmpty, "it wants none of its own")
-        let others = (1..<3).flatMap { world.told(UInt64($0), at: $0) }
+        #expect(world.chatEvents(0, at: 0).isEmpty, "it wants none of its own")
+        let others = (1..<3).flatMap { world.chatEvents(UInt64($0), at: $0) }
         #expect(others.count { $0.hasPrefix("1: HMSG jobs.a ") && $0.contains("/ce-type: message/") } == 2)
         #expect(others.count { $0.hasPrefix("2: ") } == 1, "\(others)")
         // Nothing that begins with a dollar is covered by a wildcard.
         world.subscribe(0, ">", at: 0)
         _ = world.post(1, "reward", scope: "ui", "{\"pattern\":\"p\",\"value\":1}")
         world.deliver()
-        #expect(world.told(0, at: 0).isEmpty)
+        #expect(world.chatEvents(0, at: 0).isEmpty)
         world.subscribe(0, "$HYPHA.signal.ui", as: 3, at: 0)
         _ = world.post(1, "reward", scope: "ui", "{\"pattern\":\"p\",\"value\":1}")
         world.deliver()
-        #expect(world.told(0, at: 0).count == 1 && world.told(0, at: 0)[0].contains("\"pattern\":\"p\""))
+        #expect(world.chatEvents(0, at: 0).count == 1 && world.chatEvents(0, at: 0)[0].contains("\"pattern\":\"p\""))
     }
 
     @Test("of the system reach only subscriptions that name them, at any node and also in queues")
@@ -144,8 +144,8 @@ struct SubjectTests {
         world.deliver()
         for _ in 0..<3 { _ = world.post(1, "reward", scope: "ui", "{\"pattern\":\"p\",\"value\":1}") }
         world.deliver()
-        let told = world.told(0, at: 0)
-        #expect(told.count == 3 && told.allSatisfy { $0.hasPrefix("1: HMSG $HYPHA.scope.ui ") }, "\(told)")
+        let lines = world.chatEvents(0, at: 0)
+        #expect(lines.count == 3 && lines.allSatisfy { $0.hasPrefix("1: HMSG $HYPHA.scope.ui ") }, "\(lines)")
     }
 
     @Test("stop after the requested number of messages, and peers learn that the subscription has ended")
@@ -153,10 +153,12 @@ struct SubjectTests {
         for i in 0..<2 { world.connect(UInt64(i), at: i) }
         world.subscribe(0, "a", at: 0)
         world.subscribe(1, "_INBOX.1", at: 1)
-        world.give(.subjects(.commands(SessionID(0), [.unsubscribe(number: 1, after: 1)])), [], to: 0)
+        world.feed(.subjects(.commands(SessionID(0), [.unsubscribe(number: 1, after: 1)])), [], to: 0)
         world.deliver()
         for _ in 0..<2 { world.publish(1, "a", reply: "_INBOX.1", "", at: 1) }
-        #expect(world.told(0, at: 0).count == 1 && world.told(1, at: 1).count == 1, "the second is answered with 503")
+        #expect(
+            world.chatEvents(0, at: 0).count == 1 && world.chatEvents(1, at: 1).count == 1,
+            "the second is answered with 503")
     }
 
     @Test("reach many subscriptions, also at a node that links later")
@@ -170,7 +172,7 @@ struct SubjectTests {
         #expect(world.metric(1, "nats_peer_interests") == count)
         world.connect(1, at: 1)
         for number in [0, count * 2 / 5, count - 1] { world.publish(1, "s.\(number)", "", at: 1) }
-        #expect(world.told(0, at: 0).count == 3)
+        #expect(world.chatEvents(0, at: 0).count == 3)
     }
 
     @Test("reach another member of a queue if the one that was chosen has just left")
@@ -180,11 +182,11 @@ struct SubjectTests {
         world.deliver()
         // The publisher's node has not heard of it yet.
         world.silent = [1]
-        world.give(.subjects(.closed(SessionID(1))), [], to: 1)
+        world.feed(.subjects(.closed(SessionID(1))), [], to: 1)
         for _ in 0..<4 { world.publish(0, "work", "", at: 0) }
         world.silent = []
         world.deliver()
-        #expect(world.told(2, at: 2).count == 4)
+        #expect(world.chatEvents(2, at: 2).count == 4)
     }
 
     @Test("are matched by patterns as fast as by name, with the same result as a linear search")

@@ -13,9 +13,9 @@ extension NodeWorld {
         for spent in stride(from: 0, to: most, by: 50) {
             forget(i, 7)
             let body = Array(#"{"model":"m","prompt_tokens":50}"#.utf8)
-            give(.request(RequestID(7), .post("/api/budgets/ada/reserve"), by: .local), body, to: i)
+            feed(.request(RequestID(7), .post("/api/budgets/ada/reserve"), by: .local), body, to: i)
             run(milliseconds: 1_600)
-            if answers(i).map(\.status) != [200] { return spent }
+            if responses(i).map(\.status) != [200] { return spent }
         }
         return most
     }
@@ -56,7 +56,7 @@ struct BudgetTests {
         world.cutOff = [2]
         world.run(milliseconds: 45_000)
         #expect(world.spend(at: 0) == 400)
-        #expect(world.ask(1, .delete("/api/cluster/members/n2")).status == 204)
+        #expect(world.send(1, .delete("/api/cluster/members/n2")).status == 204)
         world.run(milliseconds: 2_000)
         #expect(world.spend(at: 0) == 100)
         #expect(world.spend(at: 1) == 0)
@@ -78,18 +78,18 @@ struct BudgetTests {
         #expect(world.spend(at: 0, most: 400) == 400)
         #expect(world.spend(at: 0) == 0)
         let held = [name, "\(world.nodes[2].engine.replica)"].map { "the rest is held by \($0)," }
-        #expect(held.contains { world.answers(0).first?.text.contains($0) ?? false })
+        #expect(held.contains { world.responses(0).first?.text.contains($0) ?? false })
 
         world = Self.world()
         #expect(world.spend(at: 0) == 550)
-        #expect(world.answers(0).first?.text.contains("used up for now") == true)
+        #expect(world.responses(0).first?.text.contains("used up for now") == true)
     }
 
     @Test("keep the share of a node that has left", arguments: [0, 50])
     func left(afterSpending spent: Int) {
         var world = Self.world()
         #expect(world.spend(at: 2, most: spent) == spent)
-        world.give(.leave, [], to: 2)
+        world.feed(.leave, [], to: 2)
         world.run(milliseconds: 1_000)
         world.cutOff = [2]
         world.run(milliseconds: 15_000)

@@ -47,13 +47,13 @@ extension ForwardFrame {
 private let success = Decision(Reply(status: 200), body: Array("null".utf8))
 
 private func claim(_ agent: String) -> String { "{\"agent_id\":\"\(agent)\"}" }
-private func finish(_ agent: String, _ answer: Answer) -> String {
-    "{\"agent_id\":\"\(agent)\",\"token\":\(answer.object["token"] as? Int ?? 1)}"
+private func finish(_ agent: String, _ response: TestResponse) -> String {
+    "{\"agent_id\":\"\(agent)\",\"token\":\(response.object["token"] as? Int ?? 1)}"
 }
 
 private func pair(durable: Set<Int> = []) -> NodeWorld {
     var world = NodeWorld.linked(2, durable: durable)
-    for agent in ["boss", "ada", "bob"] { world.introduce(agent, at: 0) }
+    for agent in ["boss", "ada", "bob"] { world.registerAgent(agent, at: 0) }
     _ = world.postTask(1)
     return world
 }
@@ -65,20 +65,20 @@ struct ForwardTests {
         var world = pair()
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada")) == nil, "n1 decides")
         world.deliver()
-        let answer = world.answers(0).last
-        #expect(answer?.status == 200 && answer?.object["assigned_to"] as? [String] == ["ada"])
-        #expect(answer?.object["decided_by"] as? String == "n1")
+        let response = world.responses(0).last
+        #expect(response?.status == 200 && response?.object["assigned_to"] as? [String] == ["ada"])
+        #expect(response?.object["decided_by"] as? String == "n1")
         #expect(world.nodes[0].engine.documents.hash == world.nodes[1].engine.documents.hash, "read here, too")
         let head = world.written(1)
         var place: [UInt8] = []
         CompactVector.encode(world.nodes[1].engine.replica, sequence: head, into: &place)
-        #expect(answer?.clock == String(decoding: place, as: UTF8.self))
-        #expect(answer?.stamp.hasSuffix("\(world.nodes[1].engine.replica)") == true)
+        #expect(response?.clock == String(decoding: place, as: UTF8.self))
+        #expect(response?.stamp.hasSuffix("\(world.nodes[1].engine.replica)") == true)
         // A level counts the decision, and a refusal has no clock.
         #expect(world.write(0, as: 9, .post("/api/tasks/t/claim"), "mem:2", claim("ada")) == nil)
-        for _ in 0..<100 where world.answers(0, to: 9).isEmpty { world.run(milliseconds: 20) }
-        #expect(world.answers(0, to: 9).last?.ack == "mem:2")
-        let refusal = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob"))
+        for _ in 0..<100 where world.responses(0, to: 9).isEmpty { world.run(milliseconds: 20) }
+        #expect(world.responses(0, to: 9).last?.ack == "mem:2")
+        let refusal = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("bob"))
         #expect(refusal.status == 409 && refusal.message.contains("claimed by ada until") && refusal.clock.isEmpty)
         #expect(world.metric(0, "forwards_total") == 3 && world.metric(1, "forward_decided_total") == 3)
         #expect(world.metric(0, "forwards_waiting") == 0)
@@ -92,18 +92,18 @@ struct ForwardTests {
             #expect(world.task(0, .post("/api/tasks/t/claim"), body)?.status == status)
         }
         #expect(world.task(0, .post("/api/tasks/nowhere/claim"), claim("ada"))?.status == 404)
-        #expect(world.ask(0, .post("/api/tasks/t/claim"), by: "bob", claim("ada")).status == 403)
+        #expect(world.send(0, .post("/api/tasks/t/claim"), by: "bob", claim("ada")).status == 403)
     }
 
     @Test("The coordinator must have read everything that the receiving node has")
     func causes() {
         var world = pair()
         world.silent = [0]
-        world.introduce("cyd", at: 0)
+        world.registerAgent("cyd", at: 0)
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("cyd")) == nil)
         world.silent = []
         world.deliver()
-        #expect(world.answers(0).last?.status == 200, "the agent came with the question")
+        #expect(world.responses(0).last?.status == 200, "the agent came with the question")
     }
 
     @Test("A request is decided once, however often it is sent")
@@ -116,7 +116,7 @@ struct ForwardTests {
         let written = world.written(1)
         world.silent = []
         world.run(milliseconds: 1_000)
-        #expect(world.answers(0).count == 1 && world.answers(0).last?.status == 200)
+        #expect(world.responses(0).count == 1 && world.responses(0).last?.status == 200)
         #expect(world.written(1) == written && world.metric(1, "forward_decided_total") == 1)
         #expect(world.metric(1, "forward_decisions_remembered") == 1)
     }
@@ -127,14 +127,15 @@ struct ForwardTests {
         world.silent = [1]
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada")) == nil)
         world.run(milliseconds: 6_000)
-        let answer = world.answers(0).last
-        #expect(answer?.status == 503)
-        #expect(answer?.message.contains("n1 decides about task t and did not answer within 5000 ms") == true)
+        let response = world.responses(0).last
+        #expect(response?.status == 503)
+        #expect(response?.message.contains("n1 decides about task t and did not answer within 5000 ms") == true)
         #expect(world.metric(0, "forwards_waiting") == 0 && world.metric(0, "forward_timeouts_total") == 1)
         world.silent = []
         world.run(milliseconds: 1_000)
-        #expect(world.answers(0).count == 1)
-        #expect(world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada")).status == 200, "again by the same agent")
+        #expect(world.responses(0).count == 1)
+        #expect(
+            world.taskResponse(0, .post("/api/tasks/t/claim"), claim("ada")).status == 200, "again by the same agent")
     }
 
     @Test("If the coordinator dies during a request, its successor decides")
@@ -143,38 +144,38 @@ struct ForwardTests {
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
-        for agent in ["boss", "ada", "bob"] { world.introduce(agent, at: 0) }
+        for agent in ["boss", "ada", "bob"] { world.registerAgent(agent, at: 0) }
         _ = world.postTask(2)
         world.run(milliseconds: 500)
         world.cutOff = [2]
-        let answer = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada"))
-        #expect(answer.status == 200 && answer.object["decided_by"] as? String != "n2")
-        #expect(answer.object["token"] as? Int == 2 << 32 | 1, "the node of the task would have begun with term 1")
+        let response = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("ada"))
+        #expect(response.status == 200 && response.object["decided_by"] as? String != "n2")
+        #expect(response.object["token"] as? Int == 2 << 32 | 1, "the node of the task would have begun with term 1")
         // The side of the node that decides goes on, too; what it lets happen is revoked, visibly, when it has healed.
-        let there = world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("bob"))
+        let there = world.taskResponse(2, .post("/api/tasks/t/claim"), claim("bob"))
         #expect(there.status == 200 && there.object["token"] as? Int == 1 << 32 | 1)
         world.cutOff = []
         world.run(milliseconds: 20_000)
         for i in 0..<3 {
-            let task = world.ask(i, .get("/api/tasks/t"))
+            let task = world.send(i, .get("/api/tasks/t"))
             #expect(task.object["assigned_to"] as? [String] == ["ada"], "\(task.text)")
         }
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
-        let events = world.ask(1, .get("/api/events/topic/hypha.tasks?limit=50")).list
+        let events = world.send(1, .get("/api/events/topic/hypha.tasks?limit=50")).list
         let revoked = events.filter { $0["type"] as? String == "TaskRevoked" }
         #expect(revoked.count == 1 && (revoked.first?["data"] as? [String: Any])?["agent_id"] as? String == "bob")
-        let healed = world.ask(1, .get("/api/events/topic/hypha.cluster?limit=50")).text
+        let healed = world.send(1, .get("/api/events/topic/hypha.cluster?limit=50")).text
         #expect(healed.contains("double_claim") && healed.contains("ada, bob"), "\(healed)")
-        let stale = world.taskAnswer(1, .post("/api/tasks/t/complete"), finish("bob", there))
+        let stale = world.taskResponse(1, .post("/api/tasks/t/complete"), finish("bob", there))
         #expect(
             stale.status == 409 && stale.message.contains("stale token") && stale.message.contains("claimed by ada"))
-        #expect(world.taskAnswer(2, .post("/api/tasks/t/complete"), finish("ada", answer)).status == 200)
+        #expect(world.taskResponse(2, .post("/api/tasks/t/complete"), finish("ada", response)).status == 200)
     }
 
     @Test("A request is never forwarded twice: a node that does not coordinate refuses it, and the sender retries")
     func noLoops() {
         var world = NodeWorld.linked(3)
-        for agent in ["boss", "ada"] { world.introduce(agent, at: 0) }
+        for agent in ["boss", "ada"] { world.registerAgent(agent, at: 0) }
         _ = world.postTask(2)
         // n0 believes that n1 decides.
         world.receive(
@@ -182,7 +183,7 @@ struct ForwardTests {
             from: world.nodes[0].engine.replica)
         world.deliver()
         #expect(world.metric(1, "forward_turned_away_total") == 1 && world.metric(1, "forwards_total") == 0)
-        #expect(world.ask(2, .get("/api/tasks/t")).object["status"] as? String == "open")
+        #expect(world.send(2, .get("/api/tasks/t")).object["status"] as? String == "open")
     }
 
     @Test("A leaving node responds to waiting requests, and a request whose client is gone is forgotten")
@@ -191,14 +192,14 @@ struct ForwardTests {
         world.silent = [1]
         _ = world.task(0, .post("/api/tasks/t/claim"), claim("ada"), as: 3)
         _ = world.task(0, .post("/api/tasks/t/claim"), claim("ada"), as: 4)
-        world.give(.requestAbandoned(RequestID(3)), [], to: 0)
+        world.feed(.requestAbandoned(RequestID(3)), [], to: 0)
         #expect(world.metric(0, "forwards_waiting") == 1)
-        world.give(.leave, [], to: 0)
-        let answer = world.answers(0, to: 4).last
+        world.feed(.leave, [], to: 0)
+        let response = world.responses(0, to: 4).last
         #expect(
-            answer?.status == 503
-                && answer?.message.contains("this node leaves the cluster before n1 had decided") == true)
-        #expect(world.answers(0, to: 3).isEmpty)
+            response?.status == 503
+                && response?.message.contains("this node leaves the cluster before n1 had decided") == true)
+        #expect(world.responses(0, to: 3).isEmpty)
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada"))?.status == 503)
     }
 
@@ -208,20 +209,20 @@ struct ForwardTests {
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
-        for agent in ["boss", "ada"] { world.introduce(agent, at: 0) }
+        for agent in ["boss", "ada"] { world.registerAgent(agent, at: 0) }
         _ = world.postTask(2)
         world.run(milliseconds: 500)
         world.silent = [2]
         _ = world.task(0, .post("/api/tasks/t/claim"), claim("ada"), as: 3)
         world.takeNewID(0)
         #expect(
-            world.answers(0, to: 3).last?.message.contains("this node takes a new id before n2") == true)
+            world.responses(0, to: 3).last?.message.contains("this node takes a new id before n2") == true)
         world.silent = []
         world.run(milliseconds: 10_000)
         world.takeNewID(2)
         world.run(milliseconds: 10_000)
-        let answer = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada"))
-        #expect(answer.status == 200, "\(answer.text)")
+        let response = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("ada"))
+        #expect(response.status == 200, "\(response.text)")
         world.run(milliseconds: 2_000)
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }
@@ -353,7 +354,7 @@ struct ForwardTests {
         world.receive(.decision(number, success, head: nil), at: 0, from: ReplicaID(0xbad))
         world.receive(.decision(number + 1, success, head: nil), at: 0, from: peer)
         world.tick(0)
-        #expect(world.answers(0).isEmpty)
+        #expect(world.responses(0).isEmpty)
         world.receive([0, 1, 2], at: 0, from: peer)
         #expect(world.metric(0, "forward_frames_bad_total") == 1)
         #expect(world.lines[0].contains { $0.contains("a bad frame about a request") })
@@ -380,7 +381,7 @@ struct ParkedRequestTests {
     private mutating func waiting() -> Int? { world.metric(0, #"requests_waiting{route="tasks"}"#) }
 
     private mutating func cancelTask() {
-        #expect(world.taskAnswer(1, .delete("/api/tasks/t")).status == 200)
+        #expect(world.taskResponse(1, .delete("/api/tasks/t")).status == 200)
         world.run(milliseconds: 10)
     }
 
@@ -394,39 +395,39 @@ struct ParkedRequestTests {
         #expect(world.metric(0, "waits_refused_total") == 1)
         #expect(world.task(0, .get("/api/tasks/t"), as: 4)?.status == 200, "it need not wait")
         #expect(world.task(0, .post("/api/bus/mailbox/ada/take?wait_ms=1000"), as: 5) == nil)
-        world.give(.requestAbandoned(RequestID(100)), [], to: 0)
+        world.feed(.requestAbandoned(RequestID(100)), [], to: 0)
         #expect(world.task(0, longPoll, as: 6) == nil && waiting() == most)
     }
 
     @Test("An abandoned request is forgotten and gets no response")
     mutating func abandoned() {
         for id: UInt64 in [3, 4] { world.begin(longPoll, at: 0, id: id) }
-        world.give(.requestAbandoned(RequestID(3)), [], to: 0)
+        world.feed(.requestAbandoned(RequestID(3)), [], to: 0)
         #expect(waiting() == 1)
         cancelTask()
-        #expect(world.answers(0, to: 4).map { $0.object["status"] as? String } == ["cancelled"])
+        #expect(world.responses(0, to: 4).map { $0.object["status"] as? String } == ["cancelled"])
         world.run(milliseconds: 61_000)
-        #expect(world.answers(0, to: 3).isEmpty && world.answers(0, to: 4).count == 1 && waiting() == 0)
+        #expect(world.responses(0, to: 3).isEmpty && world.responses(0, to: 4).count == 1 && waiting() == 0)
     }
 
     @Test("A client that closes its side gets the current state at once")
     mutating func closing() {
         for id: UInt64 in [3, 4] { world.begin(longPoll, at: 0, id: id) }
-        world.give(.requestClosing(RequestID(3)), [], to: 0)
+        world.feed(.requestClosing(RequestID(3)), [], to: 0)
         world.run(milliseconds: 1)
-        #expect(world.answers(0, to: 3).map { $0.object["status"] as? String } == ["open"])
-        #expect(world.answers(0, to: 4).isEmpty && waiting() == 1)
+        #expect(world.responses(0, to: 3).map { $0.object["status"] as? String } == ["open"])
+        #expect(world.responses(0, to: 4).isEmpty && waiting() == 1)
         cancelTask()
-        #expect(world.answers(0, to: 3).count == 1 && world.answers(0, to: 4).count == 1)
+        #expect(world.responses(0, to: 3).count == 1 && world.responses(0, to: 4).count == 1)
     }
 
     @Test("A node that stops responds to each waiting request once", arguments: [true, false])
     mutating func stopping(leaves: Bool) {
         for id: UInt64 in [3, 4] { world.begin(longPoll, at: 0, id: id) }
-        if leaves { world.give(.leave, [], to: 0) } else { world.takeNewID(0) }
+        if leaves { world.feed(.leave, [], to: 0) } else { world.takeNewID(0) }
         let reason = leaves ? "this node leaves the cluster" : "this node takes a new id"
         for id: UInt64 in [3, 4] {
-            let answers = world.answers(0, to: id)
+            let answers = world.responses(0, to: id)
             #expect(answers.map(\.status) == [503] && answers.allSatisfy { $0.message.contains(reason) }, "\(answers)")
         }
         #expect(waiting() == 0)

@@ -23,8 +23,8 @@ extension NodeWorld {
     /// The status code and the `status` field of each node's `/health`.
     fileprivate mutating func health() -> [String] {
         nodes.indices.map { i in
-            let answer = ask(i, .get("/health"))
-            return "\(answer.status) \(answer.object["status"] as? String ?? "")"
+            let response = send(i, .get("/health"))
+            return "\(response.status) \(response.object["status"] as? String ?? "")"
         }
     }
 
@@ -57,14 +57,14 @@ struct HealthTests {
         #expect(world.post(2, event(1)).status == 201)
         world.run(milliseconds: 45_000)
         #expect(world.roster(at: 1) == ["n0", "n1", "n2"])
-        #expect(world.ask(0, .delete("/api/cluster/members/n2")).status == 204)
+        #expect(world.send(0, .delete("/api/cluster/members/n2")).status == 204)
         world.run(milliseconds: 1_000)
         #expect(world.roster(at: 1) == ["n0", "n1"])
 
         world.cutOff = []
         world.run(milliseconds: 20_000)
         #expect((0..<3).allSatisfy { world.roster(at: $0) == ["n0", "n1"] })
-        #expect(world.ask(0, .get("/api/events?limit=10")).text.contains(id(1)))
+        #expect(world.send(0, .get("/api/events?limit=10")).text.contains(id(1)))
         let refusal = world.post(2, event(2))
         #expect(refusal.status == 503 && refusal.message.contains("removed"))
         #expect(world.health() == ["200 ok", "200 ok", "503 removed"])
@@ -82,13 +82,13 @@ struct HealthTests {
         }
         #expect(world.health() == ["200 ok", "200 ok", "503 read-only"])
         #expect((0..<3).allSatisfy { !world.coordinates(2, at: $0) })
-        #expect(world.ask(2, .get("/api/events?limit=10")).status == 503)
+        #expect(world.send(2, .get("/api/events?limit=10")).status == 503)
 
         world.fullDisks = []
         world.run(milliseconds: 5_000)
         #expect(world.health() == ["200 ok", "200 ok", "200 ok"])
         #expect(world.coordinates(2, at: 0))
-        #expect(world.ask(2, .get("/api/events?limit=10")).list.count == 2)
+        #expect(world.send(2, .get("/api/events?limit=10")).list.count == 2)
     }
 
     @Test("A node that cannot apply its peers' writes is far behind until it catches up")

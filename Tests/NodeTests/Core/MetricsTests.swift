@@ -80,8 +80,8 @@ struct MetricsTests {
         world.link(0, 1)
         world.deliver()
         let measured = everything(world.nodes[0].engine.cluster.mesh.linkIDs)
-        let linked = shown(world.ask(0, .get("/metrics").attaching(measured)).text)
-        store.give(.request(RequestID(900), .get("/metrics").attaching(everything([])), by: .local))
+        let linked = shown(world.send(0, .get("/metrics").attaching(measured)).text)
+        store.feed(.request(RequestID(900), .get("/metrics").attaching(everything([])), by: .local))
         let durable = shown(try #require(store.replies.last?.text))
         let byPeer = Dictionary(uniqueKeysWithValues: linked.map { ($0.name, $0.labels) })
         let families = durable.map { Family(name: $0.name, kind: $0.kind, labels: byPeer[$0.name] ?? $0.labels) }
@@ -103,7 +103,7 @@ struct MetricsTests {
     @Test("An in-memory node exports no disk metrics")
     func inMemory() throws {
         var world = NodeWorld()
-        let names = Set(shown(world.ask(0, .get("/metrics").attaching(ServerMetrics().status())).text).map(\.name))
+        let names = Set(shown(world.send(0, .get("/metrics").attaching(ServerMetrics().status())).text).map(\.name))
         #expect(names.contains("hypha_events") && !names.contains("hypha_fsync_seconds"))
         #expect(!names.contains("hypha_commit_seconds"))
     }
@@ -185,8 +185,8 @@ struct MetricsTests {
     func commits() throws {
         var store = try StoreWorld()
         store.isPrompt = false
-        store.give(.request(RequestID(1), .postEvent, by: .local), anyEvent)
-        store.give(.turnEnded)
+        store.feed(.request(RequestID(1), .postEvent, by: .local), anyEvent)
+        store.feed(.turnEnded)
         let before = try #require(store.node.engine.journal?.counters)
         store.now = store.now.advanced(milliseconds: 7)
         let size = try #require(store.jobs.first?.bytes.count)
@@ -203,14 +203,14 @@ struct MetricsTests {
         #expect(world.write(0, "mem:2") == nil)
         world.now = world.now.advanced(milliseconds: 30)
         world.deliver()
-        #expect(world.answers(0).map(\.status) == [201])
+        #expect(world.responses(0).map(\.status) == [201])
         let reached = world.nodes[0].engine.counters.ackWait
         #expect(reached.count == 1 && reached.sum == 30_000)
 
         world.silent = [1]
         #expect(world.write(0, as: 8, "mem:2") == nil)
         world.tick(0, afterMs: 5_000)
-        #expect(world.answers(0, to: 8).map(\.status) == [504])
+        #expect(world.responses(0, to: 8).map(\.status) == [504])
         let both = world.nodes[0].engine.counters.ackWait
         #expect(both.count == 2 && both.sum == 5_030_000)
     }
@@ -222,12 +222,12 @@ struct MetricsTests {
         world.silent = [0]
         let clock = CompactVector(world.nodes[0].engine.replica, sequence: 1)
         _ = world.post(0, anyEvent)
-        world.give(.request(RequestID(7), .get("/api/events?limit=1"), by: .local, after: clock), [], to: 1)
-        #expect(world.answers(1).isEmpty)
+        world.feed(.request(RequestID(7), .get("/api/events?limit=1"), by: .local, after: clock), [], to: 1)
+        #expect(world.responses(1).isEmpty)
         world.now = world.now.advanced(milliseconds: 40)
         world.silent = []
         world.deliver()
-        #expect(world.answers(1).map(\.status) == [200])
+        #expect(world.responses(1).map(\.status) == [200])
         let waited = world.nodes[1].engine.counters.clockWait
         #expect(waited.count == 1 && waited.sum == 40_000)
     }

@@ -123,12 +123,12 @@ struct RouterTests {
     @Test("Soorma's routes refuse with 422, and give the reason as `detail` too")
     func dialects() {
         var world = NodeWorld()
-        let tenant = world.ask(
+        let tenant = world.send(
             0, .make(.get, "/v1/memory/plans", headers: ["X-Tenant-ID": String(repeating: "t", count: 257)]))
         #expect(tenant.status == 422 && tenant.object["detail"] != nil)
-        let method = world.ask(0, .delete("/v1/schemas"))
+        let method = world.send(0, .delete("/v1/schemas"))
         #expect(method.status == 405 && method.object["detail"] != nil)
-        let native = world.ask(0, .get("/api/events?limit=x"))
+        let native = world.send(0, .get("/api/events?limit=x"))
         #expect(native.status == 400 && native.object["detail"] == nil)
     }
 }

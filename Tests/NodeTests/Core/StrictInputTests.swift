@@ -19,10 +19,10 @@ struct StrictInputTests {
     private let reference = Router.standard.reference
 
     /// The smallest request that fits the schemas of a route, with further parameters and fields.
-    private func ask(
+    private func send(
         _ operation: Operation, query: [String: String] = [:], fields: [(key: String, value: JSONValue)] = [],
         _ world: inout NodeWorld
-    ) -> Answer? {
+    ) -> TestResponse? {
         var (path, query) = (operation.template, query)
         for parameter in operation.parameters where parameter.isRequired {
             let example = reference.shown(parameter.schema, parameter.name)
@@ -38,14 +38,14 @@ struct StrictInputTests {
         }
         let url = query.reduce("\(encoded: path)" as URLText) { $0.adding($1.key, $1.value) }
         let request = Request.make(operation.method, url)
-        return world.give(.request(RequestID(1), request, by: Claim("ada", .loopback)), body?.encoded() ?? [], to: 0)
+        return world.feed(.request(RequestID(1), request, by: Claim("ada", .loopback)), body?.encoded() ?? [], to: 0)
     }
 
-    private func expectRefusal(_ answer: Answer?, naming name: String, _ endpoint: Endpoint) {
+    private func expectRefusal(_ response: TestResponse?, naming name: String, _ endpoint: Endpoint) {
         let status = endpoint.operation.tag.dialect.invalidStatus
         #expect(
-            answer?.status == status && answer?.message.contains(name) == true,
-            "\(endpoint.key) with \(name): \(answer?.status ?? 0) \(answer?.text.prefix(200) ?? "")")
+            response?.status == status && response?.message.contains(name) == true,
+            "\(endpoint.key) with \(name): \(response?.status ?? 0) \(response?.text.prefix(200) ?? "")")
     }
 
     @Test("Every route refuses an unknown query parameter, and an unknown field unless its body is free-form")
@@ -53,10 +53,10 @@ struct StrictInputTests {
         var world = NodeWorld()
         #expect(Self.endpoints.count > 150)
         for endpoint in Self.endpoints where endpoint.operation.tag.dialect.strictness == .strict {
-            expectRefusal(ask(endpoint.operation, query: ["misspelt": "1"], &world), naming: "misspelt", endpoint)
+            expectRefusal(send(endpoint.operation, query: ["misspelt": "1"], &world), naming: "misspelt", endpoint)
             guard endpoint.operation.body.map({ Self.object($0.schema)?.isOpen == false }) ?? true else { continue }
             expectRefusal(
-                ask(endpoint.operation, fields: [("misspelt", .bool(true))], &world), naming: "misspelt", endpoint)
+                send(endpoint.operation, fields: [("misspelt", .bool(true))], &world), naming: "misspelt", endpoint)
         }
     }
 
@@ -64,20 +64,20 @@ struct StrictInputTests {
     func wrongTypes() {
         var world = NodeWorld()
         // The body of a chat message is read only after its chat was found.
-        #expect(world.ask(0, .put("/api/agents/ada"), "{}").status == 201)
-        #expect(world.ask(0, .post("/api/chats"), by: "ada", #"{"id":"id","chat_type":"group"}"#).status == 201)
+        #expect(world.send(0, .put("/api/agents/ada"), "{}").status == 201)
+        #expect(world.send(0, .post("/api/chats"), by: "ada", #"{"id":"id","chat_type":"group"}"#).status == 201)
         for endpoint in Self.endpoints {
             let operation = endpoint.operation
             for parameter in operation.parameters where parameter.place == .query && !parameter.isList {
                 guard parameter.schema.violation(by: "?", at: "") != nil else { continue }
-                expectRefusal(ask(operation, query: [parameter.name: "?"], &world), naming: parameter.name, endpoint)
+                expectRefusal(send(operation, query: [parameter.name: "?"], &world), naming: parameter.name, endpoint)
             }
             for field in operation.body.flatMap({ Self.object($0.schema) })?.fields ?? [] {
                 let candidates: [JSONValue] = [.bool(true), "?", [[]]]
                 guard let wrong = candidates.first(where: { field.schema.violation(by: $0, at: "") != nil }) else {
                     continue
                 }
-                expectRefusal(ask(operation, fields: [(field.name, wrong)], &world), naming: field.name, endpoint)
+                expectRefusal(send(operation, fields: [(field.name, wrong)], &world), naming: field.name, endpoint)
             }
         }
     }
@@ -85,10 +85,10 @@ struct StrictInputTests {
     @Test("Every command on /ws refuses an unknown field")
     func commands() {
         var world = NodeWorld()
-        world.give(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)
+        world.feed(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)
         for command in Router.standard.commands {
             let selector = command.signature.selector.map { #","\#($0)":"a""# } ?? ""
-            world.say(1, #"{"type":"\#(command.signature.type)","ref":7,"misspelt":1\#(selector)}"#, to: 0)
+            world.sendText(1, #"{"type":"\#(command.signature.type)","ref":7,"misspelt":1\#(selector)}"#, to: 0)
             let reply = world.sent[0].last?.text ?? ""
             #expect(
                 reply.hasPrefix(#"{"type":"error","ref":7,"#) && reply.contains("misspelt"), "\(command.key): \(reply)")

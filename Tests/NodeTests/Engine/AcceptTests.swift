@@ -93,10 +93,10 @@ struct AcceptTests {
         ])
     func refused(body: String, message: String) {
         var world = NodeWorld()
-        let answer = world.post(0, body)
-        #expect(answer.status == 400)
-        #expect(answer.message == "Validation error: \(message)")
-        #expect(world.ask(0, .get("/api/events?limit=10")).text == "[]")
+        let response = world.post(0, body)
+        #expect(response.status == 400)
+        #expect(response.message == "Validation error: \(message)")
+        #expect(world.send(0, .get("/api/events?limit=10")).text == "[]")
     }
 
     @Test(
@@ -108,10 +108,10 @@ struct AcceptTests {
         ] as [(String, [String])])
     func absent(members: String, signals: [String]) {
         var world = NodeWorld()
-        let answer = world.post(0, #"{"type":"proposal",\#(Self.texts),\#(members)}"#)
-        #expect(answer.status == 201)
-        #expect(answer.signals == signals)
-        #expect(answer.text.contains(#""parent_ids":[]"#))
+        let response = world.post(0, #"{"type":"proposal",\#(Self.texts),\#(members)}"#)
+        #expect(response.status == 201)
+        #expect(response.signals == signals)
+        #expect(response.text.contains(#""parent_ids":[]"#))
         let reward = world.post(0, #"{"type":"reward",\#(Self.texts),"payload":{"value":0.5,"pattern":"r","α":null}}"#)
         #expect(reward.status == 201)
         #expect(world.strengths(0)["s/r"] == 0.5 * 1.2)
@@ -140,7 +140,7 @@ struct AcceptTests {
     @Test("writes it in one exact layout")
     func layout() {
         var world = NodeWorld()
-        let answer = world.post(
+        let response = world.post(
             0,
             """
              { "payload" : { "value": 0.50, "pattern" : "de\\u0070loy", "deep": [ 1 , {"k": "a b\\" c"} ] },
@@ -153,31 +153,31 @@ struct AcceptTests {
             + #""parent_ids":[],"payload":{"value":0.50,"pattern":"de\u0070loy","deep":[1,{"k":"a b\" c"}]},"#
             + #""later":null,"mood":"c\u0061lm\n","timestamp":"2025-02-19T21:20:30.123Z","origin":"n0","#
             + #""replica":"00000000000000a1","seq":1,"stamp":"\#(stamp)","signals":["deploy"]}"#
-        #expect(answer.status == 201)
-        #expect(answer.text == expected)
-        #expect(world.ask(0, .get("/api/events/\(id(0xab))")).text == expected)
-        #expect(world.ask(0, .get("/api/events?limit=1")).text == "[\(expected)]")
+        #expect(response.status == 201)
+        #expect(response.text == expected)
+        #expect(world.send(0, .get("/api/events/\(id(0xab))")).text == expected)
+        #expect(world.send(0, .get("/api/events?limit=1")).text == "[\(expected)]")
     }
 
     @Test("keeps unknown fields, and replaces those that the node sets")
     func fields() {
         var world = NodeWorld()
-        let answer = world.post(
+        let response = world.post(
             0,
             #"{"type":"test",\#(Self.texts),"payload":{"any":{"thing":[1]}},"mood":"calm","timestamp":"never","origin":1,"#
                 + #""replica":"zz","seq":-5,"stamp":null,"signals":["stolen"],"cursor":{"a":1}}"#)
-        #expect(answer.status == 201)
-        #expect(answer.object["mood"] as? String == "calm")
-        #expect((answer.object["cursor"] as? [String: Int]) == ["a": 1])
-        #expect(answer.object["timestamp"] as? String == "2025-02-19T21:20:30.123Z")
-        #expect(answer.object["origin"] as? String == "n0")
-        #expect(answer.object["replica"] as? String == "00000000000000a1")
-        #expect(answer.object["seq"] as? Int == 1)
-        #expect((answer.object["stamp"] as? String)?.hasSuffix("-00000000000000a1") == true)
-        #expect(answer.signals == [])
+        #expect(response.status == 201)
+        #expect(response.object["mood"] as? String == "calm")
+        #expect((response.object["cursor"] as? [String: Int]) == ["a": 1])
+        #expect(response.object["timestamp"] as? String == "2025-02-19T21:20:30.123Z")
+        #expect(response.object["origin"] as? String == "n0")
+        #expect(response.object["replica"] as? String == "00000000000000a1")
+        #expect(response.object["seq"] as? Int == 1)
+        #expect((response.object["stamp"] as? String)?.hasSuffix("-00000000000000a1") == true)
+        #expect(response.signals == [])
         #expect(world.strengths(0).isEmpty)
         for name in ["mood", "timestamp", "origin", "replica", "seq", "stamp", "signals", "cursor"] {
-            #expect(answer.text.ranges(of: "\"\(name)\":").count == 1, "\(name) stands there once")
+            #expect(response.text.ranges(of: "\"\(name)\":").count == 1, "\(name) stands there once")
         }
     }
 
@@ -192,11 +192,11 @@ struct AcceptTests {
     @Test("accepts nothing while the node leaves, and gives that reason")
     func leaving() {
         var world = NodeWorld()
-        world.give(.leave, [], to: 0)
-        let answer = world.post(0, "test", "{}")
-        #expect(answer.status == 503)
-        #expect(answer.message.contains("send the request to another node"))
-        #expect(world.ask(0, .get("/health")).status == 503)
+        world.feed(.leave, [], to: 0)
+        let response = world.post(0, "test", "{}")
+        #expect(response.status == 503)
+        #expect(response.message.contains("send the request to another node"))
+        #expect(world.send(0, .get("/health")).status == 503)
     }
 
     @Test("accepts arrays and objects 128 deep, and not 129", arguments: [(128, 201), (129, 400)])

@@ -26,7 +26,7 @@ struct BurstTests {
             bytes += body.utf8
             return (id: RequestID(7), body: bytes.count - body.utf8.count..<bytes.count)
         }
-        world.give(.burst(.postEvent, by: .local, items), bytes, to: 0)
+        world.feed(.burst(.postEvent, by: .local, items), bytes, to: 0)
     }
 
     private static func pair(logBytes: Int = 1 << 30) -> NodeWorld {
@@ -40,14 +40,14 @@ struct BurstTests {
     func likeSingles() {
         var (single, burst) = (Self.pair(), Self.pair())
         for body in Self.bodies {
-            single.give(.request(RequestID(7), .postEvent, by: .local), Array(body.utf8), to: 0)
+            single.feed(.request(RequestID(7), .postEvent, by: .local), Array(body.utf8), to: 0)
         }
         Self.post(Self.bodies, in: &burst)
         single.deliver()
         burst.deliver()
-        #expect(burst.answers(0).map(\.status) == [201, 400, 200, 409, 200, 201, 201])
-        #expect(burst.answers(0).map { [$0.text, $0.clock] } == single.answers(0).map { [$0.text, $0.clock] })
-        #expect(burst.heard == single.heard)
+        #expect(burst.responses(0).map(\.status) == [201, 400, 200, 409, 200, 201, 201])
+        #expect(burst.responses(0).map { [$0.text, $0.clock] } == single.responses(0).map { [$0.text, $0.clock] })
+        #expect(burst.received == single.received)
         // The digest covers the marks that join the entries of one request.
         #expect(burst.nodes[1].engine.cluster.log.digest == single.nodes[0].engine.cluster.log.digest)
     }
@@ -69,7 +69,7 @@ struct BurstTests {
         Self.post((1...100).map { Self.event($0) }, in: &world)
         Self.post(["{"], in: &world)
         #expect(world.nodes[0].engine.cluster.log.start > 0)
-        let listed = world.ask(0, .get("/api/events/scope/s?limit=1000")).list
+        let listed = world.send(0, .get("/api/events/scope/s?limit=1000")).list
         #expect(listed.count == world.nodes[0].engine.entryCount)
     }
 

@@ -29,7 +29,7 @@ extension NodeWorld {
 
     mutating func subscribe(_ session: UInt64, at i: Int, _ filter: String, cursor: String) {
         open(session, at: i)
-        say(session, #"{"type":"subscribe","filter":\#(filter),"cursor":"\#(cursor)"}"#, to: i)
+        sendText(session, #"{"type":"subscribe","filter":\#(filter),"cursor":"\#(cursor)"}"#, to: i)
     }
 }
 
@@ -42,24 +42,24 @@ struct BusEventTests {
         let event =
             #"{"topic":"tasks.build","type":"done","source":"ada","data":[1,{"x":null}],"correlation_id":"c\u0031","#
             + #""response_event":null,"response_topic":"re.1","mine":7,"seq":99}"#
-        let answer = world.post(0, event)
-        #expect(answer.status == 201)
+        let response = world.post(0, event)
+        #expect(response.status == 201)
         #expect(
-            answer.text.contains(
+            response.text.contains(
                 #","topic":"tasks.build","type":"done","source":"ada","correlation_id":"c1","response_topic":"re.1","data":[1,{"x":null}],"mine":7,"timestamp":""#
             ))
-        #expect(answer.object["seq"] as? Int == 1)
-        #expect(world.ask(0, .get("/api/events/\(answer.id)")).text == answer.text)
-        #expect(world.ask(0, .get("/api/events?limit=9")).list.isEmpty, "SEMP's lists show SEMP events")
-        #expect(world.ask(0, .get("/api/events/scope/tasks.build?limit=9")).list.isEmpty)
-        #expect(world.ask(0, .get("/api/events/topic/tasks.build?limit=9")).list.count == 1)
-        #expect(world.ask(0, .get("/api/events/topic/\("tasks.*")?limit=9")).status == 404, "a pattern is no topic")
+        #expect(response.object["seq"] as? Int == 1)
+        #expect(world.send(0, .get("/api/events/\(response.id)")).text == response.text)
+        #expect(world.send(0, .get("/api/events?limit=9")).list.isEmpty, "SEMP's lists show SEMP events")
+        #expect(world.send(0, .get("/api/events/scope/tasks.build?limit=9")).list.isEmpty)
+        #expect(world.send(0, .get("/api/events/topic/tasks.build?limit=9")).list.count == 1)
+        #expect(world.send(0, .get("/api/events/topic/\("tasks.*")?limit=9")).status == 404, "a pattern is no topic")
         for (pattern, count) in [("tasks.*", 1), (">", 1), ("tasks.*.*", 0), ("tasks.build", 1), ("tasks", 0)] {
-            #expect(world.ask(0, .get("/api/events", query: ["topic": pattern])).list.count == count, "\(pattern)")
+            #expect(world.send(0, .get("/api/events", query: ["topic": pattern])).list.count == count, "\(pattern)")
         }
         world.link(0, 1)
-        #expect(world.ask(1, .get("/api/events/\(answer.id)")).text == answer.text)
-        #expect(world.ask(1, .get("/api/events/topic/tasks.build?limit=9")).text == "[\(answer.text)]")
+        #expect(world.send(1, .get("/api/events/\(response.id)")).text == response.text)
+        #expect(world.send(1, .get("/api/events/topic/tasks.build?limit=9")).text == "[\(response.text)]")
     }
 
     @Test("are stored once per id, and differ from other content that is sent under that id")
@@ -87,17 +87,17 @@ struct BusEventTests {
             (#"{"type":"test"}"#, "scope: required"),
         ])
     mutating func refused(event: String, message: String) {
-        let answer = world.post(0, event)
-        #expect(answer.status == 400)
-        #expect(answer.message.hasPrefix("Validation error: \(message)"), "\(answer.message)")
+        let response = world.post(0, event)
+        #expect(response.status == 400)
+        #expect(response.message.hasPrefix("Validation error: \(message)"), "\(response.message)")
     }
 
     @Test("reach the subscribers of their topic, and no SEMP subscriber")
     mutating func surfaces() {
         for session in 1...4 as ClosedRange<UInt64> { world.open(session, at: 0) }
-        world.say(2, #"{"type":"subscribe","filter":{"topic":"tasks.>"}}"#, to: 0)
-        world.say(3, #"{"type":"subscribe","filter":{"topic":">","types":["done"],"agents":["bob"]}}"#, to: 0)
-        world.say(4, #"{"type":"subscribe","filters":[{},{"topic":"tasks.*"}]}"#, to: 0)
+        world.sendText(2, #"{"type":"subscribe","filter":{"topic":"tasks.>"}}"#, to: 0)
+        world.sendText(3, #"{"type":"subscribe","filter":{"topic":">","types":["done"],"agents":["bob"]}}"#, to: 0)
+        world.sendText(4, #"{"type":"subscribe","filters":[{},{"topic":"tasks.*"}]}"#, to: 0)
         let first = world.publish(0, "tasks.build")
         let second = world.publish(0, "mail", source: "bob")
         let semp = world.post(0, "test", "{}").id
@@ -105,7 +105,7 @@ struct BusEventTests {
         #expect(world.shown(2, at: 0) == [first])
         #expect(world.shown(3, at: 0) == [second])
         #expect(world.shown(4, at: 0) == [first, semp])
-        world.say(1, #"{"type":"subscribe","filter":{"topic":"a","scope":"b"}}"#, to: 0)
+        world.sendText(1, #"{"type":"subscribe","filter":{"topic":"a","scope":"b"}}"#, to: 0)
         #expect(world.sent[0].last?.text.contains("scope is for SEMP events, topic for bus events") == true)
     }
 }
@@ -274,9 +274,9 @@ struct CursorTests {
         world.run(milliseconds: 15_100)
         #expect(world.messages(1, at: 0).last?["type"] as? String == "cursor")
         #expect(world.cursor(1, at: 0) != first)
-        let count = world.heard[0][SessionID(1)]!.count
+        let count = world.received[0][SessionID(1)]!.count
         world.run(milliseconds: 30_000)
-        #expect(world.heard[0][SessionID(1)]!.count == count + 2)
+        #expect(world.received[0][SessionID(1)]!.count == count + 2)
         world.close(1, at: 0)
         world.run(milliseconds: 30_000)
     }
@@ -302,7 +302,7 @@ struct CursorTests {
     @Test("applies to a whole connection, so a second one is refused if there are subscriptions")
     mutating func once() {
         world.subscribe(1, at: 0, "{}", cursor: "")
-        world.say(1, #"{"type":"subscribe","filter":{"scope":"a"},"cursor":"earliest"}"#, to: 0)
+        world.sendText(1, #"{"type":"subscribe","filter":{"scope":"a"},"cursor":"earliest"}"#, to: 0)
         #expect(world.sent[0].last?.text.contains("a cursor says how far the whole connection has read") == true)
     }
 }
@@ -316,11 +316,11 @@ struct DismissalTests {
         world.open(1, at: 0)
         for n in 0..<5 { _ = world.post(0, id: id(n), "test", "{}") }
         // It got the first three whole: their marks are their positions and one.
-        world.give(.sessionOverran(SessionID(1), mark: 3), [], to: 0)
+        world.feed(.sessionOverran(SessionID(1), mark: 3), [], to: 0)
         let message = try #require(world.messages(1, at: 0).last)
         #expect(message["type"] as? String == "overrun")
         #expect(world.closedSessions[0].map(\.code) == [1_013])
-        world.give(.sessionClosed(SessionID(1)), [], to: 0)
+        world.feed(.sessionClosed(SessionID(1)), [], to: 0)
         world.subscribe(2, at: 0, "{}", cursor: try #require(message["cursor"] as? String))
         #expect(world.shown(2, at: 0) == [id(3), id(4)])
         #expect(world.metric(0, "sessions") == 1)
@@ -331,10 +331,10 @@ struct DismissalTests {
         world.hasNetwork = true
         world.link(0, 1)
         world.open(1, at: 0)
-        let streaming = world.give(.request(RequestID(9), .get("/api/stream"), by: .local), [], to: 0)
+        let streaming = world.feed(.request(RequestID(9), .get("/api/stream"), by: .local), [], to: 0)
         #expect(streaming == nil && world.streams[0] == [9])
         _ = world.post(0, "test", "{}")
-        world.give(.leave, [], to: 0)
+        world.feed(.leave, [], to: 0)
         for session in [1, 9] as [UInt64] {
             let message = try #require(world.messages(session, at: 0).last)
             #expect(message["type"] as? String == "drain")
@@ -342,8 +342,8 @@ struct DismissalTests {
             #expect((message["cursor"] as? String)?.isEmpty == false)
         }
         #expect(world.closedSessions[0].map(\.code) == [1_001, 1_001])
-        #expect(world.give(.request(RequestID(10), .get("/api/stream"), by: .local), [], to: 0) == nil)
-        #expect(world.heard[0][SessionID(10)]?.last?.hasPrefix("retry: 1000\nevent: unavailable\n") == true)
+        #expect(world.feed(.request(RequestID(10), .get("/api/stream"), by: .local), [], to: 0) == nil)
+        #expect(world.received[0][SessionID(10)]?.last?.hasPrefix("retry: 1000\nevent: unavailable\n") == true)
         #expect(world.closedSessions[0].last?.code == 1_013, "a browser tries again")
     }
 }
@@ -352,27 +352,27 @@ struct DismissalTests {
 struct EventStreamTests {
     private var world = NodeWorld()
 
-    private mutating func stream(_ id: UInt64, _ query: Request.Query) -> Answer? {
-        world.give(.request(RequestID(id), .get("/api/stream", query: query), by: .local), [], to: 0)
+    private mutating func stream(_ id: UInt64, _ query: Request.Query) -> TestResponse? {
+        world.feed(.request(RequestID(id), .get("/api/stream", query: query), by: .local), [], to: 0)
     }
 
     @Test("shows events with their cursors as ids, and begins with one")
     mutating func events() {
         #expect(stream(1, ["scope": "ui.>"]) == nil)
-        #expect(world.heard[0][SessionID(1)]?.count == 1)
-        #expect(world.heard[0][SessionID(1)]?[0].hasPrefix(": heartbeat\nid: ") == true)
+        #expect(world.received[0][SessionID(1)]?.count == 1)
+        #expect(world.received[0][SessionID(1)]?[0].hasPrefix(": heartbeat\nid: ") == true)
         let event = world.post(0, "test", scope: "ui.x", "{}")
         _ = world.post(0, "test", scope: "db", "{}")
-        let text = world.heard[0][SessionID(1)]!.last!
+        let text = world.received[0][SessionID(1)]!.last!
         #expect(text.hasSuffix("\nevent: message\ndata: \(event.text)\n\n"))
         #expect(stream(2, ["scope": "ui.>", "cursor": "earliest"]) == nil)
         #expect(
-            world.heard[0][SessionID(2)]?[0]
+            world.received[0][SessionID(2)]?[0]
                 == "event: resumed\ndata: {\"type\":\"resumed\",\"recovered\":true,\"gaps\":[]}\n\n")
         #expect(world.shown(2, at: 0) == [event.id])
         #expect(world.tuned[0][SessionID(1)] == world.tuned[0][SessionID(2)])
-        world.give(.sessionClosed(SessionID(1)), [], to: 0)
-        world.give(.requestAbandoned(RequestID(2)), [], to: 0)
+        world.feed(.sessionClosed(SessionID(1)), [], to: 0)
+        world.feed(.requestAbandoned(RequestID(2)), [], to: 0)
         #expect(world.nodes[0].engine.sessions.count == 0)
     }
 
@@ -398,8 +398,8 @@ struct SignalWatchTests {
     mutating func told() {
         world.link(0, 1)
         world.open(1, at: 1)
-        world.say(1, #"{"type":"subscribe","signals":true,"filter":{"scope":"ui.>"}}"#, to: 1)
-        world.say(1, #"{"type":"unsubscribe"}"#, to: 1)
+        world.sendText(1, #"{"type":"subscribe","signals":true,"filter":{"scope":"ui.>"}}"#, to: 1)
+        world.sendText(1, #"{"type":"unsubscribe"}"#, to: 1)
         _ = world.post(0, "proposal", scope: "ui.x", #"{"action":"p"}"#)
         world.deliver()
         _ = world.post(0, "proposal", scope: "db", #"{"action":"p"}"#)
@@ -409,7 +409,7 @@ struct SignalWatchTests {
         _ = world.post(0, "penalty", scope: "ui.x", #"{"pattern":"p","value":1}"#)
         world.deliver()
         #expect(strengths(1) == [0.3, 0.6, 0], "gone")
-        world.say(1, #"{"type":"unsubscribe","signals":true}"#, to: 1)
+        world.sendText(1, #"{"type":"unsubscribe","signals":true}"#, to: 1)
         _ = world.post(1, "proposal", scope: "ui.x", #"{"action":"p"}"#)
         #expect(strengths(1).count == 3)
     }
@@ -417,7 +417,7 @@ struct SignalWatchTests {
     @Test("are coalesced to the latest value for a slow client")
     mutating func conflated() {
         world.open(1, at: 1)
-        world.say(1, #"{"type":"subscribe","signals":true}"#, to: 1)
+        world.sendText(1, #"{"type":"subscribe","signals":true}"#, to: 1)
         _ = world.post(1, "proposal", #"{"action":"p"}"#)
         for _ in 0..<5 { _ = world.post(1, "reward", #"{"pattern":"p","value":0.1}"#) }
         #expect(strengths(1) == [0.3])

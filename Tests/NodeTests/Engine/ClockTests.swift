@@ -24,11 +24,11 @@ private let anyEvents = Request.get("/api/events?limit=100")
 
 extension NodeWorld {
     /// Asks with a clock; nil while the request waits.
-    fileprivate mutating func ask(
+    fileprivate mutating func send(
         _ i: Int, as request: UInt64 = 7, _ what: Request = anyEvents, after clock: CompactVector?,
         _ body: String = ""
-    ) -> Answer? {
-        give(.request(RequestID(request), what, by: .local, after: clock), Array(body.utf8), to: i)
+    ) -> TestResponse? {
+        feed(.request(RequestID(request), what, by: .local, after: clock), Array(body.utf8), to: i)
     }
 }
 
@@ -39,28 +39,28 @@ struct ClockTests {
     @Test("is the position of the write in a write's response, and the whole vector in a read's response")
     func given() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
-        #expect(clock(world.ask(0, anyEvents).clock)?.isEmpty == true)
+        #expect(clock(world.send(0, anyEvents).clock)?.isEmpty == true)
         let first = world.post(0, id: id(1), "test", "{}")
         #expect(clock(first.clock) == CompactVector(ReplicaID(0xa1), sequence: 1))
         #expect(
-            clock(world.ask(0, .post("/api/graph/nodes"), #"{"type":"idea"}"#).clock)
+            clock(world.send(0, .post("/api/graph/nodes"), #"{"type":"idea"}"#).clock)
                 == CompactVector(ReplicaID(0xa1), sequence: 2))
         _ = world.post(1, "test", "{}")
         world.link(0, 1)
-        let both = clock(world.ask(0, anyEvents).clock)
+        let both = clock(world.send(0, anyEvents).clock)
         #expect(both == CompactVector(world.nodes[0].engine.cluster.log.vector))
         #expect(both?.entries.map(\.sequence) == [2, 1])
         #expect(
-            clock(world.ask(0, .get("/api/signals")).clock)
+            clock(world.send(0, .get("/api/signals")).clock)
                 == both)
 
         // Posted again, at another node: where it stands.
         let again = world.post(1, id: id(1), "test", "{}")
         #expect(again.status == 200 && clock(again.clock) == CompactVector(ReplicaID(0xa1), sequence: 1))
         // That something is not there was seen too; a refusal has seen nothing.
-        #expect(clock(world.ask(0, .get("/api/events/\(id(99))")).clock) == both)
+        #expect(clock(world.send(0, .get("/api/events/\(id(99))")).clock) == both)
         #expect(world.post(0, "nonsense", "{}").clock.isEmpty)
-        #expect(world.ask(0, .get("/api/cluster")).clock.isEmpty)
+        #expect(world.send(0, .get("/api/cluster")).clock.isEmpty)
     }
 
     @Test("that is covered is answered at once")
@@ -69,9 +69,9 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, id: id(1), "test", "{}").clock)
         world.deliver()
-        let given = world.ask(1, .get("/api/events/\(id(1))"), after: written)
-        let answer = try #require(given)
-        #expect(answer.status == 200 && answer.behind.isEmpty && answer.lost.isEmpty)
+        let given = world.send(1, .get("/api/events/\(id(1))"), after: written)
+        let response = try #require(given)
+        #expect(response.status == 200 && response.behind.isEmpty && response.lost.isEmpty)
         #expect(world.metric(1, "clock_waits_total") == 0)
     }
 
@@ -80,18 +80,18 @@ struct ClockTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         let written = clock(world.post(0, id: id(1), "test", "{}").clock)
-        #expect(world.ask(1, .get("/api/events/\(id(1))"), after: written) == nil)
-        #expect(world.ask(1, as: 8, .postEvent, after: written, event) == nil)
+        #expect(world.send(1, .get("/api/events/\(id(1))"), after: written) == nil)
+        #expect(world.send(1, as: 8, .postEvent, after: written, event) == nil)
         #expect(world.metric(1, "clock_waiting") == 2)
         world.deliver()
-        let answer = try #require(world.answers(1).first)
-        #expect(answer.status == 200 && answer.id == id(1))
+        let response = try #require(world.responses(1).first)
+        #expect(response.status == 200 && response.id == id(1))
         // The write was accepted after what its client had seen: its own entry depends on it.
-        let accepted = try #require(world.answers(1, to: 8).first)
+        let accepted = try #require(world.responses(1, to: 8).first)
         #expect(accepted.status == 201 && accepted.behind.isEmpty)
         #expect(clock(accepted.clock) == CompactVector(ReplicaID(0xa2), sequence: 1))
         world.tick(1, afterMs: 10_000)
-        #expect(world.answers(1).count == 1 && world.answers(1, to: 8).count == 1)
+        #expect(world.responses(1).count == 1 && world.responses(1, to: 8).count == 1)
         #expect(world.metric(1, "clock_waiting") == 0)
         #expect(world.metric(1, "clock_waits_total") == 2)
         #expect(world.metric(1, "clock_timeouts_total") == 0)
@@ -102,13 +102,13 @@ struct ClockTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         let written = clock(world.post(0, id: id(1), "test", "{}").clock)
-        #expect(world.ask(1, as: 7, .get("/api/events/\(id(1))"), after: written) == nil)
-        #expect(world.ask(1, as: 8, .postEvent, after: written, event) == nil)
+        #expect(world.send(1, as: 7, .get("/api/events/\(id(1))"), after: written) == nil)
+        #expect(world.send(1, as: 8, .postEvent, after: written, event) == nil)
         world.takeNewID(1)
         #expect(world.metric(1, "clock_waiting") == 2)
         world.link(0, 1)
         world.tick(1, afterMs: 60_000)
-        #expect(world.answers(1, to: 7).map(\.status) == [200] && world.answers(1, to: 8).map(\.status) == [201])
+        #expect(world.responses(1, to: 7).map(\.status) == [200] && world.responses(1, to: 8).map(\.status) == [201])
         #expect(world.metric(1, "clock_waiting") == 0)
     }
 
@@ -120,15 +120,15 @@ struct ClockTests {
         let one = clock(world.post(0, "test", "{}").clock)
         var both = try #require(one)
         world.deliver()
-        #expect(world.ask(1, after: both) != nil)
+        #expect(world.send(1, after: both) != nil)
         let other = clock(world.post(2, "test", "{}").clock)
         both.merge(try #require(other))
-        #expect(world.ask(1, as: 9, after: both) == nil)
+        #expect(world.send(1, as: 9, after: both) == nil)
         // Something else comes first, and is not enough.
         _ = world.post(1, "test", "{}")
-        #expect(world.answers(1, to: 9).isEmpty)
+        #expect(world.responses(1, to: 9).isEmpty)
         world.deliver()
-        #expect(world.answers(1, to: 9).map(\.status) == [200])
+        #expect(world.responses(1, to: 9).map(\.status) == [200])
     }
 
     @Test("of an entry that never arrives ends a read with 503, and lets a write through")
@@ -137,19 +137,19 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
         let began = world.now
-        #expect(world.ask(1, after: written) == nil)
-        #expect(world.ask(1, as: 8, .postEvent, after: written, event) == nil)
+        #expect(world.send(1, after: written) == nil)
+        #expect(world.send(1, as: 8, .postEvent, after: written, event) == nil)
         let due = try #require(world.wakes[1])
         #expect(due <= began.advanced(milliseconds: 2_000))
 
         world.tick(1, afterMs: 1_999)
-        #expect(world.answers(1).isEmpty)
+        #expect(world.responses(1).isEmpty)
         #expect(try #require(world.wakes[1]) <= began.advanced(milliseconds: 2_000))
         world.tick(1, afterMs: 1)
-        let refused = try #require(world.answers(1).first)
+        let refused = try #require(world.responses(1).first)
         #expect(refused.status == 503 && refused.clock.isEmpty && clock(refused.behind) == written)
         #expect(refused.message.contains("00000000000000a1 up to 1") && refused.message.contains("retry"))
-        let accepted = try #require(world.answers(1, to: 8).first)
+        let accepted = try #require(world.responses(1, to: 8).first)
         #expect(accepted.status == 201 && clock(accepted.behind) == written && accepted.lost.isEmpty)
         #expect(clock(accepted.clock) == CompactVector(ReplicaID(0xa2), sequence: 1))
         #expect(world.metric(1, "clock_timeouts_total") == 2)
@@ -162,8 +162,8 @@ struct ClockTests {
         var world = NodeWorld(clocksAheadMs: [0, 0], clockWaitMs: 0)
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
-        #expect(world.ask(1, after: written)?.status == 503)
-        #expect(world.ask(1, .postEvent, after: written, event)?.status == 201)
+        #expect(world.send(1, after: written)?.status == 503)
+        #expect(world.send(1, .postEvent, after: written, event)?.status == 201)
     }
 
     @Test("drops entries that only a dead log held, and reports them")
@@ -173,15 +173,15 @@ struct ClockTests {
         let link = world.link(0, 2)
         let read = clock(world.post(1, "test", "{}").clock)
         world.deliver()
-        for i in [0, 2] { world.give(.linkClosed(link), [], to: i) }
+        for i in [0, 2] { world.feed(.linkClosed(link), [], to: i) }
         let unheard = clock(world.post(2, "test", "{}").clock)
         var all = try #require(read)
         all.merge(try #require(unheard))
 
         // Its writer is a member still.
-        #expect(world.ask(0, after: all) == nil)
+        #expect(world.send(0, after: all) == nil)
         world.tick(0, afterMs: 2_000)
-        #expect(world.answers(0).map(\.status) == [503])
+        #expect(world.responses(0).map(\.status) == [503])
 
         // Nobody hears of it any more, until it is dead.
         for _ in 0..<1_000 where world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa3))?.isPresent == true {
@@ -190,14 +190,14 @@ struct ClockTests {
         }
         #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa3))?.isPresent == false)
         #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa2))?.isPresent == true)
-        #expect(world.ask(0, as: 8, after: all) == nil, "it is waited for before it is given up")
-        #expect(world.ask(0, as: 9, .postEvent, after: all, event) == nil)
+        #expect(world.send(0, as: 8, after: all) == nil, "it is waited for before it is given up")
+        #expect(world.send(0, as: 9, .postEvent, after: all, event) == nil)
         world.deliver()
         world.tick(0, afterMs: 2_000)
-        let answer = try #require(world.answers(0, to: 8).first)
-        #expect(answer.status == 200 && answer.behind.isEmpty && clock(answer.lost) == unheard)
-        #expect(clock(answer.clock)?.entries.map(\.sequence) == [1])
-        let accepted = try #require(world.answers(0, to: 9).first)
+        let response = try #require(world.responses(0, to: 8).first)
+        #expect(response.status == 200 && response.behind.isEmpty && clock(response.lost) == unheard)
+        #expect(clock(response.clock)?.entries.map(\.sequence) == [1])
+        let accepted = try #require(world.responses(0, to: 9).first)
         #expect(accepted.status == 201 && accepted.behind.isEmpty && clock(accepted.lost) == unheard)
         #expect(world.metric(0, "clock_lost_total") == 2)
     }
@@ -206,9 +206,9 @@ struct ClockTests {
     func staleReport() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
-        #expect(world.ask(0, after: CompactVector(ReplicaID(0xdead), sequence: 3)) == nil)
+        #expect(world.send(0, after: CompactVector(ReplicaID(0xdead), sequence: 3)) == nil)
         world.tick(0, afterMs: 2_000)
-        #expect(world.answers(0).map(\.status) == [503])
+        #expect(world.responses(0).map(\.status) == [503])
     }
 
     @Test("declares no entry lost while a linked peer has it, a peer is ahead, or none is linked")
@@ -216,10 +216,10 @@ struct ClockTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         let link = world.link(0, 1)
         let gone = CompactVector(ReplicaID(0xdead), sequence: 3)
-        #expect(world.ask(0, as: 8, after: gone) == nil)
+        #expect(world.send(0, as: 8, after: gone) == nil)
         world.deliver()
         world.tick(0, afterMs: 2_000)
-        #expect(world.answers(0, to: 8).map(\.lost).compactMap(clock) == [gone])
+        #expect(world.responses(0, to: 8).map(\.lost).compactMap(clock) == [gone])
 
         // Node 1 says that it has read a log of which node 0 has nothing yet.
         var vector = VersionVector()
@@ -230,19 +230,19 @@ struct ClockTests {
         frame.append(littleEndian: UInt64(0))
         vector.encode(into: &frame)
         let range = Frame.end(start, into: &frame)
-        world.give(.linkFrame(link), Array(frame[range]), to: 0)
+        world.feed(.linkFrame(link), Array(frame[range]), to: 0)
         // It may have read the next entry, too, and retired the log since.
         let next = CompactVector(ReplicaID(0xdead), sequence: 4)
-        #expect(world.ask(0, as: 10, after: gone) == nil)
-        #expect(world.ask(0, as: 11, after: next) == nil)
+        #expect(world.send(0, as: 10, after: gone) == nil)
+        #expect(world.send(0, as: 11, after: next) == nil)
         world.tick(0, afterMs: 2_000)
-        #expect(world.answers(0, to: 10).map(\.status) == [503])
-        #expect(world.answers(0, to: 11).map(\.status) == [503])
+        #expect(world.responses(0, to: 10).map(\.status) == [503])
+        #expect(world.responses(0, to: 11).map(\.status) == [503])
 
-        for i in 0..<2 { world.give(.linkClosed(link), [], to: i) }
-        #expect(world.ask(0, as: 9, after: next) == nil)
+        for i in 0..<2 { world.feed(.linkClosed(link), [], to: i) }
+        #expect(world.send(0, as: 9, after: next) == nil)
         world.tick(0, afterMs: 2_000)
-        #expect(world.answers(0, to: 9).map(\.status) == [503])
+        #expect(world.responses(0, to: 9).map(\.status) == [503])
     }
 
     @Test("has limits on the number and the bytes of waiting requests", .enabled(if: Soak.isOn))
@@ -252,30 +252,30 @@ struct ClockTests {
         let written = clock(world.post(0, "test", "{}").clock)
         for request in 0..<UInt64(TokenWaits.maximumRequests) {
             #expect(
-                world.ask(1, as: 100 + request, .get("/api/cluster"), after: written) != nil,
+                world.send(1, as: 100 + request, .get("/api/cluster"), after: written) != nil,
                 "what shows no state never waits")
-            #expect(world.ask(1, as: 100 + request, .get("/api/events/x"), after: written) == nil)
+            #expect(world.send(1, as: 100 + request, .get("/api/events/x"), after: written) == nil)
         }
-        let answer = world.ask(1, after: written)
-        let refused = try #require(answer)
+        let response = world.send(1, after: written)
+        let refused = try #require(response)
         #expect(refused.status == 503 && refused.message.contains("4096 requests"))
         #expect(world.metric(1, "clock_refused_total") == 1)
         #expect(world.metric(1, "clock_waiting") == 4_096)
         world.deliver()
         #expect(world.metric(1, "clock_waiting") == 0)
-        #expect(world.replies[1].count { $0.answer.status == 404 && !$0.answer.clock.isEmpty } == 4_096)
+        #expect(world.replies[1].count { $0.response.status == 404 && !$0.response.clock.isEmpty } == 4_096)
 
         let more = clock(world.post(0, "test", "{}").clock)
         let body = String(repeating: " ", count: 1 << 20)
         var waiting: UInt64 = 0
-        while waiting < 40, world.ask(1, as: 10_000 + waiting, .postEvent, after: more, body) == nil {
+        while waiting < 40, world.send(1, as: 10_000 + waiting, .postEvent, after: more, body) == nil {
             waiting += 1
         }
         #expect(waiting == 31)
         world.deliver()
         // Nothing is left of them: as many may wait again.
         let last = clock(world.post(0, "test", "{}").clock)
-        #expect(world.ask(1, as: 20_000, .postEvent, after: last, body) == nil)
+        #expect(world.send(1, as: 20_000, .postEvent, after: last, body) == nil)
     }
 
     @Test("is forgotten when its client disconnects")
@@ -283,14 +283,14 @@ struct ClockTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
-        #expect(world.ask(1, as: 8, after: written) == nil)
-        #expect(world.ask(1, as: 9, .postEvent, after: written, event) == nil)
-        world.give(.requestAbandoned(RequestID(9)), [], to: 1)
-        world.give(.requestAbandoned(RequestID(55)), [], to: 1)
+        #expect(world.send(1, as: 8, after: written) == nil)
+        #expect(world.send(1, as: 9, .postEvent, after: written, event) == nil)
+        world.feed(.requestAbandoned(RequestID(9)), [], to: 1)
+        world.feed(.requestAbandoned(RequestID(55)), [], to: 1)
         #expect(world.metric(1, "clock_waiting") == 1)
         world.deliver()
-        #expect(world.answers(1, to: 8).count == 1)
-        #expect(world.answers(1, to: 9).isEmpty)
+        #expect(world.responses(1, to: 8).count == 1)
+        #expect(world.responses(1, to: 9).isEmpty)
         #expect(
             world.nodes[1].engine.cluster.log.head(of: ReplicaID(0xa2)) == 0, "what nobody waits for is not written")
     }
@@ -300,12 +300,12 @@ struct ClockTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
-        #expect(world.ask(1, as: 8, after: written) == nil)
-        #expect(world.ask(1, as: 9, .postEvent, after: written, event) == nil)
-        world.give(.leave, [], to: 1)
-        #expect(world.answers(1, to: 8).map(\.status) == [503])
-        #expect(world.answers(1, to: 9).map(\.status) == [503])
-        #expect(world.ask(1, after: written)?.status == 503)
+        #expect(world.send(1, as: 8, after: written) == nil)
+        #expect(world.send(1, as: 9, .postEvent, after: written, event) == nil)
+        world.feed(.leave, [], to: 1)
+        #expect(world.responses(1, to: 8).map(\.status) == [503])
+        #expect(world.responses(1, to: 9).map(\.status) == [503])
+        #expect(world.send(1, after: written)?.status == 503)
     }
 
     @Test("spreads large responses over several turns")
@@ -316,7 +316,7 @@ struct ClockTests {
         world.link(0, 1)
         world.deliver()
         let written = clock(world.post(0, "test", "{}").clock)
-        for request in 0..<UInt64(12) { #expect(world.ask(1, as: 100 + request, after: written) == nil) }
+        for request in 0..<UInt64(12) { #expect(world.send(1, as: 100 + request, after: written) == nil) }
         world.deliver()
         // Four mebibytes each, so some have to wait for the next turn, which is asked for at once.
         let first = world.replies[1].count { $0.request >= 100 }

@@ -19,7 +19,7 @@ import Testing
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 3_000)
-        let node = world.ask(0, .post("/api/graph/nodes"), #"{"type":"plan","data":{"a":1,"b":1}}"#).id
+        let node = world.send(0, .post("/api/graph/nodes"), #"{"type":"plan","data":{"a":1,"b":1}}"#).id
         world.run(milliseconds: 500)
         world.cutOff = [2]
         world.run(milliseconds: 6_000)
@@ -35,7 +35,7 @@ import Testing
 
     /// The data of the events that tell of heals, as one node lists them; the newest first.
     private func healed(_ world: inout NodeWorld, _ i: Int) -> [[String: Any]] {
-        world.ask(i, .get("/api/events/topic/hypha.cluster?limit=100")).list
+        world.send(i, .get("/api/events/topic/hypha.cluster?limit=100")).list
             .filter { $0["type"] as? String == "cluster.healed" }.compactMap { $0["data"] as? [String: Any] }
     }
 
@@ -60,9 +60,9 @@ import Testing
     @Test("A field written on both sides is reported with the winning and the losing value")
     func field() {
         var (world, node) = divided()
-        _ = world.ask(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3,"c":3}}"#)
+        _ = world.send(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3,"c":3}}"#)
         world.run(milliseconds: 10)
-        _ = world.ask(1, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2,"b":2}}"#)
+        _ = world.send(1, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2,"b":2}}"#)
         heal(&world)
         let told = healed(&world, 0)
         #expect(told.count == 1)
@@ -82,18 +82,19 @@ import Testing
         for (id, subject) in [("t1", "ada"), ("t2", "bob"), ("t3", "bob")] {
             let token = NewToken(id: id, text: id, digest: digest)
             #expect(
-                world.ask(0, .post("/api/access/tokens").attaching(token), #"{"subject":"\#(subject)"}"#).status == 201)
+                world.send(0, .post("/api/access/tokens").attaching(token), #"{"subject":"\#(subject)"}"#).status == 201
+            )
         }
         heal(&world)
         world.cutOff = [2]
         world.run(milliseconds: 6_000)
-        for id in ["t1", "t2"] { #expect(world.ask(side, .delete("/api/access/tokens/\(id)")).status == 204) }
+        for id in ["t1", "t2"] { #expect(world.send(side, .delete("/api/access/tokens/\(id)")).status == 204) }
         world.run(milliseconds: 100)
         for (id, name) in [("t1", "ada"), ("t3", "bob")] {
             let caller = Claim(nil, .token(id, digest: digest))
             let body = #"{"topic":"jobs","type":"t","source":"\#(name)"}"#
-            let answer = world.give(.request(RequestID(1), .postEvent, by: caller), Array(body.utf8), to: 2 - side)
-            #expect(answer?.status == 201)
+            let response = world.feed(.request(RequestID(1), .postEvent, by: caller), Array(body.utf8), to: 2 - side)
+            #expect(response?.status == 201)
         }
         heal(&world)
         let found = healed(&world, 1).first.map(conflicts) ?? []
@@ -105,13 +106,13 @@ import Testing
     func causes(isOld: Bool) {
         var (world, node) = divided()
         // The side of two writes twice; what the lost one wrote before the cut, all had read.
-        _ = world.ask(0, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2}}"#)
-        _ = world.ask(1, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3}}"#)
+        _ = world.send(0, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2}}"#)
+        _ = world.send(1, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3}}"#)
         // The other side writes the same: both agree.
-        if isOld { _ = world.ask(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3}}"#) }
+        if isOld { _ = world.send(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3}}"#) }
         heal(&world)
         // After the heal, one after the other.
-        _ = world.ask(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":4}}"#)
+        _ = world.send(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":4}}"#)
         world.run(milliseconds: 1_000)
         let told = healed(&world, 1)
         #expect(told.count == 1)
@@ -121,9 +122,9 @@ import Testing
     @Test("A document removed on one side and written on the other is a conflict")
     func removed() {
         var (world, node) = divided()
-        _ = world.ask(0, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2}}"#)
+        _ = world.send(0, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2}}"#)
         world.run(milliseconds: 10)
-        _ = world.ask(2, .delete("/api/graph/nodes/\(node)"))
+        _ = world.send(2, .delete("/api/graph/nodes/\(node)"))
         heal(&world)
         let found = healed(&world, 0).first.map(conflicts) ?? []
         #expect(found.map { $0["detail"] as? String } == ["data/a"])
@@ -152,9 +153,9 @@ import Testing
             "hypha.unassigned",
             #"\u0068ypha.audit.x"#,
         ] {
-            let answer = world.post(0, #"{"topic":"\#(topic)","type":"t","source":"s"}"#)
-            #expect(answer.status == 400)
-            #expect(answer.message.contains("only nodes publish here"))
+            let response = world.post(0, #"{"topic":"\#(topic)","type":"t","source":"s"}"#)
+            #expect(response.status == 400)
+            #expect(response.message.contains("only nodes publish here"))
         }
         for topic in ["hypha.tasks.t.input", "hypha.replies.r", "hypha.dead_letters.a.b", "hypha", "hyphae.audit"] {
             #expect(world.post(0, #"{"topic":"\#(topic)","type":"t","source":"s"}"#).status == 201)

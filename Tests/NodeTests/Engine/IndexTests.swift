@@ -231,17 +231,17 @@ struct BoundTests {
         world.open(1, at: 0)
         for number in 1...30 {
             #expect(world.post(0, Self.event(number)).status == 201)
-            let kept = world.ask(0, .get("/api/events?limit=100")).list.compactMap { $0["id"] as? String }
+            let kept = world.send(0, .get("/api/events?limit=100")).list.compactMap { $0["id"] as? String }
             #expect(kept.first == id(number))
             #expect(kept == (0..<kept.count).map { id(number - $0) })
             for request in [
                 Request.get("/api/events/scope/ui?limit=100"), .get("/api/events/trace/t?limit=100"),
             ] {
-                #expect(world.ask(0, request).list.count == kept.count)
+                #expect(world.send(0, request).list.count == kept.count)
             }
             #expect(world.nodes[0].engine.index.eventCount == kept.count)
             #expect(kept.count <= 13)
-            #expect(world.ask(0, .get("/api/events/\(id(1))")).status == (kept.contains(id(1)) ? 200 : 404))
+            #expect(world.send(0, .get("/api/events/\(id(1))")).status == (kept.contains(id(1)) ? 200 : 404))
         }
         #expect(world.nodes[0].engine.cluster.log.dropped > 10)
         #expect(world.nodes[0].engine.signals.count == 30, "signals outlive the events that made them")
@@ -257,7 +257,7 @@ struct BoundTests {
         for number in 1...4 { #expect(world.post(1, Self.event(number)).status == 201) }
         world.link(0, 1)
         world.run(milliseconds: 5_000)
-        let held = world.ask(0, .get("/api/events?limit=100")).list.compactMap { $0["id"] as? String }
+        let held = world.send(0, .get("/api/events?limit=100")).list.compactMap { $0["id"] as? String }
         #expect(held.allSatisfy { (5...20).map(id).contains($0) }, "\(held)")
         for number in 1...4 {
             for node in 0..<2 { #expect(world.post(node, Self.event(number)).status == 200) }

@@ -16,11 +16,11 @@ import Testing
 
 extension NodeWorld {
     fileprivate mutating func events(_ i: Int) -> [String] {
-        ask(i, .get("/api/events/scope/ui?limit=1000")).list.compactMap { $0["id"] as? String }
+        send(i, .get("/api/events/scope/ui?limit=1000")).list.compactMap { $0["id"] as? String }
     }
 
-    fileprivate mutating func makeNode(_ i: Int, _ number: Int) -> Answer {
-        ask(i, .post("/api/graph/nodes"), #"{"id":"\#(id(number))","type":"idea","data":{"n":\#(number)}}"#)
+    fileprivate mutating func makeNode(_ i: Int, _ number: Int) -> TestResponse {
+        send(i, .post("/api/graph/nodes"), #"{"id":"\#(id(number))","type":"idea","data":{"n":\#(number)}}"#)
     }
 }
 
@@ -52,7 +52,7 @@ struct MergeTests {
         }
         _ = world.makeNode(2, 20)
         for (i, number) in [(0, 3), (2, 4)] {
-            #expect(world.ask(i, .delete("/api/graph/nodes/\(id(number))")).status == 204)
+            #expect(world.send(i, .delete("/api/graph/nodes/\(id(number))")).status == 204)
         }
         world.run(milliseconds: 60_000)
         world.cutOff = []
@@ -62,15 +62,15 @@ struct MergeTests {
     @Test("keeps the writes and deletions of both sides, under their original stamps")
     func bothSides() {
         var world = Self.comeBack()
-        let (old, written) = (world.nodes[2].engine.replica, world.ask(2, .get("/api/events/\(id(20))")).text)
+        let (old, written) = (world.nodes[2].engine.replica, world.send(2, .get("/api/events/\(id(20))")).text)
         #expect(world.metric(0, "tombstones") == 1, "a tombstone waits for every member of the roster")
         world.run(milliseconds: 20_000)
         #expect(world.nodes[2].engine.replica == old)
         for i in 0..<3 {
             #expect(world.events(i) == ([1, 2, 10, 11] + Array(20..<24)).map(id).reversed())
-            for number in [2, 11, 20] { #expect(world.ask(i, .get("/api/graph/nodes/\(id(number))")).status == 200) }
-            for number in [3, 4] { #expect(world.ask(i, .get("/api/graph/nodes/\(id(number))")).status == 404) }
-            #expect(world.ask(i, .get("/api/events/\(id(20))")).text == written)
+            for number in [2, 11, 20] { #expect(world.send(i, .get("/api/graph/nodes/\(id(number))")).status == 200) }
+            for number in [3, 4] { #expect(world.send(i, .get("/api/graph/nodes/\(id(number))")).status == 404) }
+            #expect(world.send(i, .get("/api/events/\(id(20))")).text == written)
             #expect(world.nodes[i].engine.documents.hash == world.nodes[0].engine.documents.hash)
         }
         #expect(world.strengths(2) == world.strengths(0) && world.strengths(1) == world.strengths(0))
@@ -89,7 +89,7 @@ struct MergeTests {
         _ = world.makeNode(1, 1)
         world.run(milliseconds: 2_000)
         world.cutOff = [1]
-        #expect(world.ask(0, .delete("/api/graph/nodes/\(id(1))")).status == 204)
+        #expect(world.send(0, .delete("/api/graph/nodes/\(id(1))")).status == 204)
         for number in 100..<200 { _ = world.makeNode(0, number) }
         world.run(milliseconds: 5_000)
         world.open(1, at: 1)
@@ -97,16 +97,16 @@ struct MergeTests {
             world.cutOff = []
             for _ in 0..<4_000 where world.nodes[1].engine.transfers.incoming == nil { world.run(milliseconds: 5) }
             #expect(world.lines[1].count { $0.contains("merging state") } == number - 1)
-            #expect(world.ask(1, .get("/health")).status == 200)
+            #expect(world.send(1, .get("/health")).status == 200)
             #expect(world.makeNode(1, number).status == 201)
             if number == 2 { world.cutOff = [1] }
-            #expect(world.ask(1, .get("/api/graph/nodes/\(id(1))")).status == 200)
+            #expect(world.send(1, .get("/api/graph/nodes/\(id(1))")).status == 200)
         }
         world.run(milliseconds: 10_000)
         #expect(world.closedSessions[1].isEmpty)
         for i in 0..<2 {
-            #expect(world.ask(i, .get("/api/graph/nodes/\(id(1))")).status == 404)
-            #expect(world.ask(i, .get("/api/graph/nodes?limit=1000")).list.count == 102)
+            #expect(world.send(i, .get("/api/graph/nodes/\(id(1))")).status == 404)
+            #expect(world.send(i, .get("/api/graph/nodes?limit=1000")).list.count == 102)
         }
     }
 
@@ -118,14 +118,14 @@ struct MergeTests {
         world.cutOff = [2]
         world.run(milliseconds: 500)
         // Both sides draw edges; node 2 does so first.
-        _ = world.ask(2, .post("/api/graph/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"early"}"#)
+        _ = world.send(2, .post("/api/graph/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"early"}"#)
         world.run(milliseconds: 1_000)
-        _ = world.ask(0, .post("/api/graph/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"late"}"#)
+        _ = world.send(0, .post("/api/graph/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"late"}"#)
         _ = world.post(0, id: id(10), "reward", #"{"pattern":"p","value":0.5}"#)
         world.run(milliseconds: 60_000)
         world.cutOff = []
         world.run(milliseconds: 20_000)
-        let texts = (0..<3).map { world.ask($0, .get("/api/graph/nodes/\(id(1))")).text }
+        let texts = (0..<3).map { world.send($0, .get("/api/graph/nodes/\(id(1))")).text }
         #expect(texts[0].contains("early") && texts[0].contains("late"))
         #expect(texts[1] == texts[0] && texts[2] == texts[0])
         #expect(world.nodes[0].engine.documents.hash == world.nodes[2].engine.documents.hash)
@@ -170,15 +170,15 @@ struct ReadableTests {
             Request.get("/api/signals", query: ["at": oldest]),
             .get("/api/signals/ui/p", query: ["at": oldest]),
         ] {
-            #expect(world.ask(0, request).status == 200)
+            #expect(world.send(0, request).status == 200)
         }
         for request in [
             Request.get("/api/signals", query: ["at": oldest - 1]),
             .get("/api/signals/ui/p", query: ["at": startMs]),
             .get("/api/signals/ui/p?at=0"),
         ] {
-            let answer = world.ask(0, request)
-            #expect(answer.status == 410 && answer.message.contains("\(oldest)"), "\(answer.text)")
+            let response = world.send(0, request)
+            #expect(response.status == 410 && response.message.contains("\(oldest)"), "\(response.text)")
         }
         // Where both can still be read, both say the same; folding changes no reading.
         let at = max(oldest, world.nodes[1].engine.signals.oldestReadableMs)

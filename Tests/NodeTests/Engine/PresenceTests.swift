@@ -139,28 +139,28 @@ struct PresenceTests {
     @Test("Every node sees a connected agent, until the agent's node is dead and the grace period is over")
     func cluster() {
         var it = GroupWorld(nodes: 3)
-        it.world.give(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)
+        it.world.feed(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)
         it.world.open(2, at: 1)
-        it.world.say(2, #"{"type":"identify","agent_id":"ada"}"#, to: 1)
+        it.world.sendText(2, #"{"type":"identify","agent_id":"ada"}"#, to: 1)
         it.world.open(3, at: 1)
         it.run(50)
         for node in 0..<3 {
             let sessions =
-                it.world.ask(node, .get("/api/presence/ada")).object["sessions"] as? [[String: Any]] ?? []
+                it.world.send(node, .get("/api/presence/ada")).object["sessions"] as? [[String: Any]] ?? []
             #expect(sessions.compactMap { $0["node"] as? String } == ["n0", "n1"])
             #expect(sessions.allSatisfy { $0["form"] as? String == "websocket" && $0["node_gone"] as? Bool == false })
-            #expect(it.world.ask(node, .get("/api/presence")).list.count == 1)
+            #expect(it.world.send(node, .get("/api/presence")).list.count == 1)
         }
-        #expect(it.world.ask(2, .get("/api/presence/bob")).status == 404)
+        #expect(it.world.send(2, .get("/api/presence/bob")).status == 404)
         it.world.close(2, at: 1)
         it.run(50)
         it.world.cutOff = [0]
         it.run(100)
-        #expect(it.world.ask(2, .get("/api/presence/ada")).status == 200)
+        #expect(it.world.send(2, .get("/api/presence/ada")).status == 200)
         it.run(10_000)
-        #expect(it.world.ask(2, .get("/api/presence/ada")).status == 404)
+        #expect(it.world.send(2, .get("/api/presence/ada")).status == 404)
         it.world.cutOff = []
         it.run(10_000)
-        #expect(it.world.ask(2, .get("/api/presence/ada")).status == 200)
+        #expect(it.world.send(2, .get("/api/presence/ada")).status == 200)
     }
 }

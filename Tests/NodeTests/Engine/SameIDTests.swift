@@ -28,7 +28,7 @@ struct SameIDTests {
         let again = world.post(0, body.replacing("ID", with: id(1).uppercased()))
         #expect(again.status == 200)
         #expect(again.text == first.text)
-        #expect(world.ask(0, .get("/api/events?limit=9")).list.count == 1)
+        #expect(world.send(0, .get("/api/events?limit=9")).list.count == 1)
         #expect(world.strengths(0, at: NodeWorld.startMs) == ["ui/p": 0.5 * 1.2])
     }
 
@@ -48,7 +48,7 @@ struct SameIDTests {
         let again = world.post(0, body.replacing("ID", with: id(1)))
         #expect(again.status == 409)
         #expect(again.message.contains("under a new id"))
-        #expect(world.ask(0, .get("/api/events?limit=9")).text == "[\(first.text)]")
+        #expect(world.send(0, .get("/api/events?limit=9")).text == "[\(first.text)]")
     }
 
     @Test("with look-alike texts counts as different content")
@@ -77,12 +77,12 @@ struct SameIDTests {
         let event = copies[aheadMs < 0 ? 0 : 1]
         let expected = aheadMs < 0 ? 0.3 + 0.25 * 1.2 : 0.3
         for i in 0...1 {
-            #expect(world.ask(i, .get("/api/events/\(id(5))")).text == event.text)
-            let listed = world.ask(i, .get("/api/events?limit=9")).list.compactMap { $0["id"] as? String }
+            #expect(world.send(i, .get("/api/events/\(id(5))")).text == event.text)
+            let listed = world.send(i, .get("/api/events?limit=9")).list.compactMap { $0["id"] as? String }
             #expect(listed.count == 2)
             #expect(listed.filter { $0 == id(5) }.count == 1)
-            #expect(world.ask(i, .get("/api/events/trace/t?limit=9")).list.count == 2)
-            #expect(world.ask(i, .get("/api/events/scope/ui?limit=9")).text.contains(event.text))
+            #expect(world.send(i, .get("/api/events/trace/t?limit=9")).list.count == 2)
+            #expect(world.send(i, .get("/api/events/scope/ui?limit=9")).text.contains(event.text))
             #expect(world.strengths(i, at: NodeWorld.startMs + 500) == ["ui/known here": expected])
             #expect(world.delivered(7, at: i).filter { $0 == id(5) }.count == 1, "one delivery per session")
             #expect(world.nodes[i].engine.counters.conflicts == 0)
@@ -100,8 +100,8 @@ struct SameIDTests {
         let second = world.post(1, id: id(5), "reward", #"{"value":0.25,"pattern":"p"}"#)
         world.link(0, 1)
         for i in 0...1 {
-            #expect(world.ask(i, .get("/api/events?limit=9")).list.count == events)
-            #expect(world.ask(i, .get("/api/events/\(id(5))")).text == (events == 2 ? second : first).text)
+            #expect(world.send(i, .get("/api/events?limit=9")).list.count == events)
+            #expect(world.send(i, .get("/api/events/\(id(5))")).text == (events == 2 ? second : first).text)
             #expect(world.nodes[i].engine.index.eventCount == events)
             #expect(world.delivered(7, at: i).count == events)
             let decayed = (0..<10).reduce(0.25 * 1.2) { strength, _ in strength * 0.95 }
@@ -117,7 +117,7 @@ struct SameIDTests {
         _ = world.post(1, id: id(5), "proposal", #"{"action":"two"}"#)
         world.link(0, 1)
         for i in 0...1 {
-            #expect(world.ask(i, .get("/api/events/\(id(5))")).text == first.text)
+            #expect(world.send(i, .get("/api/events/\(id(5))")).text == first.text)
             #expect(world.strengths(i, at: NodeWorld.startMs + 900) == ["ui/one": 0.3])
             #expect(world.nodes[i].engine.counters.conflicts == 1)
             #expect(world.lines[i].contains { $0.contains("accepted twice with different contents") })

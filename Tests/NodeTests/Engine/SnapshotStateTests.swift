@@ -41,7 +41,7 @@ extension NodeWorld {
             case 0: _ = post(node, id: id(number), "reward", #"{"pattern":"p\#(number % 7)","value":0.2}"#)
             case 1: _ = post(node, id: id(number), "proposal", #"{"action":"p\#(number % 7)"}"#)
             default:
-                _ = ask(
+                _ = send(
                     node, .post("/api/graph/nodes"), #"{"id":"\#(id(5_000 + number))","type":"idea","data":{"n":"x"}}"#)
             }
             run(milliseconds: everyMs)
@@ -69,10 +69,10 @@ struct SnapshotStateTests {
         var (refused, answered) = (0, 0)
         for number in 300..<450 {
             world.work(number..<number + 1, at: [0, 1])
-            let status = world.ask(2, .get("/api/signals")).status
+            let status = world.send(2, .get("/api/signals")).status
             if world.nodes[2].engine.isCatchingUp {
                 #expect(status == 503)
-                #expect(world.ask(2, .get("/health")).object["status"] as? String == "catching up")
+                #expect(world.send(2, .get("/health")).object["status"] as? String == "catching up")
                 refused += 1
             } else {
                 #expect(status == 200)
@@ -84,8 +84,8 @@ struct SnapshotStateTests {
         #expect(world.state(2) == world.state(0) && world.state(1) == world.state(0))
         #expect(world.strengths(2) == world.strengths(0) && world.strengths(0).count == 7)
         #expect(
-            world.ask(2, .get("/api/graph/nodes?limit=100")).text
-                == world.ask(0, .get("/api/graph/nodes?limit=100")).text)
+            world.send(2, .get("/api/graph/nodes?limit=100")).text
+                == world.send(0, .get("/api/graph/nodes?limit=100")).text)
         #expect(world.metric(2, "snapshots_read_total") == 1)
         for i in 0..<3 {
             #expect(world.metric(i, "state_mismatches_total") == 0)
@@ -117,10 +117,10 @@ struct SnapshotStateTests {
         world.add(replication: .short(), profile: .fast)
         world.run(milliseconds: 2_000)
         #expect(world.metric(1, "snapshots_read_total") == 1 && world.state(1) == world.state(0))
-        #expect(world.ask(1, .patch("/api/graph/nodes/\(id(5_002))"), #"{"data":{"n":"later"}}"#).status == 200)
+        #expect(world.send(1, .patch("/api/graph/nodes/\(id(5_002))"), #"{"data":{"n":"later"}}"#).status == 200)
         #expect(world.nodes[1].engine.cluster.nowMs(world.now) < NodeWorld.startMs + 60_000)
         world.run(milliseconds: 1_000)
-        for i in 0..<2 { #expect(world.ask(i, .get("/api/graph/nodes/\(id(5_002))")).text.contains("later")) }
+        for i in 0..<2 { #expect(world.send(i, .get("/api/graph/nodes/\(id(5_002))")).text.contains("later")) }
     }
 
     @Test("carries the ids of dropped events, so the sender and the new node recognise them when posted again")
@@ -133,12 +133,12 @@ struct SnapshotStateTests {
             let known =
                 number % 3 == 0 ? #"{"pattern":"p\#(number % 7)","value":0.2}"# : #"{"action":"p\#(number % 7)"}"#
             for node in 0..<3 {
-                let answer = world.post(node, id: id(number), number % 3 == 0 ? "reward" : "proposal", known)
-                #expect(answer.status == 200 && answer.id == id(number), "\(number) at \(node)")
-                #expect(answer.object["replica"] as? String == world.nodes[number % 2].engine.replica.description)
+                let response = world.post(node, id: id(number), number % 3 == 0 ? "reward" : "proposal", known)
+                #expect(response.status == 200 && response.id == id(number), "\(number) at \(node)")
+                #expect(response.object["replica"] as? String == world.nodes[number % 2].engine.replica.description)
             }
         }
-        #expect(world.ask(0, .get("/api/events/\(id(0))")).status == 404, "what it said is gone")
+        #expect(world.send(0, .get("/api/events/\(id(0))")).status == 404, "what it said is gone")
         #expect(world.strengths(0) == strengths, "and it acts once")
         guard Soak.isOn else { return }
         // After ten minutes the id is free again.
@@ -181,7 +181,7 @@ struct SnapshotStateTests {
                 let start = Frame.begin(.snapshot, into: &frame)
                 frame += part
                 _ = Frame.end(start, into: &frame)
-                world.give(.linkFrame(link), frame, to: 1)
+                world.feed(.linkFrame(link), frame, to: 1)
             }
             #expect(world.metric(1, "state_malformed_total") == 1, "\(parts)")
             #expect(world.metric(1, "peers_linked") == 0)
@@ -223,7 +223,7 @@ struct StateComparisonTests {
         world.run(milliseconds: 2_000)
         #expect(world.state(0) == world.state(1))
         #expect(world.nodes[1 - broken].engine.signals.operationCount >= Int(sound[2]) + (what == "operations" ? 1 : 0))
-        let shown = world.ask(1 - broken, .get("/api/graph/nodes/\(id(5_020))")).object["data"] as? [String: Any]
+        let shown = world.send(1 - broken, .get("/api/graph/nodes/\(id(5_020))")).object["data"] as? [String: Any]
         #expect(what == "operations" ? world.state(0)[1] == sound[1] : shown?["n"] as? Int == 1)
         #expect(world.strengths(0) == world.strengths(1))
         #expect(world.metric(0, "state_mismatches_total")! + world.metric(1, "state_mismatches_total")! > 0)

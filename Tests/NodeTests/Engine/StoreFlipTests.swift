@@ -43,7 +43,7 @@ import Testing
             for i in 0..<(shape == 0 ? 12 : 70) {
                 world.post(i, ["proposal", "reward", "penalty"][i % 3], filler: shape == 2 ? 200 : 20)
                 if i % 6 == 0 {
-                    world.ask(.post("/api/graph/nodes"), "{\"type\":\"agent\",\"data\":{\"number\":\(i)}}")
+                    world.send(.post("/api/graph/nodes"), "{\"type\":\"agent\",\"data\":{\"number\":\(i)}}")
                 }
                 world.pass(milliseconds: 6, step: 2)
                 if shape == 3, i % 20 == 19 { try world.restart() }

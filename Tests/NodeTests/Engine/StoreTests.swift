@@ -30,7 +30,7 @@ import Testing
         // The segment, and then the node's own member record.
         for _ in 0..<2 {
             silent.work()
-            silent.give(.turnEnded)
+            silent.feed(.turnEnded)
         }
         #expect(silent.kinds.contains("datagram"))
     }
@@ -41,21 +41,21 @@ import Testing
         world.isPrompt = false
         let before = world.replies.count
         for i in 1...3 {
-            world.give(.request(RequestID(UInt64(900 + i)), .postEvent, by: .local), StoreWorld.event(i))
+            world.feed(.request(RequestID(UInt64(900 + i)), .postEvent, by: .local), StoreWorld.event(i))
         }
-        world.give(.turnEnded)
+        world.feed(.turnEnded)
         #expect(world.replies.count == before)
         #expect(world.jobs.count == 1)
         // While the disk is busy, more piles up for the next commit; a read waits for what it has seen.
-        world.give(.request(RequestID(910), .postEvent, by: .local), StoreWorld.event(4))
-        world.give(.request(RequestID(911), .get("/api/events?limit=10"), by: .local))
-        world.give(.request(RequestID(912), .get("/health"), by: .local))
-        world.give(.turnEnded)
+        world.feed(.request(RequestID(910), .postEvent, by: .local), StoreWorld.event(4))
+        world.feed(.request(RequestID(911), .get("/api/events?limit=10"), by: .local))
+        world.feed(.request(RequestID(912), .get("/health"), by: .local))
+        world.feed(.turnEnded)
         #expect(world.jobs.count == 1)
         #expect(world.replies.map(\.request).last == 912)
         world.work()
         #expect(world.replies.suffix(3).map(\.status) == [201, 201, 201])
-        world.give(.turnEnded)
+        world.feed(.turnEnded)
         #expect(world.jobs.count == 1)
         world.work()
         #expect(world.replies.suffix(2).map(\.request) == [910, 911])
@@ -66,21 +66,21 @@ import Testing
         var world = try StoreWorld()
         world.isPrompt = false
         func post(_ connection: UInt64, _ body: String) {
-            world.give(.request(RequestID(connection), .postEvent, by: .local), body)
+            world.feed(.request(RequestID(connection), .postEvent, by: .local), body)
         }
         func statuses(_ connection: UInt64) -> [UInt16] {
             world.replies.filter { $0.request == connection }.map(\.status)
         }
         // The first event is under way to the disk, the second waits for the next commit.
         post(901, StoreWorld.event(1))
-        world.give(.turnEnded)
+        world.feed(.turnEnded)
         post(902, StoreWorld.event(2))
         for connection in UInt64(901)...903 { post(connection, "{") }
         #expect([901, 902, 903].map(statuses) == [[], [], [400]])
         world.work()
         post(901, "[")
         #expect(statuses(901) == [201])
-        world.give(.turnEnded)
+        world.feed(.turnEnded)
         world.work()
         #expect([901, 902].map(statuses) == [[201, 400, 400], [201, 400]])
         // Nothing of these connections is held any more.
@@ -94,7 +94,7 @@ import Testing
         var world = try StoreWorld()
         world.isPrompt = false
         let request = Request.post("/api/request?timeout_ms=100")
-        #expect(world.ask(request, "{\"topic\":\"jobs\",\"type\":\"do\",\"source\":\"ada\"}") == nil)
+        #expect(world.send(request, "{\"topic\":\"jobs\",\"type\":\"do\",\"source\":\"ada\"}") == nil)
         let before = world.replies.count
         world.pass(milliseconds: 200, step: 20)
         #expect(world.replies.count == before)
@@ -118,9 +118,10 @@ import Testing
     func restart() throws {
         var world = try StoreWorld()
         for i in 0..<50 { #expect(world.post(i, ["proposal", "reward", "penalty"][i % 3]) == 201) }
-        let node = world.ask(.post("/api/graph/nodes"), "{\"type\":\"agent\",\"data\":{\"a\":1,\"b\":[2]}}")?.text ?? ""
+        let node =
+            world.send(.post("/api/graph/nodes"), "{\"type\":\"agent\",\"data\":{\"a\":1,\"b\":[2]}}")?.text ?? ""
         let id = String(node.dropFirst(7).prefix(36))
-        #expect(world.ask(.patch("/api/graph/nodes/\(id)"), "{\"data\":{\"a\":null,\"c\":\"d\"}}")?.status == 200)
+        #expect(world.send(.patch("/api/graph/nodes/\(id)"), "{\"data\":{\"a\":null,\"c\":\"d\"}}")?.status == 200)
         let replica = world.node.engine.replica
         let before = world.everything()
         try world.restart()
@@ -215,7 +216,7 @@ import Testing
         // The first one has been taken in before the disk said no: it is answered when there is room.
         #expect(world.post(2) == nil)
         #expect(world.post(3) == 507)
-        #expect(world.ask(.get("/health"))?.text.contains("read-only") == true)
+        #expect(world.send(.get("/health"))?.text.contains("read-only") == true)
         world.pass(milliseconds: 1_500, step: 100)
         #expect(world.post(3) == 507)
         world.isFull = false
@@ -314,7 +315,7 @@ extension StoreWorld {
                 dice: Dice(seed: 99)
             ) { _, _ in })
         isPrompt = false
-        give(.tick)
-        give(.turnEnded)
+        feed(.tick)
+        feed(.turnEnded)
     }
 }

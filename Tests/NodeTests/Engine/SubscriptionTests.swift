@@ -43,9 +43,9 @@ struct ScopePatternTests {
 struct SubscriptionTests {
     private var world = NodeWorld()
 
-    private mutating func answers(_ session: UInt64, to text: String) -> [String] {
+    private mutating func responses(_ session: UInt64, to text: String) -> [String] {
         let before = world.sent[0].count
-        world.say(session, text, to: 0)
+        world.sendText(session, text, to: 0)
         return world.sent[0][before...].map(\.text)
     }
 
@@ -80,12 +80,12 @@ struct SubscriptionTests {
         ] as [(String, [Int])])
     mutating func filters(filter: String, expected: [Int]) {
         world.open(1, at: 0)
-        let answer = answers(1, to: #"{"type":"subscribe","filter":\#(filter),"ref":1}"#)
+        let response = responses(1, to: #"{"type":"subscribe","filter":\#(filter),"ref":1}"#)
         guard filter != "null", !filter.contains("ui.\""), !filter.contains("more") else {
-            #expect(answer.count == 1)
-            return #expect(answer[0].contains("Validation error: filter"))
+            #expect(response.count == 1)
+            return #expect(response[0].contains("Validation error: filter"))
         }
-        #expect(answer == [#"{"type":"subscribed","ref":1}"#])
+        #expect(response == [#"{"type":"subscribed","ref":1}"#])
         for (i, (type, scope, agent)) in [
             ("proposal", "ui.a", "ada"), ("reward", "ui.b", "bob"), ("test", "db", "ada"), ("penalty", "db", "ada"),
             ("ready", "ui.c.d", "cyd"),
@@ -111,10 +111,10 @@ struct SubscriptionTests {
         ])
     mutating func badFilters(filter: String, message: String) {
         world.open(1, at: 0)
-        let answer = answers(1, to: #"{"type":"subscribe","filter":\#(filter)}"#)
-        #expect(answer.count == 1)
-        #expect(answer[0].hasPrefix(#"{"type":"error","code":""#))
-        #expect(answer[0].contains(#""message":"Validation error: \#(message)"#))
+        let response = responses(1, to: #"{"type":"subscribe","filter":\#(filter)}"#)
+        #expect(response.count == 1)
+        #expect(response[0].hasPrefix(#"{"type":"error","code":""#))
+        #expect(response[0].contains(#""message":"Validation error: \#(message)"#))
         #expect(world.tuned[0][SessionID(1)] == ChannelID(0), "nothing changed")
     }
 
@@ -122,16 +122,16 @@ struct SubscriptionTests {
     mutating func channels() {
         for session in 1...4 as ClosedRange<UInt64> { world.open(session, at: 0) }
         let ui = #"{"type":"subscribe","filter":{"scope":"ui.>"}}"#
-        world.say(1, ui, to: 0)
-        world.say(2, #"{"filter":{"scope":"\u0075i.>"},"type":"subscribe"}"#, to: 0)
-        world.say(3, #"{"type":"subscribe","filter":{"scope":"db.>"}}"#, to: 0)
+        world.sendText(1, ui, to: 0)
+        world.sendText(2, #"{"filter":{"scope":"\u0075i.>"},"type":"subscribe"}"#, to: 0)
+        world.sendText(3, #"{"type":"subscribe","filter":{"scope":"db.>"}}"#, to: 0)
         let tuned = world.tuned[0]
         #expect(tuned[SessionID(1)] == tuned[SessionID(2)])
         #expect(Set(tuned.values).count == 3)
         #expect(world.nodes[0].engine.sessions.channelCount == 3)
 
         // Two wishes, both fitting, are still one frame.
-        world.say(3, ui, to: 0)
+        world.sendText(3, ui, to: 0)
         #expect(world.closedChannels[0] == [tuned[SessionID(3)]!])
         _ = world.post(0, id: id(1), "test", scope: "ui.x", "{}")
         for session in 1...4 as ClosedRange<UInt64> { #expect(world.delivered(session, at: 0) == [id(1)]) }
@@ -139,27 +139,27 @@ struct SubscriptionTests {
 
         world.close(1, at: 0)
         #expect(world.closedChannels[0].count == 1)
-        world.say(2, #"{"type":"unsubscribe","filter":{"scope":"ui.>"}}"#, to: 0)
+        world.sendText(2, #"{"type":"unsubscribe","filter":{"scope":"ui.>"}}"#, to: 0)
         #expect(world.closedChannels[0].count == 2)
         #expect(world.tuned[0][SessionID(2)] == nil)
-        world.say(3, #"{"type":"unsubscribe"}"#, to: 0)
+        world.sendText(3, #"{"type":"unsubscribe"}"#, to: 0)
         world.close(4, at: 0)
         _ = world.post(0, id: id(2), "test", scope: "ui.x", "{}")
         #expect(world.broadcasts[0].count == 3)
         #expect(world.nodes[0].engine.sessions.channelCount == 1)
-        world.say(2, #"{"type":"subscribe"}"#, to: 0)
+        world.sendText(2, #"{"type":"subscribe"}"#, to: 0)
         #expect(world.tuned[0][SessionID(2)] == ChannelID(0), "no filter is everything")
     }
 
     @Test("have at most 64 subscriptions")
     mutating func bound() {
         world.open(1, at: 0)
-        for i in 0..<64 { #expect(answers(1, to: #"{"type":"subscribe","filter":{"scope":"s\#(i)"}}"#) == []) }
-        let refused = answers(1, to: #"{"type":"subscribe","filter":{"scope":"s64"},"ref":"r"}"#)
+        for i in 0..<64 { #expect(responses(1, to: #"{"type":"subscribe","filter":{"scope":"s\#(i)"}}"#) == []) }
+        let refused = responses(1, to: #"{"type":"subscribe","filter":{"scope":"s64"},"ref":"r"}"#)
         #expect(refused.count == 1)
         #expect(refused[0].contains("use wider patterns"))
         #expect(
-            answers(1, to: #"{"type":"subscribe","filter":{"scope":"s1"},"ref":2}"#) == [
+            responses(1, to: #"{"type":"subscribe","filter":{"scope":"s1"},"ref":2}"#) == [
                 #"{"type":"subscribed","ref":2}"#
             ])
     }
@@ -171,11 +171,12 @@ struct SubscriptionTests {
         let published = #"{"type":"published","ref":{"n":[1,"x y"]},"id":"\#(id(9))"}"#
         for _ in 0..<2 {
             #expect(
-                answers(1, to: #"{"ref" : { "n" : [ 1, "x y" ] },"event":\#(event),"type":"publish"}"#) == [published])
+                responses(1, to: #"{"ref" : { "n" : [ 1, "x y" ] },"event":\#(event),"type":"publish"}"#) == [published]
+            )
         }
         #expect(world.delivered(1, at: 0) == [id(9)], "published twice, delivered once")
-        #expect(world.ask(0, .get("/api/events/\(id(9))")).status == 200)
-        let refused = answers(1, to: #"{"type":"publish","ref":"r","event":{"type":"joke"}}"#)
+        #expect(world.send(0, .get("/api/events/\(id(9))")).status == 200)
+        let refused = responses(1, to: #"{"type":"publish","ref":"r","event":{"type":"joke"}}"#)
         #expect(refused.count == 1)
         #expect(
             refused[0].hasPrefix(
@@ -224,17 +225,17 @@ struct SubscriptionTests {
             (#"{"type":"subscribe","signals":false,"ref":1}"#, #"{"type":"subscribed","ref":1}"#),
             (#"{"type":"unsubscribe","ref":1}"#, #"{"type":"unsubscribed","ref":1}"#),
         ])
-    mutating func messages(text: String, answer: String) {
+    mutating func messages(text: String, response: String) {
         world.open(1, at: 0)
-        #expect(answers(1, to: text) == [answer])
+        #expect(responses(1, to: text) == [response])
     }
 
     @Test("may not send an overlong ref")
     mutating func longRef() {
         world.open(1, at: 0)
-        let answer = answers(1, to: #"{"type":"ping","ref":"\#(String(repeating: "r", count: 255))"}"#)
-        #expect(answer.count == 1)
-        #expect(answer[0].contains("ref: may have at most 256 bytes"))
-        #expect(answer[0].utf8.count < 200)
+        let response = responses(1, to: #"{"type":"ping","ref":"\#(String(repeating: "r", count: 255))"}"#)
+        #expect(response.count == 1)
+        #expect(response[0].contains("ref: may have at most 256 bytes"))
+        #expect(response[0].utf8.count < 200)
     }
 }

@@ -85,17 +85,17 @@ struct AccessTests {
     private static let digest = [UInt8](repeating: 7, count: 32)
     private let token = Credential.token("t1", digest: digest)
 
-    private func create(_ world: inout NodeWorld, at i: Int, _ body: String, id: String = "t1") -> Answer {
+    private func create(_ world: inout NodeWorld, at i: Int, _ body: String, id: String = "t1") -> TestResponse {
         let new = NewToken(id: id, text: "hyt_\(id)_secret", digest: Self.digest)
-        return world.ask(i, .post("/api/access/tokens").attaching(new), body)
+        return world.send(i, .post("/api/access/tokens").attaching(new), body)
     }
 
-    private func ask(
+    private func send(
         _ world: inout NodeWorld, _ i: Int, _ request: Request, as agent: Name? = nil, _ body: String = ""
     )
-        -> Answer
+        -> TestResponse
     {
-        world.give(.request(RequestID(1), request, by: Claim(agent, token)), Array(body.utf8), to: i)!
+        world.feed(.request(RequestID(1), request, by: Claim(agent, token)), Array(body.utf8), to: i)!
     }
 
     private func event(_ topic: String, by source: String) -> String {
@@ -109,16 +109,16 @@ struct AccessTests {
         world.link(0, 1)
         #expect(create(&world, at: 0, #"{"subject":"ada","roles":["agent"]}"#).status == 201)
         world.deliver()
-        #expect(ask(&world, 1, .postEvent, event("a", by: "ada")).status == 201)
-        #expect(ask(&world, 1, .postEvent, event("a", by: "bob")).status == 403)
-        #expect(world.ask(1, .delete("/api/access/tokens/t1")).status == 204)
-        #expect(ask(&world, 1, .get("/api/events?limit=1")).status == 401)
+        #expect(send(&world, 1, .postEvent, event("a", by: "ada")).status == 201)
+        #expect(send(&world, 1, .postEvent, event("a", by: "bob")).status == 403)
+        #expect(world.send(1, .delete("/api/access/tokens/t1")).status == 204)
+        #expect(send(&world, 1, .get("/api/events?limit=1")).status == 401)
         world.deliver()
-        #expect(ask(&world, 0, .get("/api/events?limit=1")).status == 401)
+        #expect(send(&world, 0, .get("/api/events?limit=1")).status == 401)
         world.add()
         world.link(0, 2)
         world.deliver()
-        #expect(ask(&world, 2, .get("/api/events?limit=1")).status == 401)
+        #expect(send(&world, 2, .get("/api/events?limit=1")).status == 401)
     }
 
     @Test("A wrong secret, an unknown token and an expired one are refused, each with its reason")
@@ -127,7 +127,7 @@ struct AccessTests {
         let until = NodeWorld.startMs + 10_000
         #expect(create(&world, at: 0, #"{"subject":"ada","roles":["agent"],"expires_at":\#(until)}"#).status == 201)
         func reason(_ credential: Credential) -> String {
-            world.give(.request(RequestID(1), .get("/api/access/me"), by: Claim(nil, credential)), [], to: 0)!.message
+            world.feed(.request(RequestID(1), .get("/api/access/me"), by: Claim(nil, credential)), [], to: 0)!.message
         }
         #expect(reason(token) == "" && reason(.token("t1", digest: [1])).contains("is false"))
         #expect(reason(.token("t2", digest: Self.digest)).contains("is unknown here"))
@@ -142,18 +142,18 @@ struct AccessTests {
             &world, at: 0,
             #"{"subject":"eve","grants":["read topic >","read context >","not read context pay","not read topic x.>"]}"#
         )
-        world.give(.sessionOpened(SessionID(5), by: Claim(nil, token)), [], to: 0)
-        world.say(5, #"{"type":"subscribe","filter":{"topic":">"}}"#, to: 0)
-        for topic in ["a", "x.b"] { _ = world.ask(0, .postEvent, event(topic, by: "bob")) }
+        world.feed(.sessionOpened(SessionID(5), by: Claim(nil, token)), [], to: 0)
+        world.sendText(5, #"{"type":"subscribe","filter":{"topic":">"}}"#, to: 0)
+        for topic in ["a", "x.b"] { _ = world.send(0, .postEvent, event(topic, by: "bob")) }
         for namespace in ["pay", "open"] {
-            _ = world.ask(0, .put("/api/context/\(namespace)/k"), #"{"value":"v\#(namespace)"}"#)
+            _ = world.send(0, .put("/api/context/\(namespace)/k"), #"{"value":"v\#(namespace)"}"#)
         }
-        let text = world.heard[0][SessionID(5), default: []].joined()
+        let text = world.received[0][SessionID(5), default: []].joined()
         #expect(text.contains("\"topic\":\"a\"") && text.contains("vopen"))
         #expect(!text.contains("x.b") && !text.contains("vpay"))
-        let listed = ask(&world, 0, .get("/api/events?limit=9")).text
+        let listed = send(&world, 0, .get("/api/events?limit=9")).text
         #expect(!listed.contains("x.b"))
-        _ = world.ask(0, .delete("/api/access/tokens/t1"))
+        _ = world.send(0, .delete("/api/access/tokens/t1"))
         #expect(world.closedSessions[0].map(\.code) == [1_008])
     }
 
@@ -161,28 +161,28 @@ struct AccessTests {
     func roles() {
         var world = NodeWorld()
         #expect(
-            world.ask(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic a","act agent {me}"]}"#).status
+            world.send(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic a","act agent {me}"]}"#).status
                 == 201)
         _ = create(&world, at: 0, #"{"subject":"ada","roles":["clerk"]}"#)
-        #expect(ask(&world, 0, .postEvent, event("a", by: "ada")).status == 201)
+        #expect(send(&world, 0, .postEvent, event("a", by: "ada")).status == 201)
         #expect(
-            world.ask(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic b","act agent {me}"]}"#).status
+            world.send(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic b","act agent {me}"]}"#).status
                 == 200)
-        #expect(ask(&world, 0, .postEvent, event("a", by: "ada")).status == 403)
-        #expect(ask(&world, 0, .postEvent, event("b", by: "ada")).status == 201)
-        #expect(world.ask(0, .delete("/api/access/roles/clerk")).status == 204)
-        #expect(ask(&world, 0, .postEvent, event("b", by: "ada")).status == 403)
-        #expect(world.ask(0, .put("/api/access/roles/agent"), #"{"grants":[]}"#).status == 409)
+        #expect(send(&world, 0, .postEvent, event("a", by: "ada")).status == 403)
+        #expect(send(&world, 0, .postEvent, event("b", by: "ada")).status == 201)
+        #expect(world.send(0, .delete("/api/access/roles/clerk")).status == 204)
+        #expect(send(&world, 0, .postEvent, event("b", by: "ada")).status == 403)
+        #expect(world.send(0, .put("/api/access/roles/agent"), #"{"grants":[]}"#).status == 409)
     }
 
     @Test("A caller is limited to its role's rate, and is told when to retry")
     func limits() {
         var world = NodeWorld()
-        _ = world.ask(
+        _ = world.send(
             0, .put("/api/access/roles/slow"), #"{"grants":["read task >"],"limits":{"requests":2,"within_ms":60000}}"#)
         _ = create(&world, at: 0, #"{"subject":"ada","roles":["slow"]}"#)
-        #expect((0..<4).map { _ in ask(&world, 0, .get("/api/access/me")).status } == [200, 200, 429, 429])
+        #expect((0..<4).map { _ in send(&world, 0, .get("/api/access/me")).status } == [200, 200, 429, 429])
         world.now = world.now.advanced(milliseconds: 60_000)
-        #expect(ask(&world, 0, .get("/api/access/me")).status == 200)
+        #expect(send(&world, 0, .get("/api/access/me")).status == 200)
     }
 }

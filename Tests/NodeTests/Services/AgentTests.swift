@@ -25,14 +25,14 @@ struct AgentTests {
         "metadata":{"team":{"lead":"bob"},"note":null},"agent_type":"coder","description":"d","price":3}
         """
 
-    private mutating func introduce(_ i: Int, _ agent: String, _ body: String = "{}") -> Answer {
-        world.ask(i, .put("/api/agents/\(agent)"), body)
+    private mutating func register(_ i: Int, _ agent: String, _ body: String = "{}") -> TestResponse {
+        world.send(i, .put("/api/agents/\(agent)"), body)
     }
 
     @Test("A manifest has exactly the fields of the specification, byte for byte at every node")
     mutating func layout() {
         world.link(0, 1)
-        let made = introduce(0, "agent/é", Self.alpha)
+        let made = register(0, "agent/é", Self.alpha)
         #expect(made.status == 201 && !made.stamp.isEmpty && !made.clock.isEmpty)
         #expect(
             made.text
@@ -44,20 +44,20 @@ struct AgentTests {
                 + #""current_focus":null,"reputation":0,"updated_at":"2025-02-19T21:20:30.123Z"}"#
         )
         world.deliver()
-        #expect(world.ask(1, .get("/api/agents/\("agent/é")")).text == made.text)
+        #expect(world.send(1, .get("/api/agents/\("agent/é")")).text == made.text)
         // The same text in another Unicode form is another agent.
-        #expect(world.ask(1, .get("/api/agents/\("agent/e\u{301}")")).status == 404)
+        #expect(world.send(1, .get("/api/agents/\("agent/e\u{301}")")).status == 404)
     }
 
     @Test("PUT replaces the whole manifest, and writes only the fields that differ")
     mutating func replacing() throws {
-        _ = introduce(0, "a", #"{"capabilities":["x"]}"#)
-        _ = introduce(0, "a", Self.alpha)
+        _ = register(0, "a", #"{"capabilities":["x"]}"#)
+        _ = register(0, "a", Self.alpha)
         let before = world.nodes[0].engine.cluster.log.end
-        let again = introduce(0, "a", Self.alpha)
+        let again = register(0, "a", Self.alpha)
         #expect((again.status, again.stamp) == (200, ""))
         #expect(world.nodes[0].engine.cluster.log.end == before, "what is there is not written again")
-        let whole = introduce(0, "a", #"{"available_resources":["translation"]}"#)
+        let whole = register(0, "a", #"{"available_resources":["translation"]}"#)
         #expect(whole.status == 200)
         #expect(
             whole.text.contains(
@@ -69,26 +69,26 @@ struct AgentTests {
     @Test("A heartbeat keeps an agent alive, and only agents that are alive can be the least busy")
     mutating func liveness() {
         func ids(_ world: inout NodeWorld, _ query: Request.Query) -> [String] {
-            world.ask(0, .get("/api/agents", query: query)).list.compactMap { $0["agent_id"] as? String }
+            world.send(0, .get("/api/agents", query: query)).list.compactMap { $0["agent_id"] as? String }
         }
-        _ = introduce(0, "a", #"{"agent_type":"coder","capabilities":["x"]}"#)
-        _ = introduce(0, "b", #"{"agent_type":"judge","capabilities":["x"]}"#)
+        _ = register(0, "a", #"{"agent_type":"coder","capabilities":["x"]}"#)
+        _ = register(0, "b", #"{"agent_type":"judge","capabilities":["x"]}"#)
         #expect(ids(&world, ["alive": "true"]) == ["a", "b"] && ids(&world, ["agent_type": "judge"]) == ["b"])
         world.pass(milliseconds: 300_001)
-        #expect(world.ask(0, .get("/api/least-busy-agent?capability=x")).status == 404)
-        let beat = world.ask(0, .post("/api/agents/b/heartbeat"), by: "b")
+        #expect(world.send(0, .get("/api/least-busy-agent?capability=x")).status == 404)
+        let beat = world.send(0, .post("/api/agents/b/heartbeat"), by: "b")
         #expect(beat.status == 200 && beat.object["last_seen_at"] as? String == "2025-02-19T21:25:30.124Z")
         #expect(ids(&world, ["alive": "true"]) == ["b"] && ids(&world, ["alive": "false"]) == ["a"])
-        let chosen = world.ask(0, .get("/api/least-busy-agent?capability=x")).text
+        let chosen = world.send(0, .get("/api/least-busy-agent?capability=x")).text
         #expect(chosen == beat.text.dropLast() + #","claimed_tasks":0,"waiting_messages":0}"#)
     }
 
     @Test("PATCH follows RFC 7396 for each field, and a removal alone also counts as a change")
     mutating func patching() {
-        _ = introduce(0, "a", Self.alpha)
-        func patch(_ world: inout NodeWorld, _ body: String) -> Answer {
+        _ = register(0, "a", Self.alpha)
+        func patch(_ world: inout NodeWorld, _ body: String) -> TestResponse {
             world.pass(milliseconds: 1)
-            return world.ask(0, .patch("/api/agents/a"), body)
+            return world.send(0, .patch("/api/agents/a"), body)
         }
         let merged = patch(
             &world,
@@ -118,60 +118,60 @@ struct AgentTests {
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
-        _ = world.ask(0, .put("/api/agents/a"), #"{"available_resources":["x"],"public_profile":{"k":0}}"#)
+        _ = world.send(0, .put("/api/agents/a"), #"{"available_resources":["x"],"public_profile":{"k":0}}"#)
         world.run(milliseconds: 500)
         world.cutOff = [2]
         world.run(milliseconds: 5_000)
-        _ = world.ask(
+        _ = world.send(
             0, .patch("/api/agents/a"),
             #"{"status":"busy","available_resources":["x","left"],"public_profile":{"l":1}}"#)
         world.run(milliseconds: 5)
-        _ = world.ask(
+        _ = world.send(
             2, .patch("/api/agents/a"),
             #"{"available_resources":["right"],"public_profile":{"r":2,"k":9},"metadata":{"team":"t"}}"#)
-        _ = world.ask(2, .patch("/api/agents/a"), #"{"status":"idle"}"#)
-        #expect(world.found(2, resource: "left").isEmpty && world.found(0, resource: "right").isEmpty)
+        _ = world.send(2, .patch("/api/agents/a"), #"{"status":"idle"}"#)
+        #expect(world.findAgents(2, resource: "left").isEmpty && world.findAgents(0, resource: "right").isEmpty)
         world.cutOff = []
         world.run(milliseconds: 5_000)
-        let answers = (0..<3).map { world.ask($0, .get("/api/agents/a")).text }
+        let answers = (0..<3).map { world.send($0, .get("/api/agents/a")).text }
         #expect(Set(answers).count == 1)
         #expect(answers[0].contains(#""status":"idle""#), "the later of two writes of one field")
         #expect(answers[0].contains(#""available_resources":["left","right"]"#))
         #expect(answers[0].contains(#""public_profile":{"k":9,"l":1,"r":2}"#) && answers[0].contains(#""team":"t""#))
         for i in 0..<3 {
-            #expect(world.found(i, resource: "left") == ["a"] && world.found(i, capability: "right") == ["a"])
-            #expect(world.found(i, resource: "x").isEmpty && world.found(i, status: "busy").isEmpty)
+            #expect(world.findAgents(i, resource: "left") == ["a"] && world.findAgents(i, capability: "right") == ["a"])
+            #expect(world.findAgents(i, resource: "x").isEmpty && world.findAgents(i, status: "busy").isEmpty)
         }
     }
 
     @Test("An agent that one side retires and the other edits stays retired")
     mutating func retiredAndEdited() {
         world.link(0, 1)
-        _ = introduce(0, "a", Self.alpha)
+        _ = register(0, "a", Self.alpha)
         world.deliver()
-        _ = world.ask(0, .delete("/api/agents/a"))
+        _ = world.send(0, .delete("/api/agents/a"))
         world.pass(milliseconds: 5)
-        #expect(world.ask(1, .patch("/api/agents/a"), #"{"status":"idle"}"#).status == 200)
-        #expect(introduce(1, "a", #"{"available_resources":["new"]}"#).status == 200)
+        #expect(world.send(1, .patch("/api/agents/a"), #"{"status":"idle"}"#).status == 200)
+        #expect(register(1, "a", #"{"available_resources":["new"]}"#).status == 200)
         world.deliver()
         for i in 0...1 {
-            #expect(world.ask(i, .get("/api/agents/a")).status == 404)
-            #expect(world.found(i).isEmpty && world.found(i, capability: "new").isEmpty)
+            #expect(world.send(i, .get("/api/agents/a")).status == 404)
+            #expect(world.findAgents(i).isEmpty && world.findAgents(i, capability: "new").isEmpty)
         }
         // Introduced anew it has nothing of what it was.
-        #expect(introduce(1, "a").text.contains(#""available_resources":[]"#))
+        #expect(register(1, "a").text.contains(#""available_resources":[]"#))
         world.deliver()
-        #expect(world.found(0) == ["a"])
+        #expect(world.findAgents(0) == ["a"])
     }
 
     @Test("Lifecycle events of agents are published with the specified topics and fields")
     mutating func lifecycle() throws {
         world.link(0, 1)
-        _ = world.ask(0, .put("/api/agents/a"), by: "a", #"{"status":"idle"}"#)
-        _ = world.ask(0, .put("/api/agents/a"), #"{"status":"idle","price":1}"#)
-        _ = world.ask(0, .patch("/api/agents/a"), by: "a", #"{"status":"busy"}"#)
+        _ = world.send(0, .put("/api/agents/a"), by: "a", #"{"status":"idle"}"#)
+        _ = world.send(0, .put("/api/agents/a"), #"{"status":"idle","price":1}"#)
+        _ = world.send(0, .patch("/api/agents/a"), by: "a", #"{"status":"busy"}"#)
         world.deliver()
-        _ = world.ask(1, .delete("/api/agents/a"))
+        _ = world.send(1, .delete("/api/agents/a"))
         world.deliver()
         let told = world.announced(0, "AgentLifecycle")
         #expect(told.map { $0["type"] as? String } == ["AgentIntroduced", "AgentRetired"])
@@ -181,14 +181,14 @@ struct AgentTests {
         #expect(statuses.count == 1)
         #expect(
             statuses.first?["old_status"] as? String == "idle" && statuses.first?["new_status"] as? String == "busy")
-        let text = world.ask(0, .get("/api/events/topic/AgentStatusUpdates?limit=9")).text
+        let text = world.send(0, .get("/api/events/topic/AgentStatusUpdates?limit=9")).text
         #expect(text.contains(#""type":"AgentStatusUpdated","source":"a","data":{"agent_id":"a","#))
     }
 
     @Test("An oversized manifest is omitted from its agent's introduction event")
     mutating func longManifest() {
         let text = String(repeating: "x", count: 70_000)
-        #expect(introduce(0, "a", #"{"description":"\#(text)"}"#).status == 201)
+        #expect(register(0, "a", #"{"description":"\#(text)"}"#).status == 201)
         let told = world.announced(0, "AgentLifecycle")
         #expect(told.count == 1 && told[0]["agent_id"] as? String == "a" && told[0]["manifest"] == nil)
     }
@@ -196,23 +196,23 @@ struct AgentTests {
     @Test("Retiring an agent ends its sessions at every node, and no other sessions")
     mutating func sessionsEnd() {
         world.link(0, 1)
-        _ = introduce(0, "a")
+        _ = register(0, "a")
         for i in 0...1 {
-            world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: i)
-            world.give(.sessionOpened(SessionID(6), by: Claim("b", .loopback)), [], to: i)
+            world.feed(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: i)
+            world.feed(.sessionOpened(SessionID(6), by: Claim("b", .loopback)), [], to: i)
         }
         world.deliver()
-        #expect(world.ask(1, .delete("/api/agents/a")).status == 204)
+        #expect(world.send(1, .delete("/api/agents/a")).status == 204)
         world.deliver()
         for i in 0...1 {
             #expect(world.closedSessions[i].map(\.session) == [SessionID(5)])
             #expect(world.closedSessions[i].map(\.code) == [1_000])
         }
         // Whoever is introduced again may connect again.
-        _ = introduce(0, "a")
+        _ = register(0, "a")
         world.deliver()
-        world.give(.sessionOpened(SessionID(7), by: Claim("a", .loopback)), [], to: 1)
-        #expect(world.ask(0, .patch("/api/agents/a"), #"{"status":"idle"}"#).status == 200)
+        world.feed(.sessionOpened(SessionID(7), by: Claim("a", .loopback)), [], to: 1)
+        #expect(world.send(0, .patch("/api/agents/a"), #"{"status":"idle"}"#).status == 200)
         world.deliver()
         #expect(world.closedSessions[1].count == 1)
     }
@@ -220,14 +220,14 @@ struct AgentTests {
     @Test("Online means connected to any node; the end of the last session is written, at most every ten seconds")
     mutating func online() {
         world.link(0, 1)
-        _ = introduce(0, "a")
+        _ = register(0, "a")
         func status(_ world: inout NodeWorld, _ i: Int) -> [String?] {
-            let manifest = world.ask(i, .get("/api/agents/a")).object
+            let manifest = world.send(i, .get("/api/agents/a")).object
             return [manifest["online_status"] as? String, manifest["last_seen_at"] as? String]
         }
         #expect(status(&world, 0) == ["offline", nil])
-        world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 1)
-        world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 0)
+        world.feed(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 1)
+        world.feed(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 0)
         world.deliver()
         for i in 0...1 { #expect(status(&world, i) == ["online", nil]) }
         world.close(5, at: 1)
@@ -241,13 +241,13 @@ struct AgentTests {
         let entries = world.nodes[0].engine.cluster.log.end
         for (laterMs, isWritten) in [(9_999, false), (1, true)] as [(UInt64, Bool)] {
             world.pass(milliseconds: laterMs)
-            world.give(.sessionOpened(SessionID(8), by: Claim("a", .loopback)), [], to: 0)
+            world.feed(.sessionOpened(SessionID(8), by: Claim("a", .loopback)), [], to: 0)
             world.close(8, at: 0)
             world.deliver()
             #expect((status(&world, 1)[1] != seen) == isWritten)
         }
         // Of whom nobody has introduced, nothing is written but that it has a mailbox.
-        world.give(.sessionOpened(SessionID(9), by: Claim("stranger", .loopback)), [], to: 0)
+        world.feed(.sessionOpened(SessionID(9), by: Claim("stranger", .loopback)), [], to: 0)
         let strangers = world.nodes[0].engine.cluster.log.end
         world.close(9, at: 0)
         #expect(world.nodes[0].engine.cluster.log.end == strangers && strangers > entries)
@@ -259,13 +259,13 @@ struct AgentTests {
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
-        _ = world.ask(0, .put("/api/agents/a"), "{}")
-        world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 2)
+        _ = world.send(0, .put("/api/agents/a"), "{}")
+        world.feed(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 2)
         world.run(milliseconds: 500)
-        #expect(world.ask(0, .get("/api/agents/a")).text.contains(#""online_status":"online""#))
+        #expect(world.send(0, .get("/api/agents/a")).text.contains(#""online_status":"online""#))
         world.cutOff = [2]
         world.run(milliseconds: 20_000)
-        let shown = (0...1).map { world.ask($0, .get("/api/agents/a")) }
+        let shown = (0...1).map { world.send($0, .get("/api/agents/a")) }
         #expect(shown[0].text == shown[1].text)
         #expect(shown[0].text.contains(#""online_status":"offline","last_seen_at":"2025"#))
         let fields = world.nodes[0].engine.documents.fields(of: "agent/a")
@@ -277,19 +277,19 @@ struct AgentTests {
         for (id, body) in [
             ("c", #"{"status":"busy","available_resources":["x","y"]}"#), ("a", #"{"available_resources":["x"]}"#),
             ("é", #"{"available_resources":["y"],"status":"busy"}"#), ("b", #"{"capabilities":["x"]}"#),
-        ] { _ = introduce(0, id, body) }
-        #expect(world.found(0) == ["a", "b", "c", "é"])
-        #expect(world.found(0, status: "busy") == ["c", "é"])
-        #expect(world.found(0, resource: "x") == ["a", "c"])
-        #expect(world.found(0, capability: "x") == ["a", "b", "c"], "capabilities and resources alike")
-        #expect(world.found(0, status: "busy", resource: "y", capability: "x") == ["c"])
-        #expect(world.found(0, status: "nobody").isEmpty && world.found(0, resource: "z").isEmpty)
-        #expect(world.found(0, capability: "x", limit: 2) == ["a", "b"])
-        #expect(world.found(0, capability: "x", after: "b") == ["c"])
-        #expect(world.found(0, after: "bb", limit: 1) == ["c"] && world.found(0, after: "é").isEmpty)
-        _ = world.ask(0, .patch("/api/agents/c"), #"{"available_resources":["y"],"status":"idle"}"#)
-        #expect(world.found(0, capability: "x") == ["a", "b"] && world.found(0, status: "busy") == ["é"])
-        #expect(world.found(0, resource: "y") == ["c", "é"] && world.found(0, status: "idle") == ["c"])
+        ] { _ = register(0, id, body) }
+        #expect(world.findAgents(0) == ["a", "b", "c", "é"])
+        #expect(world.findAgents(0, status: "busy") == ["c", "é"])
+        #expect(world.findAgents(0, resource: "x") == ["a", "c"])
+        #expect(world.findAgents(0, capability: "x") == ["a", "b", "c"], "capabilities and resources alike")
+        #expect(world.findAgents(0, status: "busy", resource: "y", capability: "x") == ["c"])
+        #expect(world.findAgents(0, status: "nobody").isEmpty && world.findAgents(0, resource: "z").isEmpty)
+        #expect(world.findAgents(0, capability: "x", limit: 2) == ["a", "b"])
+        #expect(world.findAgents(0, capability: "x", after: "b") == ["c"])
+        #expect(world.findAgents(0, after: "bb", limit: 1) == ["c"] && world.findAgents(0, after: "é").isEmpty)
+        _ = world.send(0, .patch("/api/agents/c"), #"{"available_resources":["y"],"status":"idle"}"#)
+        #expect(world.findAgents(0, capability: "x") == ["a", "b"] && world.findAgents(0, status: "busy") == ["é"])
+        #expect(world.findAgents(0, resource: "y") == ["c", "é"] && world.findAgents(0, status: "idle") == ["c"])
     }
 
     @Test("Search results after many changes equal those of a rebuilt index")
@@ -299,27 +299,27 @@ struct AgentTests {
         func check(_ world: inout NodeWorld) {
             for status in ["s0", "s1", "s2"] {
                 let wanted = model.filter { $0.value.status == status }.keys.sorted()
-                #expect(world.found(0, status: status, limit: 1_000) == wanted)
+                #expect(world.findAgents(0, status: status, limit: 1_000) == wanted)
             }
             for resource in 0..<6 {
                 let wanted = model.filter { $0.value.resources.contains("r\(resource)") }.keys.sorted()
-                #expect(world.found(0, resource: "r\(resource)", limit: 1_000) == wanted)
-                #expect(world.found(0, capability: "r\(resource)", limit: 1_000) == wanted)
+                #expect(world.findAgents(0, resource: "r\(resource)", limit: 1_000) == wanted)
+                #expect(world.findAgents(0, capability: "r\(resource)", limit: 1_000) == wanted)
             }
-            #expect(world.found(0, limit: 1_000) == model.keys.sorted())
+            #expect(world.findAgents(0, limit: 1_000) == model.keys.sorted())
             #expect(world.metric(0, "agents") == model.count)
         }
         for round in 0..<Soak.share(300, of: 1_500) {
             let agent = "agent-\(dice.next() % Soak.share(140, of: 700))"
             world.pass(milliseconds: 1)
             if dice.next() % 4 == 0, model[agent] != nil {
-                #expect(world.ask(0, .delete("/api/agents/\(agent)")).status == 204)
+                #expect(world.send(0, .delete("/api/agents/\(agent)")).status == 204)
                 model[agent] = nil
             } else {
                 let status = "s\(dice.next() % 3)"
                 let resources = Set((0..<dice.next() % 4).map { _ in "r\(dice.next() % 6)" })
                 let list = resources.sorted().map { "\"\($0)\"" }.joined(separator: ",")
-                _ = introduce(0, agent, #"{"status":"\#(status)","available_resources":[\#(list)]}"#)
+                _ = register(0, agent, #"{"status":"\#(status)","available_resources":[\#(list)]}"#)
                 model[agent] = (status, resources)
             }
             if round % 250 == 0 { check(&world) }
@@ -332,41 +332,42 @@ struct AgentTests {
     @Test("The public page shows the profile escaped and without scripts; other clients get JSON")
     mutating func page() {
         let nasty = #"<script>alert('x')</script>\"&"#
-        _ = introduce(
+        _ = register(
             0, "a<b",
             """
             {"status":"\(nasty)","available_resources":["<r>"],"metadata":{"secret":"never"},
             "public_profile":{"name":"\(nasty)","home":"https://example.org/?a=\\"&b","n":[1,"<"],"js":"javascript:x"}}
             """)
-        let page = world.ask(0, .make(.get, "/agents/a%3Cb", headers: ["Accept": "text/html"])).text
+        let page = world.send(0, .make(.get, "/agents/a%3Cb", headers: ["Accept": "text/html"])).text
         #expect(page.hasPrefix("<!doctype html>") && page.contains("default-src 'none'"))
         #expect(page.contains("<h1>&lt;script&gt;alert(&#39;x&#39;)&lt;/script&gt;&quot;&amp;</h1>"))
         #expect(page.contains("<li>&lt;r&gt;</li>") && page.contains("a&lt;b · ") && page.contains("offline"))
         #expect(page.contains(#"href="https://example.org/?a=&quot;&amp;b""#) && !page.contains(#"href="java"#))
         #expect(!page.contains("<script") && !page.contains("never") && page.contains("[1,&quot;&lt;&quot;]"))
-        let json = world.ask(0, .get("/agents/a%3Cb"))
+        let json = world.send(0, .get("/agents/a%3Cb"))
         #expect(
             Set(json.object.keys) == [
                 "agent_id", "status", "online_status", "available_resources", "public_profile", "reputation",
             ])
-        #expect(world.ask(0, .make(.get, "/agents/nobody", headers: ["Accept": "text/html"])).status == 404)
+        #expect(world.send(0, .make(.get, "/agents/nobody", headers: ["Accept": "text/html"])).status == 404)
     }
 
     @Test("An agent can change only its own manifest; a caller that names no agent can change all")
     mutating func permission() {
-        _ = introduce(0, "a")
+        _ = register(0, "a")
         for request in [
             Request.put("/api/agents/a"), .patch("/api/agents/a"), .delete("/api/agents/a"),
             .post("/api/agents/a/heartbeat"), .delete("/compat/registry/agents/a"),
             .post("/compat/registry/agents/a/heartbeat"), .post("/compat/registry/agents/a/status"),
         ] {
-            let answer = world.ask(
+            let response = world.send(
                 0, request, by: "b", request.endpoint?.operation.body == nil ? "" : #"{"status":"idle"}"#)
-            #expect(answer.status == 403 && answer.message.hasPrefix("b asks about what belongs to a; only that agent"))
+            #expect(
+                response.status == 403 && response.message.hasPrefix("b asks about what belongs to a; only that agent"))
         }
-        #expect(world.ask(0, .put("/api/agents/new"), by: "b", "{}").status == 403)
-        #expect(world.ask(0, .patch("/api/agents/a"), by: "a", #"{"status":"idle"}"#).status == 200)
-        #expect(world.ask(0, .get("/api/agents/a"), by: "b").status == 200)
+        #expect(world.send(0, .put("/api/agents/new"), by: "b", "{}").status == 403)
+        #expect(world.send(0, .patch("/api/agents/a"), by: "a", #"{"status":"idle"}"#).status == 200)
+        #expect(world.send(0, .get("/api/agents/a"), by: "b").status == 200)
     }
 
     @Test(
@@ -391,9 +392,9 @@ struct AgentTests {
         ])
     mutating func refusals(body: String, status: Int, message: String) {
         for (request, isPatch) in [(Request.put("/api/agents/a"), false), (.patch("/api/agents/a"), true)] {
-            if isPatch { _ = introduce(0, "a") }
-            let answer = world.ask(0, request, body)
-            #expect(Int(answer.status) == status && answer.message.contains(message), "\(answer)")
+            if isPatch { _ = register(0, "a") }
+            let response = world.send(0, request, body)
+            #expect(Int(response.status) == status && response.message.contains(message), "\(response)")
         }
     }
 
@@ -403,29 +404,30 @@ struct AgentTests {
             (0..<count).map { "\"\(prefix)\($0)\"" }.joined(separator: ",")
         }
         func members(_ count: Int) -> String { (0..<count).map { "\"m\($0)\":1" }.joined(separator: ",") }
-        #expect(introduce(0, "a", #"{"available_resources":[\#(texts("r", 1_001))]}"#).message.contains("at most 1000"))
-        #expect(introduce(0, "a", #"{"public_profile":{\#(members(257))}}"#).message.contains("at most 256 members"))
+        #expect(register(0, "a", #"{"available_resources":[\#(texts("r", 1_001))]}"#).message.contains("at most 1000"))
+        #expect(register(0, "a", #"{"public_profile":{\#(members(257))}}"#).message.contains("at most 256 members"))
         #expect(
-            introduce(0, "a", #"{"metadata":{\#(members(257))}}"#).message.contains(
+            register(0, "a", #"{"metadata":{\#(members(257))}}"#).message.contains(
                 "metadata: may have at most 256 members"))
         let full = #"{"available_resources":[\#(texts("r", 1_000))],"public_profile":{\#(members(256))}}"#
-        #expect(introduce(0, "a", full).status == 201)
-        #expect(world.ask(0, .patch("/api/agents/a"), #"{"public_profile":{"n":1}}"#).status == 400)
-        #expect(world.ask(0, .patch("/api/agents/a"), #"{"public_profile":{"n":1,"m1":null}}"#).status == 200)
+        #expect(register(0, "a", full).status == 201)
+        #expect(world.send(0, .patch("/api/agents/a"), #"{"public_profile":{"n":1}}"#).status == 400)
+        #expect(world.send(0, .patch("/api/agents/a"), #"{"public_profile":{"n":1,"m1":null}}"#).status == 200)
         let sets = ["current_activities", "room_participation", "available_resources", "capabilities"]
         let all = sets.map { "\"\($0)\":[\(texts("n", 1_000))]" }.joined(separator: ",")
-        let answer = introduce(0, "a", "{\(all)}")
-        #expect(answer.status == 413 && answer.message.contains("fields would change, and one request may change 4000"))
-        #expect(world.ask(0, .get("/api/agents/a")).text.contains(#""r999""#), "all or nothing")
+        let response = register(0, "a", "{\(all)}")
+        #expect(
+            response.status == 413 && response.message.contains("fields would change, and one request may change 4000"))
+        #expect(world.send(0, .get("/api/agents/a")).text.contains(#""r999""#), "all or nothing")
         let long = String(repeating: "x", count: 1_025)
-        #expect(introduce(0, long).status == 400)
+        #expect(register(0, long).status == 400)
         for request in [
             Request.get("/api/agents/no"), .patch("/api/agents/no"), .delete("/api/agents/no"),
             .post("/api/agents/no/heartbeat"), .get("/compat/registry/agents/no"),
             .post("/compat/registry/agents/no/heartbeat"),
         ] {
-            let answer = world.ask(0, request, "{}")
-            #expect(answer.status == 404 && answer.message.hasPrefix("unknown agent no: introduce it with PUT"))
+            let response = world.send(0, request, "{}")
+            #expect(response.status == 404 && response.message.hasPrefix("unknown agent no: introduce it with PUT"))
         }
     }
 }

@@ -18,30 +18,31 @@ struct AttentionTests {
 
     init() {
         world.link(0, 1)
-        _ = world.ask(0, .put("/api/agents/a"), "{}")
+        _ = world.send(0, .put("/api/agents/a"), "{}")
         world.deliver()
     }
 
-    private mutating func set(_ i: Int, _ dialogue: String, _ body: String = "{}") -> Answer {
-        let answer = world.ask(i, .put("/api/agents/a/attention/\(dialogue)"), body)
+    private mutating func set(_ i: Int, _ dialogue: String, _ body: String = "{}") -> TestResponse {
+        let response = world.send(i, .put("/api/agents/a/attention/\(dialogue)"), body)
         world.deliver()
-        return answer
+        return response
     }
 
-    private mutating func next(_ i: Int, _ body: String = "") -> Answer {
-        let answer = world.ask(i, .post("/api/agents/a/attention/next"), body)
+    private mutating func next(_ i: Int, _ body: String = "") -> TestResponse {
+        let response = world.send(i, .post("/api/agents/a/attention/next"), body)
         world.deliver()
-        return answer
+        return response
     }
 
     private mutating func order(_ i: Int) -> [String] {
-        (world.ask(i, .get("/api/agents/a/attention")).object["attention_queue"] as? [[String: Any]] ?? []).compactMap {
+        (world.send(i, .get("/api/agents/a/attention")).object["attention_queue"] as? [[String: Any]] ?? []).compactMap
+        {
             $0["dialogue_id"] as? String
         }
     }
 
     private mutating func focus(_ i: Int) -> String? {
-        world.ask(i, .get("/api/agents/a")).object["current_focus"] as? String
+        world.send(i, .get("/api/agents/a")).object["current_focus"] as? String
     }
 
     @Test(
@@ -83,7 +84,7 @@ struct AttentionTests {
                 == #"{"agent_id":"a","current_focus":null,"attention_queue":[{"dialogue_id":"d/1","priority":4.0,"#
                 + #""last_interaction_at":"\#(time)","importance":7.5,"deadline_at":"2025-02-20T21:20:30.123Z","relation":0.5,"#
                 + #""state":{"at":[1]}}],"updated_at":"\#(time)"}"#)
-        #expect(world.ask(1, .get("/api/agents/a/attention")).text == made.text)
+        #expect(world.send(1, .get("/api/agents/a/attention")).text == made.text)
         let before = world.nodes[0].engine.cluster.log.end
         #expect(set(0, "d/1", #"{"importance":7.5}"#).text == made.text, "what is not named stays")
         #expect(world.nodes[0].engine.cluster.log.end == before)
@@ -126,31 +127,31 @@ struct AttentionTests {
     mutating func dropping() {
         _ = (set(0, "x"), set(0, "y", #"{"importance":9}"#))
         _ = next(0)
-        #expect(world.ask(0, .delete("/api/agents/a/attention/y")).status == 204)
+        #expect(world.send(0, .delete("/api/agents/a/attention/y")).status == 204)
         world.deliver()
         for i in 0...1 { #expect(focus(i) == nil && order(i) == ["x"]) }
         #expect(world.announced(1, "AgentStatusUpdates").last?["current_focus"] as? String == nil)
-        let gone = world.ask(1, .delete("/api/agents/a/attention/y"))
+        let gone = world.send(1, .delete("/api/agents/a/attention/y"))
         #expect(gone.status == 404 && gone.message.hasPrefix("a has no dialogue y here"))
         // Both sides at once.
-        #expect(world.ask(0, .post("/api/agents/a/attention/next")).object["current_focus"] as? String == "x")
+        #expect(world.send(0, .post("/api/agents/a/attention/next")).object["current_focus"] as? String == "x")
         world.pass(milliseconds: 1)
-        #expect(world.ask(1, .delete("/api/agents/a/attention/x")).status == 204)
+        #expect(world.send(1, .delete("/api/agents/a/attention/x")).status == 204)
         world.deliver()
         for i in 0...1 {
             #expect(focus(i) == nil && order(i).isEmpty)
-            #expect(world.ask(i, .get("/api/agents/a/attention")).text.contains(#""current_focus":null"#))
+            #expect(world.send(i, .get("/api/agents/a/attention")).text.contains(#""current_focus":null"#))
         }
     }
 
     @Test("Dialogues that two sides add or reweight concurrently are all kept")
     mutating func concurrent() {
         _ = (set(0, "x"), set(0, "y"))
-        _ = world.ask(0, .put("/api/agents/a/attention/x"), #"{"importance":6}"#)
-        _ = world.ask(0, .put("/api/agents/a/attention/l"), #"{"importance":1}"#)
+        _ = world.send(0, .put("/api/agents/a/attention/x"), #"{"importance":6}"#)
+        _ = world.send(0, .put("/api/agents/a/attention/l"), #"{"importance":1}"#)
         world.pass(milliseconds: 1)
-        _ = world.ask(1, .put("/api/agents/a/attention/y"), #"{"importance":7}"#)
-        _ = world.ask(1, .put("/api/agents/a/attention/r"), #"{"importance":2}"#)
+        _ = world.send(1, .put("/api/agents/a/attention/y"), #"{"importance":7}"#)
+        _ = world.send(1, .put("/api/agents/a/attention/r"), #"{"importance":2}"#)
         world.deliver()
         for i in 0...1 { #expect(order(i) == ["y", "x", "r", "l"]) }
     }
@@ -159,10 +160,10 @@ struct AttentionTests {
     mutating func retiring() {
         _ = set(0, "x")
         _ = next(0)
-        _ = world.ask(1, .delete("/api/agents/a"))
+        _ = world.send(1, .delete("/api/agents/a"))
         world.deliver()
-        for i in 0...1 { #expect(world.ask(i, .get("/api/agents/a/attention")).status == 404) }
-        _ = world.ask(0, .put("/api/agents/a"), "{}")
+        for i in 0...1 { #expect(world.send(i, .get("/api/agents/a/attention")).status == 404) }
+        _ = world.send(0, .put("/api/agents/a"), "{}")
         #expect(order(0).isEmpty && focus(0) == nil)
     }
 
@@ -175,16 +176,16 @@ struct AttentionTests {
             ("[]", "the body must be one JSON object"),
         ])
     mutating func refusals(body: String, message: String) {
-        let answer = set(0, "x", body)
-        #expect(answer.status == 400 && answer.message.contains(message), "\(answer)")
+        let response = set(0, "x", body)
+        #expect(response.status == 400 && response.message.contains(message), "\(response)")
         for request in [
             Request.get("/api/agents/a/attention"), .put("/api/agents/a/attention/x"),
             .post("/api/agents/a/attention/next"),
         ] {
-            #expect(world.ask(0, request, by: "b", "{}").status == 403)
-            #expect(world.ask(0, request, by: "a", "{}").status < 300)
+            #expect(world.send(0, request, by: "b", "{}").status == 403)
+            #expect(world.send(0, request, by: "a", "{}").status < 300)
         }
-        #expect(world.ask(0, .get("/api/agents/nobody/attention")).status == 404)
+        #expect(world.send(0, .get("/api/agents/nobody/attention")).status == 404)
     }
 
     @Test("An agent has at most a thousand dialogues")
@@ -193,11 +194,11 @@ struct AttentionTests {
         world.put(
             DocumentKind.attention.name("a"), [.create] + (0..<999).map { AttentionQueue.Dialogue("d\($0)").change },
             at: 0)
-        #expect(world.ask(0, .put("/api/agents/a/attention/last"), "{}").status == 201)
-        let more = world.ask(0, .put("/api/agents/a/attention/more"), "{}")
+        #expect(world.send(0, .put("/api/agents/a/attention/last"), "{}").status == 201)
+        let more = world.send(0, .put("/api/agents/a/attention/more"), "{}")
         #expect(more.status == 409 && more.message.hasPrefix("a has 1000 dialogues already; drop one"))
-        #expect(world.ask(0, .put("/api/agents/a/attention/d7"), #"{"importance":9}"#).status == 200)
-        #expect(world.ask(0, .delete("/api/agents/a/attention/d8")).status == 204)
-        #expect(world.ask(0, .put("/api/agents/a/attention/more"), "{}").status == 201)
+        #expect(world.send(0, .put("/api/agents/a/attention/d7"), #"{"importance":9}"#).status == 200)
+        #expect(world.send(0, .delete("/api/agents/a/attention/d8")).status == 204)
+        #expect(world.send(0, .put("/api/agents/a/attention/more"), "{}").status == 201)
     }
 }

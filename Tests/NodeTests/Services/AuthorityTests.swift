@@ -16,14 +16,14 @@ struct AuthorityTests {
     @Test("Input of a session that was refused, has closed or never existed is dropped", arguments: 0..<3)
     func unknownSession(variant: Int) {
         var world = NodeWorld(clocksAheadMs: [0])
-        if variant == 0 { world.give(.sessionOpened(SessionID(5), by: Claim(nil, .network)), [], to: 0) }
+        if variant == 0 { world.feed(.sessionOpened(SessionID(5), by: Claim(nil, .network)), [], to: 0) }
         if variant == 1 {
             world.open(5, at: 0)
             world.close(5, at: 0)
         }
-        world.say(5, #"{"type":"publish","event":\#(Self.event)}"#, to: 0)
-        world.say(5, #"{"type":"subscribe","group":"g","filter":{"topic":">"}}"#, to: 0)
-        #expect(world.ask(0, .get("/api/events/topic/pay?limit=9")).text == "[]")
+        world.sendText(5, #"{"type":"publish","event":\#(Self.event)}"#, to: 0)
+        world.sendText(5, #"{"type":"subscribe","group":"g","filter":{"topic":">"}}"#, to: 0)
+        #expect(world.send(0, .get("/api/events/topic/pay?limit=9")).text == "[]")
         #expect(world.sent[0].isEmpty && world.nodes[0].engine.documents.count == 0)
     }
 
@@ -31,9 +31,9 @@ struct AuthorityTests {
     func refusedBeforeWaiting() {
         var world = NodeWorld(clocksAheadMs: [0])
         let (request, clock) = (Request.get("/api/events?limit=1"), CompactVector(ReplicaID(99), sequence: 7))
-        #expect(world.give(.request(RequestID(1), request, by: .local, after: clock), [], to: 0) == nil)
+        #expect(world.feed(.request(RequestID(1), request, by: .local, after: clock), [], to: 0) == nil)
         #expect(
-            world.give(.request(RequestID(2), request, by: Claim(nil, .network), after: clock), [], to: 0)?.status
+            world.feed(.request(RequestID(2), request, by: Claim(nil, .network), after: clock), [], to: 0)?.status
                 == 401)
     }
 
@@ -54,13 +54,13 @@ struct AuthorityTests {
         var world = NodeWorld(clocksAheadMs: [0])
         let claim = Claim(nil, .statement(.init(subject: "ada", roles: ["agent"], untilMs: 1 << 50, signers: ["k"])))
         func status() -> UInt16? {
-            world.give(.request(RequestID(1), .get("/api/access/me"), by: claim), [], to: 0)?.status
+            world.feed(.request(RequestID(1), .get("/api/access/me"), by: claim), [], to: 0)?.status
         }
         #expect(status() == 401)
-        world.give(.signers(.webTokens, ["k"]), [], to: 0)
-        world.give(.sessionOpened(SessionID(5), by: claim), [], to: 0)
+        world.feed(.signers(.webTokens, ["k"]), [], to: 0)
+        world.feed(.sessionOpened(SessionID(5), by: claim), [], to: 0)
         #expect(status() == 200 && world.nodes[0].engine.sessions.ids.count == 1)
-        world.give(.signers(.webTokens, ["other"]), [], to: 0)
+        world.feed(.signers(.webTokens, ["other"]), [], to: 0)
         #expect(world.nodes[0].engine.sessions.ids.isEmpty && status() == 401)
     }
 }

@@ -29,14 +29,14 @@ private func reward(_ members: String) -> String {
 }
 
 extension NodeWorld {
-    fileprivate mutating func batch(_ i: Int, _ writes: String..., by agent: Name? = nil) -> Answer {
-        ask(i, .post("/api/batch"), by: agent, NodeTests.batch(writes))
+    fileprivate mutating func batch(_ i: Int, _ writes: String..., by agent: Name? = nil) -> TestResponse {
+        send(i, .post("/api/batch"), by: agent, NodeTests.batch(writes))
     }
 
     /// What a refused batch must not change.
     fileprivate mutating func traces(_ i: Int) -> [String] {
         // The audit records a denied request.
-        let audited = ask(i, .get("/api/events/topic/hypha.audit?limit=9")).list.count
+        let audited = send(i, .get("/api/events/topic/hypha.audit?limit=9")).list.count
         let (end, documents) = (Int(nodes[i].engine.cluster.log.end) - audited, nodes[i].engine.documents)
         return ["\(end)", "\(documents.hash)", "\(documents.byteCount)"]
             + ["context_namespaces", "events_accepted_total"].map { "\(metric(i, $0) ?? -1)" }
@@ -49,59 +49,60 @@ struct BatchTests {
 
     @Test("writes events, context and the graph, and returns a result for each write")
     mutating func everyKind() {
-        _ = world.ask(0, .put("/api/context/a/old"), #"{"value":{"x":1}}"#)
-        _ = world.ask(0, .post("/api/graph/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
-        _ = world.ask(0, .post("/api/graph/nodes"), #"{"id":"\#(id(9))","type":"t","data":{"n":1}}"#)
-        let answer = world.batch(
+        _ = world.send(0, .put("/api/context/a/old"), #"{"value":{"x":1}}"#)
+        _ = world.send(0, .post("/api/graph/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
+        _ = world.send(0, .post("/api/graph/nodes"), #"{"id":"\#(id(9))","type":"t","data":{"n":1}}"#)
+        let response = world.batch(
             0, busEvent(1), set("new", #"{"deep":[1.50]}"#),
             #"{"method":"PATCH","context":{"namespace":"a","key":"old","value":{"y":2}}}"#,
             #"{"node":{"id":"\#(id(2))","type":"task","data":{"n":1}}}"#,
             #"{"method":"PATCH","node":{"id":"\#(id(9))","data":{"n":2}}}"#,
             #"{"edge":{"from":"\#(id(9))","to":"\#(id(2))","type":"needs"}}"#,
             #"{"method":"DELETE","node":{"id":"\#(id(8))"}}"#, by: "ada")
-        #expect(answer.status == 200 && !answer.clock.isEmpty)
-        #expect(answer.list.map { $0["status"] as? Int } == [201, 201, 200, 201, 200, 201, 204])
-        #expect(answer.list.map { $0["id"] as? String } == [id(1), nil, nil, id(2), id(9), id(9), id(8)])
-        let stamps = answer.list.compactMap { $0["stamp"] as? String }
+        #expect(response.status == 200 && !response.clock.isEmpty)
+        #expect(response.list.map { $0["status"] as? Int } == [201, 201, 200, 201, 200, 201, 204])
+        #expect(response.list.map { $0["id"] as? String } == [id(1), nil, nil, id(2), id(9), id(9), id(8)])
+        let stamps = response.list.compactMap { $0["stamp"] as? String }
         #expect(stamps.count == 6 && stamps == stamps.sorted())
         world.deliver()
         for i in 0...1 {
-            #expect(world.ask(i, .get("/api/events/\(id(1))")).status == 200)
-            let new = world.ask(i, .get("/api/context/a/new"))
+            #expect(world.send(i, .get("/api/events/\(id(1))")).status == 200)
+            let new = world.send(i, .get("/api/context/a/new"))
             #expect(new.text.contains(#""value":{"deep":[1.50]},"agent_id":"ada""#))
-            #expect(world.ask(i, .get("/api/context/a/old")).text.contains(#"{"x":1,"y":2}"#))
-            #expect(world.ask(i, .get("/api/context/a/history?limit=9")).list.count == 3)
-            let node = world.ask(i, .get("/api/graph/nodes/\(id(9))")).text
+            #expect(world.send(i, .get("/api/context/a/old")).text.contains(#"{"x":1,"y":2}"#))
+            #expect(world.send(i, .get("/api/context/a/history?limit=9")).list.count == 3)
+            let node = world.send(i, .get("/api/graph/nodes/\(id(9))")).text
             #expect(node.contains(#""data":{"n":2},"edges":[{"to":"\#(id(2))","type":"needs"}]"#))
-            #expect(world.ask(i, .get("/api/graph/nodes/\(id(8))")).status == 404)
+            #expect(world.send(i, .get("/api/graph/nodes/\(id(8))")).status == 404)
         }
     }
 
     @Test("may have writes that depend on earlier ones")
     mutating func dependence() {
         let node = id(1)
-        let answer = world.batch(
+        let response = world.batch(
             0, #"{"node":{"id":"\#(node)","type":"t"}}"#, #"{"edge":{"from":"\#(node)","to":"\#(id(2))","type":"e"}}"#,
             #"{"method":"DELETE","edge":{"from":"\#(node)","to":"\#(id(2))","type":"e"}}"#,
             #"{"method":"PATCH","node":{"id":"\#(node)","data":{"n":1}}}"#, set("k", #"{"x":1}"#),
             #"{"method":"PATCH","context":{"namespace":"a","key":"k","value":{"y":2}}}"#,
             #"{"method":"DELETE","context":{"namespace":"a","key":"k"}}"#, set("k", "3"))
-        #expect(answer.list.map { $0["status"] as? Int } == [201, 201, 204, 200, 201, 200, 204, 201], "\(answer.text)")
+        #expect(
+            response.list.map { $0["status"] as? Int } == [201, 201, 204, 200, 201, 200, 204, 201], "\(response.text)")
         world.deliver()
         for i in 0...1 {
-            let text = world.ask(i, .get("/api/graph/nodes/\(node)")).text
+            let text = world.send(i, .get("/api/graph/nodes/\(node)")).text
             #expect(text == #"{"id":"\#(node)","type":"t","data":{"n":1},"edges":[]}"#)
-            #expect(world.ask(i, .get("/api/context/a/k")).object["value"] as? Int == 3)
+            #expect(world.send(i, .get("/api/context/a/k")).object["value"] as? Int == 3)
         }
     }
 
     @Test("may be sent again, to any node")
     mutating func again() {
         let writes = [busEvent(1), #"{"node":{"id":"\#(id(2))","type":"t"}}"#]
-        let first = world.ask(0, .post("/api/batch"), batch(writes))
+        let first = world.send(0, .post("/api/batch"), batch(writes))
         world.deliver()
         let logs = (0...1).map { world.written($0) }
-        let second = world.ask(1, .post("/api/batch"), batch(writes))
+        let second = world.send(1, .post("/api/batch"), batch(writes))
         #expect(second.list.map { $0["status"] as? Int } == [200, 200] && !second.clock.isEmpty)
         #expect(second.list.last?["stamp"] as? String == first.list.last?["stamp"] as? String)
         #expect((0...1).map { world.written($0) } == logs)
@@ -167,10 +168,10 @@ struct BatchTests {
         ])
     mutating func refusals(write: String, status: Int, message: String) {
         _ = world.post(0, #"{"id":"\#(id(7))","topic":"jobs","type":"t","source":"s"}"#)
-        _ = world.ask(0, .post("/api/graph/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
+        _ = world.send(0, .post("/api/graph/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
         let before = world.traces(0)
-        let answer = world.batch(0, busEvent(1), set("k", "1", in: "b"), write, busEvent(2), by: "ada")
-        #expect(answer.status == status && answer.message.hasPrefix(message), "\(answer.message)")
+        let response = world.batch(0, busEvent(1), set("k", "1", in: "b"), write, busEvent(2), by: "ada")
+        #expect(response.status == status && response.message.hasPrefix(message), "\(response.message)")
         #expect(world.traces(0) == before)
         #expect(
             world.batch(0, busEvent(1), set("k", "1", in: "b"), by: "ada").list.map { $0["status"] as? Int } == [
@@ -185,9 +186,10 @@ struct BatchTests {
             (#"{"writes":{}}"#, "writes: required"),
             (#"{"writes":[],"mode":1}"#, "mode: unknown field; the known ones are writes"),
         ] {
-            let answer = world.ask(0, .post("/api/batch"), body)
+            let response = world.send(0, .post("/api/batch"), body)
             #expect(
-                answer.status == 400 && answer.message.hasPrefix("Validation error: \(message)"), "\(answer.message)")
+                response.status == 400 && response.message.hasPrefix("Validation error: \(message)"),
+                "\(response.message)")
         }
         #expect(world.batch(0).status == 400)
     }
@@ -196,10 +198,10 @@ struct BatchTests {
     mutating func count() {
         let writes = (0..<1_001).map { $0 % 2 == 0 ? busEvent($0) : set("\($0)") }
         let before = world.traces(0)
-        let long = world.ask(0, .post("/api/batch"), batch(writes))
+        let long = world.send(0, .post("/api/batch"), batch(writes))
         #expect(long.status == 413 && long.message.contains("this one has 1001"))
         #expect(world.traces(0) == before)
-        #expect(world.ask(0, .post("/api/batch"), batch(writes.dropLast())).list.count == 1_000)
+        #expect(world.send(0, .post("/api/batch"), batch(writes.dropLast())).list.count == 1_000)
         world.deliver()
         #expect(world.nodes[1].engine.cluster.log.digest == world.nodes[0].engine.cluster.log.digest)
         #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
@@ -225,14 +227,14 @@ struct BatchTests {
         // The event about a change holds the old value and the new one.
         let long = "\"\(String(repeating: "x", count: 500 << 10))\""
         let before = world.traces(0)
-        let values = world.ask(0, .post("/api/batch"), batch((0..<11).map { set("\($0)", long) }))
+        let values = world.send(0, .post("/api/batch"), batch((0..<11).map { set("\($0)", long) }))
         #expect(values.status == 413 && values.message.hasPrefix("writes[10].context: up to here"), "\(values.message)")
         // A reward that names no signal may touch as many as an ancestor that is still to come.
         let parent = #","parent_ids":["0190b5e2-7c1a-4d3e-9f00-1234567890ab"]"#
-        let rewards = world.ask(0, .post("/api/batch"), batch((0..<100).map { _ in reward(parent) }))
+        let rewards = world.send(0, .post("/api/batch"), batch((0..<100).map { _ in reward(parent) }))
         #expect(rewards.status == 413 && rewards.message.contains("send this write and those behind it"))
         #expect(world.traces(0) == before)
-        #expect(world.ask(0, .post("/api/batch"), batch((0..<8).map { set("\($0)", long) })).status == 200)
+        #expect(world.send(0, .post("/api/batch"), batch((0..<8).map { set("\($0)", long) })).status == 200)
         world.deliver()
         #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
     }
@@ -303,17 +305,17 @@ struct BatchTests {
     @Test("is atomic on the disk: a torn write leaves nothing of it")
     func torn() throws {
         var world = try StoreWorld()
-        _ = world.ask(.put("/api/context/a/before"), #"{"value":1}"#)
+        _ = world.send(.put("/api/context/a/before"), #"{"value":1}"#)
         let reads: [Request] = [
             .get("/api/events?limit=100"), .get("/api/graph/nodes?limit=100"),
             .get("/api/context?limit=9"),
             .get("/api/context/a?limit=9&values=true"),
         ]
-        let before = reads.map { world.ask($0)?.text }
+        let before = reads.map { world.send($0)?.text }
         let file = try #require(world.directory.contents.keys.max())
         world.isPrompt = false
         let writes = [busEvent(1), set("k"), #"{"node":{"id":"\#(id(2))","type":"t"}}"#, set("k", in: "b")]
-        #expect(world.ask(.post("/api/batch"), batch(writes)) == nil, "the answer waits for the disk")
+        #expect(world.send(.post("/api/batch"), batch(writes)) == nil, "the answer waits for the disk")
         guard case .commit(let bytes)? = world.jobs.first, world.jobs.count == 1 else {
             Issue.record("one commit holds the batch")
             return
@@ -322,10 +324,10 @@ struct BatchTests {
             var torn = world
             torn.directory.contents[file]! += bytes.prefix(kept)
             try torn.restart()
-            #expect(reads.map { torn.ask($0)?.text } == before, "\(kept) of \(bytes.count) bytes")
+            #expect(reads.map { torn.send($0)?.text } == before, "\(kept) of \(bytes.count) bytes")
         }
         world.directory.contents[file]! += bytes
         try world.restart()
-        #expect(world.ask(.get("/api/context?limit=9"))?.text.contains(#""b""#) == true)
+        #expect(world.send(.get("/api/context?limit=9"))?.text.contains(#""b""#) == true)
     }
 }

@@ -22,7 +22,7 @@ struct ChatFaultTests {
     }
 
     private static func inChat(_ world: inout NodeWorld, _ agents: [String] = ["o", "a", "b"]) {
-        world.introduce(agents)
+        world.registerAgent(agents)
         world.group(0, "c", agents)
         world.run(milliseconds: 500)
     }
@@ -57,7 +57,7 @@ struct ChatFaultTests {
             world.run(milliseconds: 20_000)
             for i in 0..<3 {
                 #expect(world.rights(i) == ["o": "owner", "b": "member"])
-                #expect(world.speak(i, "a").status == 403)
+                #expect(world.postMessage(i, "a").status == 403)
                 #expect(world.chats(i, .get("/api/chats?agent_id=a&limit=9")).list.isEmpty)
             }
             // Brought back it is what it is brought back as.
@@ -74,33 +74,33 @@ struct ChatFaultTests {
         for retires in [false, true] {
             var world = Self.trio()
             Self.inChat(&world)
-            world.speak(2, "a", 1)
+            world.postMessage(2, "a", 1)
             world.run(milliseconds: 500)
             world.cutOff = [2]
             world.run(milliseconds: 10_000)
-            world.speak(2, "a", 2)
+            world.postMessage(2, "a", 2)
             world.run(milliseconds: 100)
             if retires { world.leaveAndRetire("a", at: 0) } else { _ = world.remove(0, "a", by: "o") }
             world.run(milliseconds: 100)
-            #expect(world.speak(2, "a", 3).status == 201, "this side does not know")
-            #expect(world.speak(2, "b", 4).status == 201)
+            #expect(world.postMessage(2, "a", 3).status == 201, "this side does not know")
+            #expect(world.postMessage(2, "b", 4).status == 201)
             world.cutOff = []
             world.run(milliseconds: 20_000)
             for i in 0..<3 {
-                #expect(world.said(i, as: "b") == [1, 2, 4].map(id) && world.unread(i, "o") == 3)
+                #expect(world.messageIDs(i, as: "b") == [1, 2, 4].map(id) && world.unread(i, "o") == 3)
                 let all = world.page(i, as: "o").list
                 #expect(all.compactMap { $0["id"] as? String } == (1...4).map(id))
                 #expect(all.map { $0["after_removal"] as? Bool ?? false } == [false, false, true, false])
                 #expect(world.page(i, as: nil).list.count == 4)
-                #expect(world.speak(i, "a").status == (retires ? 404 : 403))
+                #expect(world.postMessage(i, "a").status == (retires ? 404 : 403))
             }
             #expect((0..<3).contains { world.metric($0, "chat_after_removal_total")! > 0 })
             if !retires {
                 // Back again, what it said meanwhile stays what it was.
                 #expect(world.setRole(1, "a", nil, by: "o").status == 201)
-                world.speak(1, "a", 5)
+                world.postMessage(1, "a", 5)
                 world.run(milliseconds: 500)
-                #expect(world.said(0, as: "b") == [1, 2, 4, 5].map(id))
+                #expect(world.messageIDs(0, as: "b") == [1, 2, 4, 5].map(id))
             }
             Self.checkAgreement(&world)
         }
@@ -113,7 +113,7 @@ struct ChatFaultTests {
         world.cutOff = [2]
         world.run(milliseconds: 10_000)
         for n in 0..<20 {
-            world.speak(n % 2 == 0 ? 0 : 2, n % 2 == 0 ? "a" : "b", n)
+            world.postMessage(n % 2 == 0 ? 0 : 2, n % 2 == 0 ? "a" : "b", n)
             world.run(milliseconds: 50)
         }
         _ = world.chats(0, .post("/api/chats/c/messages/\(id(8))/read"), by: "o")
@@ -121,7 +121,7 @@ struct ChatFaultTests {
         world.cutOff = []
         world.run(milliseconds: 20_000)
         for i in 0..<3 {
-            #expect(world.said(i, as: "o") == (0..<20).map(id))
+            #expect(world.messageIDs(i, as: "o") == (0..<20).map(id))
             #expect(world.unread(i, "o") == 6, "the later mark counts")
         }
         Self.checkAgreement(&world)
@@ -131,22 +131,22 @@ struct ChatFaultTests {
     func merged() {
         var world = Self.trio()
         Self.inChat(&world)
-        for n in 0..<6 { world.speak(n % 3, "a", n) }
+        for n in 0..<6 { world.postMessage(n % 3, "a", n) }
         world.deliver()
         #expect(world.chats(1, .post("/api/chats/c/messages/\(id(2))/read"), by: "b").status == 200)
         world.run(milliseconds: 2_000)
-        let before = world.said(0, as: "b")
+        let before = world.messageIDs(0, as: "b")
         world.cutOff = [2]
         for n in 6..<10 {
             world.run(milliseconds: 5_000)
-            world.speak(n % 2 * 2, "a", n)
+            world.postMessage(n % 2 * 2, "a", n)
         }
         world.healByMerging()
         for i in 0..<3 {
-            #expect(world.said(i, as: "b") == before + (6..<10).map(id))
+            #expect(world.messageIDs(i, as: "b") == before + (6..<10).map(id))
             #expect(world.unread(i, "b") == before.drop { $0 != id(2) }.count - 1 + 4)
         }
-        world.speak(2, "b", 10)
+        world.postMessage(2, "b", 10)
         world.run(milliseconds: 2_000)
         Self.checkAgreement(&world)
     }
@@ -161,7 +161,7 @@ struct ChatFaultTests {
         Self.inChat(&world)
         for n in 0..<1_000 {
             let padding = String(repeating: "x", count: Soak.share(10, of: 8_000))
-            world.speak(n % 2, n % 2 == 0 ? "a" : "b", n, #","metadata":{"pad":"\#(padding)"}"#)
+            world.postMessage(n % 2, n % 2 == 0 ? "a" : "b", n, #","metadata":{"pad":"\#(padding)"}"#)
             if n % 50 == 0 { world.run(milliseconds: 50) }
         }
         _ = world.chats(0, .post("/api/chats/c/messages/\(id(900))/read"), by: "o")
@@ -170,7 +170,7 @@ struct ChatFaultTests {
         world.run(milliseconds: 10_000)
         #expect(world.nodes[2].engine.snapshotsRead > 0)
         for i in 0..<3 {
-            let held = world.said(i, as: "o", limit: 100_000)
+            let held = world.messageIDs(i, as: "o", limit: 100_000)
             #expect(held.count < 1_000 && held.last == id(999), "the log has dropped the oldest")
             #expect(world.unread(i, "o") == 99)
             #expect(
@@ -185,34 +185,34 @@ struct ChatFaultTests {
     func restarted() throws {
         for withSnapshot in [false, true] {
             var world = try StoreWorld(segmentBytes: withSnapshot ? 4_096 : nil)
-            func ask(_ request: Request, _ agent: Name? = nil, _ body: String = "") -> String {
-                world.give(
+            func send(_ request: Request, _ agent: Name? = nil, _ body: String = "") -> String {
+                world.feed(
                     .request(
                         RequestID(UInt64(world.replies.count) + 100), request, by: Claim(agent, .loopback)),
                     body)
-                world.give(.turnEnded)
+                world.feed(.turnEnded)
                 return world.replies.last?.text ?? ""
             }
             for agent in ["a", "b"] {
                 world.put(DocumentKind.agent.name(Name(agent)), [.create])
             }
-            _ = ask(.post("/api/chats"), "a", #"{"id":"c","chat_type":"group","participants":["b"],"topic":"t"}"#)
+            _ = send(.post("/api/chats"), "a", #"{"id":"c","chat_type":"group","participants":["b"],"topic":"t"}"#)
             for n in 0..<60 {
-                _ = ask(
+                _ = send(
                     .post("/api/chats/c/messages"), "a",
                     #"{"id":"\#(id(n))","content":"\#(String(repeating: "x", count: 200))"}"#)
             }
-            _ = ask(.post("/api/chats/c/messages/\(id(49))/read"), "b")
+            _ = send(.post("/api/chats/c/messages/\(id(49))/read"), "b")
             let pages = [
-                ask(.get("/api/chats/c/messages?limit=100"), "b"), ask(.get("/api/chats/c")),
-                ask(.get("/api/agents/b/unread"), "b"),
+                send(.get("/api/chats/c/messages?limit=100"), "b"), send(.get("/api/chats/c")),
+                send(.get("/api/agents/b/unread"), "b"),
             ]
             #expect(pages[2].contains(#""unread":10"#), "\(pages[2])")
             try world.restart()
             #expect(
                 pages == [
-                    ask(.get("/api/chats/c/messages?limit=100"), "b"), ask(.get("/api/chats/c")),
-                    ask(.get("/api/agents/b/unread"), "b"),
+                    send(.get("/api/chats/c/messages?limit=100"), "b"), send(.get("/api/chats/c")),
+                    send(.get("/api/agents/b/unread"), "b"),
                 ])
         }
     }

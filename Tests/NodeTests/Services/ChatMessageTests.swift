@@ -17,7 +17,7 @@ import Testing
 struct ChatMessageTests {
     private static func world(_ nodes: Int = 1) -> NodeWorld {
         var world = NodeWorld.linked(nodes)
-        world.introduce(["a", "b", "c", "eve"])
+        world.registerAgent(["a", "b", "c", "eve"])
         world.group(0, "c", ["a", "b", "c"])
         return world
     }
@@ -38,11 +38,11 @@ struct ChatMessageTests {
         #expect(message["status"] as? String == "sent" && message["origin"] as? String == "n0")
         world.deliver()
         #expect(world.page(1, as: "c").text == "[\(posted.text)]")
-        #expect(world.speak(0, "b").object["message_type"] as? String == "text")
+        #expect(world.postMessage(0, "b").object["message_type"] as? String == "text")
         for (field, code) in [
             ("is_privat", "unknown_field"), ("seq", "invalid_request"), ("metadata", "invalid_request"),
         ] {
-            let refusal = world.speak(0, "a", 1, #","\#(field)":true"#).object
+            let refusal = world.postMessage(0, "a", 1, #","\#(field)":true"#).object
             #expect(refusal["code"] as? String == code && refusal["field"] as? String == field)
         }
     }
@@ -65,8 +65,8 @@ struct ChatMessageTests {
             ("a", #"{"content":1,"id":"x"}"#, 400, "id: expected a UUID"),
             ("a", #"{"content":1,"message_type":""}"#, 400, "message_type: must not be empty"),
         ] as [(String?, String, UInt16, String)] {
-            let answer = world.chats(0, .post("/api/chats/c/messages"), by: agent, body)
-            #expect(answer.status == status && answer.message.contains(part), "\(body): \(answer.text)")
+            let response = world.chats(0, .post("/api/chats/c/messages"), by: agent, body)
+            #expect(response.status == status && response.message.contains(part), "\(body): \(response.text)")
         }
         #expect(
             world.chats(0, .post("/api/chats/c/messages"), #"{"content":1,"from":"a","chat_id":"c"}"#).status == 201)
@@ -77,22 +77,22 @@ struct ChatMessageTests {
     @Test("have ids: a repetition returns the same message, and different content is refused")
     func ids() {
         var world = Self.world(2)
-        let first = world.speak(0, "a", 1)
+        let first = world.postMessage(0, "a", 1)
         world.deliver()
-        let again = world.speak(1, "a", 1)
+        let again = world.postMessage(1, "a", 1)
         #expect(again.status == 200 && again.text == first.text)
-        #expect(world.speak(0, "b", 1).status == 409, "somebody else's")
+        #expect(world.postMessage(0, "b", 1).status == 409, "somebody else's")
         #expect(world.post(0, id: id(1), "test", "{}").status == 409 && world.send(0, message(1)).status == 409)
-        #expect(world.said(as: "a") == [id(1)])
+        #expect(world.messageIDs(as: "a") == [id(1)])
         // Posted on both sides of a partition it is one message.
         world.unlink(0, 1)
-        world.speak(0, "a", 2)
+        world.postMessage(0, "a", 2)
         world.now = world.now.advanced(milliseconds: 5)
-        world.speak(1, "a", 2)
-        world.speak(1, "a", 3)
+        world.postMessage(1, "a", 2)
+        world.postMessage(1, "a", 3)
         world.link(0, 1)
         for i in 0..<2 {
-            #expect(world.said(i, as: "b") == [1, 2, 3].map(id) && world.unread(i, "b") == 3)
+            #expect(world.messageIDs(i, as: "b") == [1, 2, 3].map(id) && world.unread(i, "b") == 3)
         }
         #expect(world.page(0, as: "a").text == world.page(1, as: "a").text)
     }
@@ -102,20 +102,23 @@ struct ChatMessageTests {
         var world = Self.world()
         var stamps: [String] = []
         for n in 0..<10 {
-            stamps.append(world.speak(0, n % 2 == 0 ? "a" : "b", n).object["stamp"] as? String ?? "")
+            stamps.append(world.postMessage(0, n % 2 == 0 ? "a" : "b", n).object["stamp"] as? String ?? "")
             world.now = world.now.advanced(milliseconds: 10)
         }
-        #expect(world.said(as: "c") == (0..<10).map(id) && world.said(as: "c", limit: 3) == (7..<10).map(id))
+        #expect(
+            world.messageIDs(as: "c") == (0..<10).map(id) && world.messageIDs(as: "c", limit: 3) == (7..<10).map(id))
         let older = world.page(as: "c", limit: 3).cursor
-        #expect(world.said(as: "c", cursor: older, limit: 3) == (4..<7).map(id))
+        #expect(world.messageIDs(as: "c", cursor: older, limit: 3) == (4..<7).map(id))
         #expect(world.page(as: "c", cursor: older, limit: 7).cursor == nil)
         for after in [id(4), stamps[4]] {
-            #expect(world.said(as: "c", after: after, limit: 3) == (5..<8).map(id))
+            #expect(world.messageIDs(as: "c", after: after, limit: 3) == (5..<8).map(id))
             let newer = world.page(as: "c", after: after, limit: 3).cursor
-            #expect(world.said(as: "c", after: after, cursor: newer) == (8..<10).map(id))
+            #expect(world.messageIDs(as: "c", after: after, cursor: newer) == (8..<10).map(id))
         }
         let time = world.page(as: "c").list[5]["timestamp"] as? String ?? ""
-        #expect(world.said(as: "c", after: time, limit: 1) == [id(5)] && world.said(as: "c", after: id(9)).isEmpty)
+        #expect(
+            world.messageIDs(as: "c", after: time, limit: 1) == [id(5)]
+                && world.messageIDs(as: "c", after: id(9)).isEmpty)
     }
 
     @Test("match a plain list in pages and counts, even if there are many and some arrive late")
@@ -132,20 +135,20 @@ struct ChatMessageTests {
             let to = ["a", "b", "c"].first { $0 != from }!
             let node = Int(dice.next() % 2)
             let more = isPrivate ? #","is_private":true,"to":"\#(to)""# : ""
-            #expect(world.speak(node, from, n, more).status == 201)
+            #expect(world.postMessage(node, from, n, more).status == 201)
             expected.append((n, id(n), from, isPrivate ? to : nil))
         }
         world.link(0, 1)
         for i in 0..<2 {
             for agent in ["a", "b", "c"] {
                 let visible = expected.filter { $0.to == nil || $0.from == agent || $0.to == agent }
-                #expect(world.said(i, as: agent, limit: 10_000) == visible.map(\.id))
+                #expect(world.messageIDs(i, as: agent, limit: 10_000) == visible.map(\.id))
                 let middle = world.page(i, as: agent, limit: visible.count { $0.time >= count / 2 }).cursor
                 #expect(
-                    world.said(i, as: agent, cursor: middle, limit: 50)
+                    world.messageIDs(i, as: agent, cursor: middle, limit: 50)
                         == visible.filter { $0.time < count / 2 }.suffix(50).map(\.id))
                 #expect(
-                    world.said(i, as: agent, after: id(count / 2), limit: 50)
+                    world.messageIDs(i, as: agent, after: id(count / 2), limit: 50)
                         == visible.filter { $0.time > count / 2 }.prefix(50).map(\.id))
                 #expect(world.unread(i, agent) == visible.count { $0.from != agent })
                 for mark in Soak.share([140, 256, count - 1], of: [700, 2_048, count - 1]) {
@@ -167,8 +170,8 @@ struct ChatMessageTests {
         func status(_ i: Int = 2) -> [String] {
             world.page(i, as: nil).list.compactMap { $0["status"] as? String }
         }
-        world.speak(0, "a", 1)
-        world.speak(0, "a", 2, #","to":"b""#)
+        world.postMessage(0, "a", 1)
+        world.postMessage(0, "a", 2, #","to":"b""#)
         world.deliver()
         #expect(status() == ["sent", "sent"])
         _ = world.page(1, as: "b")
@@ -203,15 +206,15 @@ struct ChatMessageTests {
     func marks() {
         var world = NodeWorld()
         let names = (0..<300).map { "m\($0)" }
-        world.introduce(names)
+        world.registerAgent(names)
         world.group(0, "c", names)
-        world.speak(0, "m0", 1)
+        world.postMessage(0, "m0", 1)
         for name in names { _ = world.page(as: name) }
         let before = world.written(0)
         world.run(milliseconds: 1_100)
         #expect(world.written(0) == before + 1, "one put")
         #expect(world.metric(0, "chat_marks_total") == 299 && world.metric(0, "chat_marks_pending") == 0)
-        world.speak(0, "m0", 2)
+        world.postMessage(0, "m0", 2)
         _ = world.page(as: "m1")
         world.run(milliseconds: 1_500)
         #expect(world.metric(0, "chat_marks_pending") == 1, "the others have used up three seconds")

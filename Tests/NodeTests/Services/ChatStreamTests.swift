@@ -19,7 +19,7 @@ struct ChatStreamTests {
     /// Two nodes; a and b are in the chat, eve is not.
     private static func world(_ nodes: Int = 2) -> NodeWorld {
         var world = NodeWorld.linked(nodes)
-        world.introduce(["a", "b", "c", "eve"])
+        world.registerAgent(["a", "b", "c", "eve"])
         world.group(0, "c", ["a", "b", "c"])
         return world
     }
@@ -28,9 +28,9 @@ struct ChatStreamTests {
         _ world: inout NodeWorld, _ session: UInt64, at i: Int, as agent: Name?, _ filter: String = wish,
         cursor: String? = nil
     ) {
-        world.give(.sessionOpened(SessionID(session), by: Claim(agent, .loopback)), [], to: i)
+        world.feed(.sessionOpened(SessionID(session), by: Claim(agent, .loopback)), [], to: i)
         let cursor = cursor.map { #","cursor":"\#($0)""# } ?? ""
-        world.say(session, #"{"type":"subscribe","ref":1,"filter":\#(filter)\#(cursor)}"#, to: i)
+        world.sendText(session, #"{"type":"subscribe","ref":1,"filter":\#(filter)\#(cursor)}"#, to: i)
     }
 
     @Test("reach identified members at any node, as events with the specified fields")
@@ -38,13 +38,13 @@ struct ChatStreamTests {
         var world = Self.world()
         Self.listen(&world, 1, at: 0, as: "b")
         Self.listen(&world, 2, at: 1, as: "c", cursor: "")
-        world.give(.request(RequestID(9), stream(for: "a"), by: .local), [], to: 1)
-        let posted = world.speak(0, "a", 1, #","to":"b","langchain_context":{"k":1}"#).object
+        world.feed(.request(RequestID(9), stream(for: "a"), by: .local), [], to: 1)
+        let posted = world.postMessage(0, "a", 1, #","to":"b","langchain_context":{"k":1}"#).object
         world.deliver()
         for (session, node) in [(UInt64(1), 0), (2, 1), (9, 1)] {
             let events = world.messages(session, at: node).map { $0["data"] as? [String: Any] ?? $0 }
                 .filter { ($0["topic"] as? String) == "Messages" || ($0["message_id"] != nil) }
-            #expect(events.count == 1, "\(session): \(world.heard[node][SessionID(session)] ?? [])")
+            #expect(events.count == 1, "\(session): \(world.received[node][SessionID(session)] ?? [])")
         }
         let event = try #require(
             world.messages(1, at: 0).compactMap { $0["data"] as? [String: Any] }.first { $0["topic"] != nil })
@@ -78,19 +78,21 @@ struct ChatStreamTests {
             Self.listen(&world, 5, at: i, as: "b")
             world.open(6, at: i)
         }
-        let before = (0..<2).map { i in (1...6).map { world.heard[i][SessionID(UInt64($0))]?.count ?? 0 } }
-        #expect(world.speak(0, "a", 1, #","topic":"Messages","scope":"x""#).status == 400)
-        #expect(world.speak(0, "a", 1, #","is_private":true,"to":"b""#).status == 201)
+        let before = (0..<2).map { i in (1...6).map { world.received[i][SessionID(UInt64($0))]?.count ?? 0 } }
+        #expect(world.postMessage(0, "a", 1, #","topic":"Messages","scope":"x""#).status == 400)
+        #expect(world.postMessage(0, "a", 1, #","is_private":true,"to":"b""#).status == 201)
         world.deliver()
         for i in 0..<2 {
-            let after = (1...6).map { world.heard[i][SessionID(UInt64($0))]?.count ?? 0 }
+            let after = (1...6).map { world.received[i][SessionID(UInt64($0))]?.count ?? 0 }
             #expect(zip(after, before[i]).map { $0 - $1 } == [0, 0, 0, 0, 1, 0], "b alone hears it")
-            #expect(world.said(i, as: "a") == [id(1)] && world.said(i, as: "b") == [id(1)])
-            #expect(world.said(i, as: "c").isEmpty && world.said(i, as: nil).isEmpty && world.unread(i, "c") == 0)
-            #expect(world.ask(i, .get("/api/events/\(id(1))")).status == 404)
-            #expect(world.ask(i, .get("/api/events?limit=10")).list.isEmpty)
-            #expect(world.ask(i, .get("/api/events/scope/x?limit=10")).list.isEmpty)
-            #expect(world.ask(i, .get("/api/events/topic/Messages?limit=10")).list.isEmpty)
+            #expect(world.messageIDs(i, as: "a") == [id(1)] && world.messageIDs(i, as: "b") == [id(1)])
+            #expect(
+                world.messageIDs(i, as: "c").isEmpty && world.messageIDs(i, as: nil).isEmpty
+                    && world.unread(i, "c") == 0)
+            #expect(world.send(i, .get("/api/events/\(id(1))")).status == 404)
+            #expect(world.send(i, .get("/api/events?limit=10")).list.isEmpty)
+            #expect(world.send(i, .get("/api/events/scope/x?limit=10")).list.isEmpty)
+            #expect(world.send(i, .get("/api/events/topic/Messages?limit=10")).list.isEmpty)
             #expect(world.history(i).isEmpty)
             #expect(world.chats(i, .post("/api/chats/c/messages/\(id(1))/read"), by: "c").status == 404)
         }
@@ -103,24 +105,24 @@ struct ChatStreamTests {
         var world = Self.world(1)
         Self.listen(&world, 1, at: 0, as: nil)
         #expect(world.messages(1, at: 0).last?["message"].map { "\($0)".contains("say who you are") } ?? false)
-        world.give(.request(RequestID(9), stream(for: nil), by: .local), [], to: 0)
-        #expect(world.answers(0, to: 9).last?.status == 403)
-        world.say(1, #"{"type":"identify","agent_id":"a"}"#, to: 0)
+        world.feed(.request(RequestID(9), stream(for: nil), by: .local), [], to: 0)
+        #expect(world.responses(0, to: 9).last?.status == 403)
+        world.sendText(1, #"{"type":"identify","agent_id":"a"}"#, to: 0)
         for (wish, part) in [
             (#""filter":{"topic":"Messages"},"group":"g""#, "never to a queue group"),
             (#""filter":{"topic":"Messages","types":["x"]}"#, "MessageSent"),
         ] {
-            world.say(1, #"{"type":"subscribe",\#(wish)}"#, to: 0)
+            world.sendText(1, #"{"type":"subscribe",\#(wish)}"#, to: 0)
             #expect(world.messages(1, at: 0).last?["message"].map { "\($0)".contains(part) } ?? false)
         }
-        world.say(
+        world.sendText(
             1, #"{"type":"subscribe","filter":{"topic":"Messages","types":["MessageSent"],"agents":["b"]}}"#, to: 0)
-        world.speak(0, "b", 1)
-        world.speak(0, "c", 2)
+        world.postMessage(0, "b", 1)
+        world.postMessage(0, "c", 2)
         #expect(world.shownMessages(1, at: 0) == [id(1)])
-        world.say(
+        world.sendText(
             1, #"{"type":"unsubscribe","filter":{"topic":"Messages","types":["MessageSent"],"agents":["b"]}}"#, to: 0)
-        world.speak(0, "b", 3)
+        world.postMessage(0, "b", 3)
         #expect(world.shownMessages(1, at: 0) == [id(1)])
     }
 
@@ -128,18 +130,18 @@ struct ChatStreamTests {
     func following() {
         var world = Self.world(1)
         Self.listen(&world, 1, at: 0, as: "eve")
-        world.speak(0, "a", 1)
+        world.postMessage(0, "a", 1)
         _ = world.setRole(0, "eve", nil, by: "eve")
-        world.speak(0, "a", 2)
+        world.postMessage(0, "a", 2)
         #expect(world.shownMessages(1, at: 0) == [id(2)])
         _ = world.remove(0, "eve", by: "a")
-        world.speak(0, "a", 3)
+        world.postMessage(0, "a", 3)
         #expect(world.shownMessages(1, at: 0) == [id(2)])
-        world.say(1, #"{"type":"identify","agent_id":"b"}"#, to: 0)
-        world.speak(0, "a", 4)
+        world.sendText(1, #"{"type":"identify","agent_id":"b"}"#, to: 0)
+        world.postMessage(0, "a", 4)
         #expect(world.shownMessages(1, at: 0) == [id(2), id(4)])
         _ = world.chats(0, .delete("/api/chats/c"), by: "a")
-        #expect(world.speak(0, "a", 5).status == 404)
+        #expect(world.postMessage(0, "a", 5).status == 404)
     }
 
     @Test("resume with a cursor at another node, without gaps, duplicates or messages for other agents")
@@ -147,18 +149,18 @@ struct ChatStreamTests {
         var world = Self.world(3)
         world.group(0, "d", ["eve", "b"])
         Self.listen(&world, 1, at: 0, as: "b", cursor: "")
-        world.speak(0, "a", 1)
-        world.speak(1, "c", 2)
+        world.postMessage(0, "a", 1)
+        world.postMessage(1, "c", 2)
         world.deliver()
         #expect(world.shownMessages(1, at: 0) == [id(1), id(2)])
         let cursor = world.cursor(1, at: 0)
         world.close(1, at: 0)
-        world.speak(0, "a", 3)
-        world.speak(1, "a", 4, #","is_private":true,"to":"c""#)
-        world.speak(2, "c", 5, #","is_private":true,"to":"b""#)
-        world.speak(0, "eve", 6, in: "d")
+        world.postMessage(0, "a", 3)
+        world.postMessage(1, "a", 4, #","is_private":true,"to":"c""#)
+        world.postMessage(2, "c", 5, #","is_private":true,"to":"b""#)
+        world.postMessage(0, "eve", 6, in: "d")
         world.group(0, "e", ["a", "c"])
-        world.speak(0, "a", 7, in: "e")
+        world.postMessage(0, "a", 7, in: "e")
         world.deliver()
         for (session, agent, expected) in [
             (UInt64(2), "b", [3, 5, 6]), (3, "eve", [6]), (4, "c", [3, 4, 5, 7]),
@@ -172,11 +174,11 @@ struct ChatStreamTests {
                     $0["type"] as? String == "resumed" && $0["recovered"] as? Bool == true
                 })
         }
-        world.speak(1, "a", 8)
+        world.postMessage(1, "a", 8)
         world.deliver()
         #expect(world.shownMessages(2, at: 2).last == id(8) && world.shownMessages(3, at: 2).last == id(6))
         // All that is kept, on an event stream.
-        world.give(.request(RequestID(9), stream(for: "b", cursor: "earliest"), by: .local), [], to: 1)
+        world.feed(.request(RequestID(9), stream(for: "b", cursor: "earliest"), by: .local), [], to: 1)
         world.deliver()
         let all = world.messages(9, at: 1).compactMap { $0["topic"] == nil ? nil : $0["id"] as? String }
         #expect(all.count == 6 && Set(all) == Set([1, 2, 3, 5, 6, 8].map(id)))

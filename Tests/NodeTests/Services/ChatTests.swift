@@ -19,7 +19,7 @@ struct ChatTests {
     /// A chat with somebody in every role.
     private static func world(join: String = "open") -> NodeWorld {
         var world = NodeWorld()
-        world.introduce(everybody)
+        world.registerAgent(everybody)
         world.group(
             0, "c", ["owner", "admin", "member", "guest", "other"], roles: ["admin": "admin", "guest": "guest"],
             join: join)
@@ -29,7 +29,7 @@ struct ChatTests {
     @Test("are created once, with roles, and the creation is published")
     func made() {
         var world = NodeWorld.linked(2)
-        world.introduce(["ada", "bob", "eve"])
+        world.registerAgent(["ada", "bob", "eve"])
         let body =
             #"{"id":"a/b","chat_type":"group","created_by":"ada","participants":["bob","ada"],"topic":"plans","#
             + #""access_rights":{"bob":"admin"}}"#
@@ -46,7 +46,7 @@ struct ChatTests {
         #expect(world.chats(1, .post("/api/chats"), body).status == 200, "again it is the same")
         #expect(
             world.chats(1, .post("/api/chats"), body.replacing("\"ada\",\"part", with: "\"bob\",\"part")).status == 409)
-        let told = world.told(1)
+        let told = world.chatEvents(1)
         #expect(told.count == 1 && told[0]["type"] as? String == "ChatCreated")
         #expect(told[0]["chat_id"] as? String == "a/b" && told[0]["created_by"] as? String == "ada")
         #expect(told[0]["participants"] as? [String] == ["bob", "ada"] && told[0]["chat_type"] as? String == "group")
@@ -72,14 +72,14 @@ struct ChatTests {
             (#"{"chat_type":"private","id":"c","created_by":"x","participants":["owner"]}"#, 400, "id: "),
             (#"{"chat_type":"group","id":"c","created_by":"x"}"#, 409, "made by owner"),
         ] {
-            let answer = world.chats(0, .post("/api/chats"), body)
-            #expect(answer.status == status && answer.message.contains(part), "\(body): \(answer.text)")
+            let response = world.chats(0, .post("/api/chats"), body)
+            #expect(response.status == status && response.message.contains(part), "\(body): \(response.text)")
         }
         #expect(
             world.chats(0, .post("/api/chats"), by: "owner", #"{"chat_type":"group","created_by":"x"}"#).status == 403)
         #expect(world.chats(0, .get("/api/chats/nowhere")).status == 404)
         #expect(world.chats(0, .post("/api/chats/nowhere/messages"), by: "x", #"{"content":1}"#).status == 404)
-        #expect(world.told().count == 1)
+        #expect(world.chatEvents().count == 1)
     }
 
     @Test("enforce the permissions of every role for every action", arguments: ["open", "invite"])
@@ -98,10 +98,10 @@ struct ChatTests {
                 // Guests write while they have the turn.
                 if who == "guest", at == 1 { continue }
                 var world = Self.world(join: join)
-                let answer =
+                let response =
                     switch at {
                     case 0: world.page(as: who)
-                    case 1: world.speak(0, who)
+                    case 1: world.postMessage(0, who)
                     case 2: world.setRole(0, "x", nil, by: who)
                     case 3: world.setRole(0, "x", "admin", by: who)
                     case 4: world.remove(0, "other", by: who)
@@ -112,9 +112,9 @@ struct ChatTests {
                     default: world.chats(0, .delete("/api/chats/c"), by: who)
                     }
                 #expect(
-                    isAllowed ? answer.status < 300 : answer.status == 403,
-                    "\(who) \(at): \(answer.status) \(answer.text)")
-                #expect(isAllowed || answer.message.contains(who), "\(answer.message)")
+                    isAllowed ? response.status < 300 : response.status == 403,
+                    "\(who) \(at): \(response.status) \(response.text)")
+                #expect(isAllowed || response.message.contains(who), "\(response.message)")
             }
         }
         // An operator may do everything, but read what is private.
@@ -147,7 +147,7 @@ struct ChatTests {
         #expect(world.remove(0, "x", by: "x").status == 204 && world.setRole(0, "x", nil, by: "x").status == 201)
         #expect(world.setRole(0, "nobody", nil, by: "owner").status == 404)
         #expect(world.setRole(0, "x", "king", by: "owner").status == 400)
-        let changes = world.told().compactMap { $0["change"] as? String }
+        let changes = world.chatEvents().compactMap { $0["change"] as? String }
         #expect(
             changes == [
                 "member_joined", "member_joined", "member_removed", "member_joined", "member_left", "member_joined",
@@ -157,7 +157,7 @@ struct ChatTests {
     @Test("without an admin treat the longest-standing member as one, without storing that")
     func acting() {
         var world = NodeWorld()
-        world.introduce(["o", "a", "b", "c"])
+        world.registerAgent(["o", "a", "b", "c"])
         world.group(0, "c", ["o"], roles: [:])
         for agent in ["c", "b", "a"] {
             world.now = world.now.advanced(milliseconds: 10)
@@ -180,17 +180,17 @@ struct ChatTests {
     @Test("that are private exist once per pair of agents, wherever they are created, and their members are fixed")
     func privates() {
         var world = NodeWorld.linked(2)
-        world.introduce(["a", "b", "eve"])
+        world.registerAgent(["a", "b", "eve"])
         world.unlink(0, 1)
         let first = world.chats(0, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#)
         let second = world.chats(1, .post("/api/chats"), by: "b", #"{"chat_type":"private","participants":["b","a"]}"#)
         #expect(first.status == 201 && second.status == 201 && first.id == second.id)
         let id = first.id
-        world.speak(0, "a", 1, in: id)
-        world.speak(1, "b", 2, in: id)
+        world.postMessage(0, "a", 1, in: id)
+        world.postMessage(1, "b", 2, in: id)
         world.link(0, 1)
         for i in 0..<2 {
-            #expect(Set(world.said(i, as: "a", in: id)) == [NodeTests.id(1), NodeTests.id(2)])
+            #expect(Set(world.messageIDs(i, as: "a", in: id)) == [NodeTests.id(1), NodeTests.id(2)])
             #expect(
                 world.chats(i, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#).status
                     == 200)
@@ -203,22 +203,22 @@ struct ChatTests {
             #expect(world.chats(i, .put("/api/chats/\(id)/members/b"), by: "a", #"{"role":"guest"}"#).status == 403)
         }
         #expect(world.chats(0, .delete("/api/chats/\(id)/members/b"), by: "b").status == 204)
-        #expect(world.speak(0, "b", in: id).status == 403)
+        #expect(world.postMessage(0, "b", in: id).status == 403)
         #expect(
             world.chats(0, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#).status == 200
         )
-        #expect(world.speak(0, "b", in: id).status == 201, "who had left was brought back")
+        #expect(world.postMessage(0, "b", in: id).status == 201, "who had left was brought back")
     }
 
     @Test("are listed newest first in pages: all, an agent's own, and those that it may join")
     func lists() {
         var world = NodeWorld()
-        world.introduce(["a", "b"])
+        world.registerAgent(["a", "b"])
         for n in 0..<5 {
             world.now = world.now.advanced(milliseconds: 5)
             world.group(0, "g\(n)", [n % 2 == 0 ? "a" : "b"], join: n == 1 ? "invite" : "open")
         }
-        func ids(_ answer: Answer) -> [String] { answer.list.compactMap { $0["id"] as? String } }
+        func ids(_ response: TestResponse) -> [String] { response.list.compactMap { $0["id"] as? String } }
         func secondPage(_ url: URLText) -> [String] {
             let cursor = world.chats(0, .get(url)).cursor
             return ids(world.chats(0, .get(url, query: ["cursor": cursor])))
@@ -232,10 +232,10 @@ struct ChatTests {
         #expect(world.chats(0, .get("/api/chats?agent_id=x&limit=10")).status == 404)
         #expect(world.chats(0, .delete("/api/chats/g2"), by: "a").status == 204)
         #expect(ids(world.chats(0, .get("/api/chats?agent_id=a&limit=10"))) == ["g4", "g0"])
-        #expect(world.told().last?["type"] as? String == "ChatDeleted")
-        world.speak(0, "a", 1, in: "g4")
+        #expect(world.chatEvents().last?["type"] as? String == "ChatDeleted")
+        world.postMessage(0, "a", 1, in: "g4")
         world.group(0, "g2", ["a"])
-        #expect(world.said(as: "a", in: "g2").isEmpty, "made anew, it has none of what was said before")
+        #expect(world.messageIDs(as: "a", in: "g2").isEmpty, "made anew, it has none of what was said before")
         #expect(world.nodes[0].core.service(Chats.self).index.count == 5 && world.metric(0, "chats") == 5)
     }
 
@@ -252,7 +252,7 @@ struct ChatTests {
         #expect(chat["topic"] is NSNull)
         #expect(world.chats(0, .patch("/api/chats/c"), by: "owner", #"{"join":"x"}"#).status == 400)
         #expect(world.chats(0, .patch("/api/chats/c"), by: "owner", "{}").status == 200)
-        let told = world.told().filter { $0["type"] as? String == "ChatUpdated" }
+        let told = world.chatEvents().filter { $0["type"] as? String == "ChatUpdated" }
         #expect(told.map { $0["change"] as? String } == ["topic_changed", "topic_changed", "topic_changed"])
         #expect(told[0]["topic"] as? String == "new" && told[0]["by"] as? String == "owner")
         #expect(told[1]["topic"] is NSNull, "agents outside a closed chat can read this event")

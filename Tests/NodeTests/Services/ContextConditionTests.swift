@@ -9,15 +9,15 @@ import Testing
 
 extension NodeWorld {
     /// Asks a node, and waits for the node that decides.
-    fileprivate mutating func decided(_ i: Int, _ request: Request, _ body: String = "") -> Answer {
+    fileprivate mutating func decided(_ i: Int, _ request: Request, _ body: String = "") -> TestResponse {
         forget(i, 7)
-        give(.request(RequestID(7), request, by: .local), Array(body.utf8), to: i)
-        for _ in 0..<400 where answers(i).isEmpty { run(milliseconds: 20) }
-        return answers(i).last ?? Answer(status: 0, text: "no answer", tick: nil)
+        feed(.request(RequestID(7), request, by: .local), Array(body.utf8), to: i)
+        for _ in 0..<400 where responses(i).isEmpty { run(milliseconds: 20) }
+        return responses(i).last ?? TestResponse(status: 0, text: "no answer", tick: nil)
     }
 
-    fileprivate mutating func read(_ i: Int, _ key: String) -> Answer {
-        ask(i, .get("/api/context/a/\(key)"))
+    fileprivate mutating func read(_ i: Int, _ key: String) -> TestResponse {
+        send(i, .get("/api/context/a/\(key)"))
     }
 }
 
@@ -68,13 +68,13 @@ struct ContextConditionTests {
     @Test("A key that expires is gone everywhere at once, and its removal is in the history")
     mutating func expiry() {
         let body = #"{"value":1,"ttl_ms":5000}"#
-        let made = world.ask(0, .put("/api/context/a/k"), body)
+        let made = world.send(0, .put("/api/context/a/k"), body)
         #expect(made.object["expires_at"] is String)
-        _ = world.ask(1, .put("/api/context/a/kept"), body)
-        _ = world.ask(1, .put("/api/context/a/longer"), body)
+        _ = world.send(1, .put("/api/context/a/kept"), body)
+        _ = world.send(1, .put("/api/context/a/longer"), body)
         world.deliver()
-        _ = world.ask(2, .put("/api/context/a/kept"), #"{"value":2}"#)
-        _ = world.ask(2, .patch("/api/context/a/longer"), #"{"value":2,"ttl_ms":60000}"#)
+        _ = world.send(2, .put("/api/context/a/kept"), #"{"value":2}"#)
+        _ = world.send(2, .patch("/api/context/a/longer"), #"{"value":2,"ttl_ms":60000}"#)
         world.run(milliseconds: 4_000)
         #expect(world.read(1, "k").status == 200)
         world.run(milliseconds: 1_100)
@@ -84,7 +84,7 @@ struct ContextConditionTests {
             #expect(world.read(i, "longer").status == 200)
         }
         world.run(milliseconds: 2_000)
-        let told = world.ask(0, .get("/api/context/a/history?key=k&limit=9")).list
+        let told = world.send(0, .get("/api/context/a/history?key=k&limit=9")).list
         #expect(told.compactMap { $0["action"] as? String } == ["expire", "set"], "one node removes it")
         #expect(world.nodes[1].engine.documents.fieldCount(of: "context/a") == 2)
         #expect(world.nodes[1].engine.documents.fieldCount(of: "context-expiry/a") == 1)

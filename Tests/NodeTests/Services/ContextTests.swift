@@ -12,18 +12,18 @@ import Testing
 extension NodeWorld {
     fileprivate mutating func set(
         _ i: Int, _ key: String, _ value: String, in namespace: String = "global", by agent: Name? = "ada"
-    ) -> Answer {
-        ask(i, .put("/api/context/\(namespace)/\(key)"), by: agent, #"{"value":\#(value)}"#)
+    ) -> TestResponse {
+        send(i, .put("/api/context/\(namespace)/\(key)"), by: agent, #"{"value":\#(value)}"#)
     }
 
-    fileprivate mutating func get(_ i: Int, _ key: String, in namespace: String = "global") -> Answer {
-        ask(i, .get("/api/context/\(namespace)/\(key)"))
+    fileprivate mutating func get(_ i: Int, _ key: String, in namespace: String = "global") -> TestResponse {
+        send(i, .get("/api/context/\(namespace)/\(key)"))
     }
 
     fileprivate mutating func keys(
         _ i: Int, in namespace: String = "global", cursor: String? = nil, limit: Int = 100
     ) -> [String] {
-        ask(i, .get("/api/context/\(namespace)?values=false", query: ["cursor": cursor, "limit": limit])).list
+        send(i, .get("/api/context/\(namespace)?values=false", query: ["cursor": cursor, "limit": limit])).list
             .compactMap {
                 $0["key"] as? String
             }
@@ -32,7 +32,7 @@ extension NodeWorld {
     fileprivate mutating func changes(
         _ i: Int, of key: String? = nil, in namespace: String = "global", limit: Int = 100, cursor: String? = nil
     ) -> [[String: Any]] {
-        ask(i, .get("/api/context/\(namespace)/history", query: ["key": key, "limit": limit, "cursor": cursor])).list
+        send(i, .get("/api/context/\(namespace)/history", query: ["key": key, "limit": limit, "cursor": cursor])).list
     }
 }
 
@@ -41,7 +41,7 @@ struct ContextTests {
     private var world = NodeWorld.linked(2)
 
     /// A moment passes, so that stamps tell which write came first.
-    private mutating func later() {
+    private mutating func advanceStamp() {
         world.deliver()
         world.now = world.now.advanced(milliseconds: 1)
     }
@@ -54,7 +54,7 @@ struct ContextTests {
         _ = world.set(0, "grass", "\"green\"")
         func find(_ i: Int, _ words: String) -> [String?] {
             let request = Request.get("/api/context/global?limit=10&values=true", query: ["q": words])
-            return world.ask(i, request).list.map { $0["key"] as? String }
+            return world.send(i, request).list.map { $0["key"] as? String }
         }
         world.deliver()
         for i in 0..<2 {
@@ -63,7 +63,7 @@ struct ContextTests {
             #expect(find(i, "red").isEmpty)
         }
         _ = world.set(1, "grass", "\"red\"")
-        _ = world.ask(1, .delete("/api/context/global/sea"), by: "ada")
+        _ = world.send(1, .delete("/api/context/global/sea"), by: "ada")
         world.deliver()
         for i in 0..<2 { #expect(find(i, "red") == ["grass"] && find(i, "deep").isEmpty && find(i, "green").isEmpty) }
     }
@@ -76,25 +76,25 @@ struct ContextTests {
         #expect(
             made.text
                 == #"{"key":"plan é/1","value":{"a":1.50,"b":[null]},"agent_id":"ada","updated_at":"\#(time)"}"#)
-        later()
+        advanceStamp()
         #expect(world.get(1, "plan é/1").text == made.text)
         let patch = Request.patch("/api/context/global/\("plan é/1")")
-        let patched = world.ask(1, patch, by: "bob", #"{"value":{"a":null,"c":{"d":2}}}"#)
+        let patched = world.send(1, patch, by: "bob", #"{"value":{"a":null,"c":{"d":2}}}"#)
         #expect(patched.status == 200 && patched.object["agent_id"] as? String == "bob")
         #expect(patched.text.contains(#""value":{"b":[null],"c":{"d":2}}"#))
-        later()
+        advanceStamp()
         #expect(world.set(0, "plan é/1", "null").status == 200, "null is a value")
         #expect(world.get(0, "plan é/1").text.contains(#""value":null"#))
-        later()
+        advanceStamp()
         let delete = Request.delete("/api/context/global/\("plan é/1")")
-        let deleted = world.ask(1, delete, by: "bob")
+        let deleted = world.send(1, delete, by: "bob")
         #expect(deleted.status == 204 && !deleted.stamp.isEmpty)
-        later()
+        advanceStamp()
         for i in 0...1 {
             #expect(world.get(i, "plan é/1").message == "no key plan é/1 in namespace global; PUT sets one")
-            #expect(world.ask(i, delete).status == 404 && world.ask(i, patch, #"{"value":1}"#).status == 404)
+            #expect(world.send(i, delete).status == 404 && world.send(i, patch, #"{"value":1}"#).status == 404)
             #expect(
-                world.ask(i, .get("/api/context?limit=9")).text == #"[{"namespace":"global","keys":0}]"#)
+                world.send(i, .get("/api/context?limit=9")).text == #"[{"namespace":"global","keys":0}]"#)
         }
     }
 
@@ -121,12 +121,12 @@ struct ContextTests {
         world.deliver()
         let sorted = names.sorted { $0.utf8.lexicographicallyPrecedes($1.utf8) }
         #expect(world.keys(1).map { Array($0.utf8) } == sorted.map { Array($0.utf8) })
-        let second = world.ask(1, .get("/api/context/global?limit=2")).cursor
+        let second = world.send(1, .get("/api/context/global?limit=2")).cursor
         #expect(world.keys(1, limit: 2) == ["Z", "a.b"] && world.keys(1, cursor: second, limit: 2).first == "a/b")
-        let withValues = world.ask(1, .get("/api/context/b?limit=9&values=true")).list
+        let withValues = world.send(1, .get("/api/context/b?limit=9&values=true")).list
         #expect(withValues.first?["value"] as? String == "v")
         #expect(world.keys(1, in: "nothing.here") == [])
-        let listed = world.ask(1, .get("/api/context?limit=1", query: ["cursor": Page<Name>.cursor(at: "b")])).list
+        let listed = world.send(1, .get("/api/context?limit=1", query: ["cursor": Page<Name>.cursor(at: "b")])).list
         #expect(listed.compactMap { $0["namespace"] as? String } == ["global"])
     }
 
@@ -135,14 +135,14 @@ struct ContextTests {
         world.begin(.get("/api/stream", query: ["topic": Contexts.topic(of: "team.alpha")]), at: 1, id: 50)
         #expect(world.streams[1] == [50])
         world.open(7, at: 1)
-        world.say(7, #"{"type":"subscribe","filter":{"topic":"hypha.context.>"}}"#, to: 1)
+        world.sendText(7, #"{"type":"subscribe","filter":{"topic":"hypha.context.>"}}"#, to: 1)
         _ = world.set(0, "k", #"{"n":1}"#, in: "team.alpha")
         _ = world.set(0, "k", "2", in: "other", by: nil)
-        later()
-        _ = world.ask(0, .delete("/api/context/team.alpha/k"), by: "bob")
+        advanceStamp()
+        _ = world.send(0, .delete("/api/context/team.alpha/k"), by: "bob")
         world.deliver()
         func events(_ session: UInt64) -> [[String: Any]] {
-            world.heard[1][SessionID(session), default: []].flatMap { text -> [[String: Any]] in
+            world.received[1][SessionID(session), default: []].flatMap { text -> [[String: Any]] in
                 let json = text.split(separator: "\ndata: ").last.map(String.init) ?? text
                 let object = (try? JSONSerialization.jsonObject(with: Data(json.utf8))) as? [String: Any] ?? [:]
                 if object["topic"] != nil { return [object] }
@@ -166,10 +166,10 @@ struct ContextTests {
     mutating func past() {
         for n in 1...5 {
             _ = (world.set(n % 2, "k", "\(n)"), world.set(n % 2, "other", "\(n)"), world.set(0, "k", "0", in: "else"))
-            later()
+            advanceStamp()
         }
-        _ = world.ask(0, .patch("/api/context/global/k"), #"{"value":{"a":1}}"#)
-        later()
+        _ = world.send(0, .patch("/api/context/global/k"), #"{"value":{"a":1}}"#)
+        advanceStamp()
         for i in 0...1 {
             #expect(world.changes(i).count == 11)
             let all = world.changes(i, of: "k")
@@ -179,25 +179,25 @@ struct ContextTests {
             #expect(all[0]["agent_id"] is NSNull && all[1]["agent_id"] as? String == "ada")
             let page = world.changes(i, of: "k", limit: 2)
             #expect(page.map { $0["id"] as? String } == all.prefix(2).map { $0["id"] as? String })
-            let next = world.ask(i, .get("/api/context/global/history?key=k&limit=2")).cursor
+            let next = world.send(i, .get("/api/context/global/history?key=k&limit=2")).cursor
             #expect(world.changes(i, of: "k", limit: 2, cursor: next).map { $0["new_value"] as? Int } == [4, 3])
             #expect(world.changes(i, of: "nothing").isEmpty && world.changes(i, in: "nothing").isEmpty)
         }
-        let wrong = world.ask(0, .get("/api/context/global/history?limit=1&cursor=x"))
+        let wrong = world.send(0, .get("/api/context/global/history?limit=1&cursor=x"))
         #expect(wrong.status == 400 && wrong.message.contains("cursor"))
     }
 
     @Test("records the writer of a change, and refuses one that differs from the caller")
     mutating func writers() {
         let request = Request.put("/api/context/global/k")
-        let both = world.ask(0, request, by: "ada", #"{"value":1,"agent_id":"ada"}"#)
+        let both = world.send(0, request, by: "ada", #"{"value":1,"agent_id":"ada"}"#)
         #expect(both.object["agent_id"] as? String == "ada")
-        #expect(world.ask(0, request, #"{"value":1,"agent_id":"eve"}"#).object["agent_id"] as? String == "eve")
-        let other = world.ask(0, request, by: "ada", #"{"value":2,"agent_id":"eve"}"#)
+        #expect(world.send(0, request, #"{"value":1,"agent_id":"eve"}"#).object["agent_id"] as? String == "eve")
+        let other = world.send(0, request, by: "ada", #"{"value":2,"agent_id":"eve"}"#)
         #expect(other.status == 403 && other.message.hasPrefix("agent_id is eve, but the request comes from ada"))
-        #expect(world.ask(0, request, by: "", #"{"value":2}"#).status == 400)
+        #expect(world.send(0, request, by: "", #"{"value":2}"#).status == 400)
         #expect(
-            world.ask(0, .delete("/api/context/global/k"), by: Name(String(repeating: "x", count: 1_025))).status
+            world.send(0, .delete("/api/context/global/k"), by: Name(String(repeating: "x", count: 1_025))).status
                 == 400)
         #expect(world.get(0, "k").object["value"] as? Int == 1 && world.changes(0).count == 2)
     }
@@ -217,8 +217,9 @@ struct ContextTests {
         ])
     mutating func mistakes(namespace: String, key: String, body: String, message: String) {
         let before = world.nodes[0].engine.cluster.log.end
-        let answer = world.ask(0, .put("/api/context/\(namespace)/\(key)"), by: "ada", body)
-        #expect(answer.status == 400 && answer.message.hasPrefix("Validation error: \(message)"), "\(answer.message)")
+        let response = world.send(0, .put("/api/context/\(namespace)/\(key)"), by: "ada", body)
+        #expect(
+            response.status == 400 && response.message.hasPrefix("Validation error: \(message)"), "\(response.message)")
         #expect(world.nodes[0].engine.cluster.log.end == before)
     }
 
@@ -233,8 +234,8 @@ struct ContextTests {
         let before = world.nodes[0].engine.cluster.log.end
         #expect(world.set(0, key, "1", in: namespace).status == status)
         let write = #"{"context":{"namespace":"\#(namespace)","key":"\#(key)","value":1}}"#
-        let answer = world.ask(0, .post("/api/batch"), #"{"writes":[\#(write)]}"#)
-        #expect(answer.status == 400 && answer.message.contains(message), "\(answer.message)")
+        let response = world.send(0, .post("/api/batch"), #"{"writes":[\#(write)]}"#)
+        #expect(response.status == 400 && response.message.contains(message), "\(response.message)")
         #expect(world.nodes[0].engine.cluster.log.end == before)
     }
 
@@ -265,7 +266,7 @@ struct ContextTests {
         let crowded = world.set(0, "k", "2", in: "a third")
         #expect(crowded.status == 507 && crowded.message.hasPrefix("there are 2 namespaces"))
         #expect(world.metric(0, "context_refused_total") == 2 && world.metric(0, "context_namespaces") == 2)
-        _ = world.ask(0, .delete("/api/context/global/k7"))
+        _ = world.send(0, .delete("/api/context/global/k7"))
         #expect(world.set(0, "one more", "1").status == 201)
     }
 
@@ -283,7 +284,7 @@ struct ContextTests {
         _ = world.set(0, "m", "4")
         world.healByMerging()
         for i in 0..<3 {
-            let listed = world.ask(i, .get("/api/context?limit=9")).list
+            let listed = world.send(i, .get("/api/context?limit=9")).list
             #expect(listed.compactMap { $0["namespace"] as? String } == ["alone", "global", "team"])
             #expect(world.get(i, "k").object["value"] as? Int == 1 && world.changes(i, of: "k").count == 1)
             #expect(world.get(i, "k", in: "alone").object["value"] as? Int == 3)

@@ -11,26 +11,26 @@ import Testing
 struct GraphTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    private mutating func add(_ i: Int, _ number: Int, type: String = "task") -> Answer {
-        world.ask(i, .post("/api/graph/nodes"), #"{"id":"\#(id(number))","type":"\#(type)","data":{"n":\#(number)}}"#)
+    private mutating func add(_ i: Int, _ number: Int, type: String = "task") -> TestResponse {
+        world.send(i, .post("/api/graph/nodes"), #"{"id":"\#(id(number))","type":"\#(type)","data":{"n":\#(number)}}"#)
     }
 
-    private mutating func edge(_ i: Int, _ from: Int, _ to: Int, _ type: String) -> Answer {
-        world.ask(i, .post("/api/graph/nodes/\(id(from))/edges"), #"{"to":"\#(id(to))","type":"\#(type)"}"#)
+    private mutating func edge(_ i: Int, _ from: Int, _ to: Int, _ type: String) -> TestResponse {
+        world.send(i, .post("/api/graph/nodes/\(id(from))/edges"), #"{"to":"\#(id(to))","type":"\#(type)"}"#)
     }
 
     @Test("returns a node and its edges byte for byte")
     mutating func layout() {
         #expect(add(0, 1).text == #"{"id":"\#(id(1))","type":"task","data":{"n":1},"edges":[]}"#)
-        let answer = edge(0, 1, 2, #"depends \"on\""#)
-        #expect(answer.status == 201)
+        let response = edge(0, 1, 2, #"depends \"on\""#)
+        #expect(response.status == 201)
         #expect(
-            answer.text
+            response.text
                 == #"{"id":"\#(id(1))","type":"task","data":{"n":1},"edges":[{"to":"\#(id(2))","type":"depends \"on\""}]}"#
         )
-        #expect(world.ask(0, .get("/api/graph/nodes/\(id(1).uppercased())")).text == answer.text)
+        #expect(world.send(0, .get("/api/graph/nodes/\(id(1).uppercased())")).text == response.text)
         #expect(
-            world.ask(0, .post("/api/graph/nodes"), #"{ "type" : "t" }"#).text.contains(
+            world.send(0, .post("/api/graph/nodes"), #"{ "type" : "t" }"#).text.contains(
                 #""type":"t","data":{},"edges":[]"#))
     }
 
@@ -45,8 +45,8 @@ struct GraphTests {
             _ = edge(i, 1, to, type)
         }
         world.deliver()
-        let left = world.ask(0, .get("/api/graph/nodes/\(id(1))"))
-        #expect(left.text == world.ask(1, .get("/api/graph/nodes/\(id(1))")).text)
+        let left = world.send(0, .get("/api/graph/nodes/\(id(1))"))
+        #expect(left.text == world.send(1, .get("/api/graph/nodes/\(id(1))")).text)
         let edges = (left.object["edges"] as? [[String: String]] ?? []).map { "\($0["type"]!)\($0["to"]!.suffix(1))" }
         #expect(edges == ["b3", "a2", "c2", "d4"], "by the stamp of the write that won")
         #expect(edge(1, 1, 4, "d").text == left.text, "an edge that is there is not written again")
@@ -60,7 +60,7 @@ struct GraphTests {
         _ = (add(1, 1, type: "there"), edge(1, 1, 3, "b"))
         world.link(0, 1)
         let answers = [
-            world.ask(0, .get("/api/graph/nodes/\(id(1))")), world.ask(1, .get("/api/graph/nodes/\(id(1))")),
+            world.send(0, .get("/api/graph/nodes/\(id(1))")), world.send(1, .get("/api/graph/nodes/\(id(1))")),
         ]
         #expect(answers[0].text == answers[1].text)
         #expect(answers[0].object["type"] as? String == "there", "the last writer wins per field")
@@ -71,27 +71,28 @@ struct GraphTests {
     mutating func repeats() {
         let first = add(0, 1)
         #expect(first.status == 201)
-        let spelt = world.ask(
+        let spelt = world.send(
             0, .post("/api/graph/nodes"), #"{"data":{"n":1.0},"type":"t\u0061sk","id":"\#(id(1).uppercased())"}"#)
         #expect((spelt.status, spelt.text) == (200, first.text))
         #expect(add(0, 1, type: "other").status == 409)
-        #expect(world.ask(0, .post("/api/graph/nodes"), #"{"id":"\#(id(1))","type":"task"}"#).status == 409)
+        #expect(world.send(0, .post("/api/graph/nodes"), #"{"id":"\#(id(1))","type":"task"}"#).status == 409)
     }
 
-    private mutating func patch(_ i: Int, _ number: Int, _ body: String) -> Answer {
-        world.ask(i, .patch("/api/graph/nodes/\(id(number))"), body)
+    private mutating func patch(_ i: Int, _ number: Int, _ body: String) -> TestResponse {
+        world.send(i, .patch("/api/graph/nodes/\(id(number))"), body)
     }
 
-    private mutating func cut(_ i: Int, _ from: Int, _ to: Int, _ type: String?) -> Answer {
-        world.ask(i, .delete("/api/graph/nodes/\(id(from))/edges/\(id(to))", query: ["type": type]))
+    private mutating func cut(_ i: Int, _ from: Int, _ to: Int, _ type: String?) -> TestResponse {
+        world.send(i, .delete("/api/graph/nodes/\(id(from))/edges/\(id(to))", query: ["type": type]))
     }
 
     @Test("changes the fields that a patch names, following RFC 7396, and keeps the rest")
     mutating func patches() {
-        _ = world.ask(
+        _ = world.send(
             0, .post("/api/graph/nodes"), #"{"id":"\#(id(1))","type":"t","data":{"a":{"x":1,"y":[1]},"b":2,"é":"e"}}"#)
-        func data(_ answer: Answer) -> String {
-            answer.text.split(separator: #""data":"#).last?.split(separator: #","edges""#).first.map(String.init) ?? ""
+        func data(_ response: TestResponse) -> String {
+            response.text.split(separator: #""data":"#).last?.split(separator: #","edges""#).first.map(String.init)
+                ?? ""
         }
         #expect(patch(0, 1, #"{"type":"u"}"#).text.contains(#""type":"u","data":{"a""#))
         let merged = patch(0, 1, #"{ "data": { "a" : {"y":null,"z":{"w":null,"v":1.50}}, "b":null, "c":[null] } }"#)
@@ -115,7 +116,7 @@ struct GraphTests {
         _ = patch(1, 1, #"{"type":"u","data":{"right":2,"both":"second","n":null}}"#)
         world.deliver()
         let answers = [
-            world.ask(0, .get("/api/graph/nodes/\(id(1))")), world.ask(1, .get("/api/graph/nodes/\(id(1))")),
+            world.send(0, .get("/api/graph/nodes/\(id(1))")), world.send(1, .get("/api/graph/nodes/\(id(1))")),
         ]
         #expect(answers[0].text == answers[1].text)
         #expect(answers[0].text.contains(#""type":"u","data":{"both":"second","left":1,"right":2}"#))
@@ -129,14 +130,14 @@ struct GraphTests {
         // One side removes it while the other still writes to it, with a lower stamp.
         _ = patch(1, 1, #"{"data":{"late":1}}"#)
         world.now = world.now.advanced(milliseconds: 1)
-        let removed = world.ask(0, .delete("/api/graph/nodes/\(id(1).uppercased())"))
+        let removed = world.send(0, .delete("/api/graph/nodes/\(id(1).uppercased())"))
         #expect((removed.status, removed.text) == (204, ""))
         #expect(!removed.stamp.isEmpty && !removed.clock.isEmpty)
         world.deliver()
         for i in 0...1 {
-            #expect(world.ask(i, .get("/api/graph/nodes/\(id(1))")).status == 404)
-            #expect(world.ask(i, .get("/api/graph/nodes?limit=9")).list.count == 1)
-            #expect(world.ask(i, .delete("/api/graph/nodes/\(id(1))")).message == "no graph node \(id(1)) exists here")
+            #expect(world.send(i, .get("/api/graph/nodes/\(id(1))")).status == 404)
+            #expect(world.send(i, .get("/api/graph/nodes?limit=9")).list.count == 1)
+            #expect(world.send(i, .delete("/api/graph/nodes/\(id(1))")).message == "no graph node \(id(1)) exists here")
             #expect(
                 patch(i, 1, "{}").status == 404 && edge(i, 1, 2, "b").status == 404 && cut(i, 1, 2, nil).status == 404)
         }
@@ -144,7 +145,7 @@ struct GraphTests {
         #expect(add(1, 1, type: "new").status == 201)
         world.deliver()
         let text = #"{"id":"\#(id(1))","type":"new","data":{"n":1},"edges":[]}"#
-        #expect(world.ask(0, .get("/api/graph/nodes/\(id(1))")).text == text)
+        #expect(world.send(0, .get("/api/graph/nodes/\(id(1))")).text == text)
     }
 
     @Test("removes an edge by its target and type, or all edges to a target")
@@ -152,23 +153,23 @@ struct GraphTests {
         world.link(0, 1)
         _ = (add(0, 1), edge(0, 1, 2, "a"), edge(0, 1, 2, #"b \"x\""#), edge(0, 1, 2, "ab"), edge(0, 1, 3, "a"))
         world.deliver()
-        func edges(_ answer: Answer) -> [String] {
-            (answer.object["edges"] as? [[String: String]] ?? []).map { "\($0["type"]!)\($0["to"]!.suffix(1))" }
+        func edges(_ response: TestResponse) -> [String] {
+            (response.object["edges"] as? [[String: String]] ?? []).map { "\($0["type"]!)\($0["to"]!.suffix(1))" }
                 .sorted()
         }
         #expect(cut(1, 1, 2, "a").status == 204)
         #expect(cut(1, 1, 2, #"b "x""#).status == 204)
         world.deliver()
-        for i in 0...1 { #expect(edges(world.ask(i, .get("/api/graph/nodes/\(id(1))"))) == ["a3", "ab2"]) }
+        for i in 0...1 { #expect(edges(world.send(i, .get("/api/graph/nodes/\(id(1))"))) == ["a3", "ab2"]) }
         #expect(cut(0, 1, 2, "a").message == #"no edge of type "a" from graph node \#(id(1)) to \#(id(2)) exists here"#)
         #expect(
             cut(0, 1, 4, nil).status == 404
-                && world.ask(0, .delete("/api/graph/nodes/\(id(1))/edges/x")).status == 404
+                && world.send(0, .delete("/api/graph/nodes/\(id(1))/edges/x")).status == 404
         )
         _ = edge(0, 1, 2, "a")
         #expect(cut(0, 1, 2, nil).status == 204)
         world.deliver()
-        for i in 0...1 { #expect(edges(world.ask(i, .get("/api/graph/nodes/\(id(1))"))) == ["a3"]) }
+        for i in 0...1 { #expect(edges(world.send(i, .get("/api/graph/nodes/\(id(1))"))) == ["a3"]) }
     }
 
     @Test("returns the stamp of each write, and the original stamp for a repeated write")
@@ -179,7 +180,7 @@ struct GraphTests {
         #expect(made.stamp.hasSuffix("-00000000000000a1") && made.stamp < drawn.stamp)
         world.deliver()
         #expect(add(1, 1).stamp == made.stamp && edge(1, 1, 2, "a").stamp == drawn.stamp)
-        #expect(world.ask(1, .get("/api/graph/nodes/\(id(1))")).stamp == "")
+        #expect(world.send(1, .get("/api/graph/nodes/\(id(1))")).stamp == "")
     }
 
     @Test(
@@ -194,21 +195,22 @@ struct GraphTests {
         ])
     mutating func badPatches(body: String, message: String) {
         _ = add(0, 1)
-        let answer = patch(0, 1, body)
-        #expect((answer.status, answer.message) == (400, "Validation error: \(message)"))
+        let response = patch(0, 1, body)
+        #expect((response.status, response.message) == (400, "Validation error: \(message)"))
     }
 
     @Test("limits the number of fields in a node's data")
     mutating func bounds() {
         func members(_ range: Range<Int>) -> String { range.map { #""m\#($0)":1"# }.joined(separator: ",") }
         let full = #"{"id":"\#(id(1))","type":"t","data":{\#(members(0..<4_000))}}"#
-        #expect(world.ask(0, .post("/api/graph/nodes"), full).status == 201)
+        #expect(world.send(0, .post("/api/graph/nodes"), full).status == 201)
         #expect(patch(0, 1, #"{"data":{"one more":1}}"#).message.contains("at most 4000 members"))
         #expect(patch(0, 1, #"{"data":{"one more":1,"m1":null}}"#).status == 200)
-        #expect(world.ask(0, .post("/api/graph/nodes"), #"{"type":"t","data":{\#(members(0..<4_001))}}"#).status == 400)
+        #expect(
+            world.send(0, .post("/api/graph/nodes"), #"{"type":"t","data":{\#(members(0..<4_001))}}"#).status == 400)
         let name = String(repeating: "x", count: 1_025)
         #expect(
-            world.ask(0, .post("/api/graph/nodes"), #"{"type":"t","data":{"\#(name)":1}}"#).message.contains(
+            world.send(0, .post("/api/graph/nodes"), #"{"type":"t","data":{"\#(name)":1}}"#).message.contains(
                 "1024 bytes"))
     }
 
@@ -219,10 +221,10 @@ struct GraphTests {
             world.now = world.now.advanced(milliseconds: 1)
         }
         _ = edge(0, 1, 2, "late")
-        let listed = world.ask(0, .get("/api/graph/nodes?limit=3")).list.compactMap { $0["id"] as? String }
+        let listed = world.send(0, .get("/api/graph/nodes?limit=3")).list.compactMap { $0["id"] as? String }
         #expect(listed == [5, 4, 3].map(id))
-        #expect(world.ask(0, .get("/api/graph/nodes?limit=100")).list.count == 5)
-        #expect(world.ask(1, .get("/api/graph/nodes?limit=100")).text == "[]")
+        #expect(world.send(0, .get("/api/graph/nodes?limit=100")).list.count == 5)
+        #expect(world.send(1, .get("/api/graph/nodes?limit=100")).text == "[]")
     }
 
     @Test(
@@ -240,22 +242,22 @@ struct GraphTests {
             ("3", "the body must be one JSON object, not the number 3"),
         ])
     mutating func badNodes(body: String, message: String) {
-        let answer = world.ask(0, .post("/api/graph/nodes"), body)
-        #expect((answer.status, answer.message) == (400, "Validation error: \(message)"))
+        let response = world.send(0, .post("/api/graph/nodes"), body)
+        #expect((response.status, response.message) == (400, "Validation error: \(message)"))
     }
 
     @Test("refuses an invalid edge with the reason")
     mutating func badEdges() {
         #expect(edge(0, 1, 2, "a").status == 404)
-        #expect(world.ask(0, .get("/api/graph/nodes/x")).status == 404)
+        #expect(world.send(0, .get("/api/graph/nodes/x")).status == 404)
         _ = add(0, 1)
         for (body, message) in [
             (#"{"type":"t"}"#, "to: required, a UUID"),
             (#"{"to":"x","type":"t"}"#, #"to: expected a UUID, found "x""#),
             (#"{"to":"\#(id(2))"}"#, "type: required, a string of 1 to 1024 bytes"),
         ] {
-            let answer = world.ask(0, .post("/api/graph/nodes/\(id(1))/edges"), body)
-            #expect((answer.status, answer.message) == (400, "Validation error: \(message)"))
+            let response = world.send(0, .post("/api/graph/nodes/\(id(1))/edges"), body)
+            #expect((response.status, response.message) == (400, "Validation error: \(message)"))
         }
     }
 }

@@ -38,7 +38,7 @@ private struct Deciding {
 
     /// Gives inputs, then hands out; returns what came of it.
     @discardableResult
-    mutating func give(_ inputs: GroupDecider.Input..., unwanted: Set<Int> = []) -> [GroupDecider.Effect] {
+    mutating func feed(_ inputs: GroupDecider.Input..., unwanted: Set<Int> = []) -> [GroupDecider.Effect] {
         var out: [GroupDecider.Effect] = []
         for input in inputs { decider.handle(input, now: now, into: &out) }
         decider.handOut(now: now, isWanted: { !unwanted.contains($0) }, into: &out)
@@ -48,7 +48,7 @@ private struct Deciding {
 
     mutating func find(_ sequences: ClosedRange<UInt64>, of log: ReplicaID = ada) -> [GroupDecider.Effect] {
         var out: [GroupDecider.Effect] = []
-        for sequence in sequences { out += give(.found(entry(sequence, of: log), position: Int(sequence))) }
+        for sequence in sequences { out += feed(.found(entry(sequence, of: log), position: Int(sequence))) }
         return out
     }
 
@@ -65,11 +65,11 @@ struct GroupDeciderTests {
     @Test("prefers local consumers while they have capacity, then the least loaded one")
     func fairness() {
         var it = Deciding(ada, present: [ada, bob])
-        it.give(.joined(seat(bob, 1), limit: 2), .joined(seat(ada, 2), limit: 2), .joined(seat(ada, 3), limit: 1))
+        it.feed(.joined(seat(bob, 1), limit: 2), .joined(seat(ada, 2), limit: 2), .joined(seat(ada, 3), limit: 1))
         let out = it.find(1...6)
         #expect(
             it.assigned(out) == ["1@1 to ada/2", "2@1 to ada/3", "3@1 to ada/2", "4@1 to bob/1", "5@1 to bob/1"])
-        #expect(it.assigned(it.give(.received(.ack(entry(2)), from: ada))) == ["6@1 to ada/3"])
+        #expect(it.assigned(it.feed(.received(.ack(entry(2)), from: ada))) == ["6@1 to ada/3"])
         #expect(it.decider.inFlight == 5)
         #expect(it.decider.joined(ada).through == 6)
         #expect(it.decider.joined(ada).open.map(\.sequence) == [1, 3, 4, 5, 6])
@@ -78,35 +78,35 @@ struct GroupDeciderTests {
     @Test("does not count a bounce as an attempt, and skips that consumer until it has capacity")
     func bounce() {
         var it = Deciding(ada, present: [ada, bob])
-        it.give(.joined(seat(bob, 1), limit: 5))
+        it.feed(.joined(seat(bob, 1), limit: 5))
         #expect(it.assigned(it.find(1...2)).count == 2)
-        let none = it.give(.received(.reject(entry(2), attempt: 1, SessionID(1), isGone: false), from: bob))
+        let none = it.feed(.received(.reject(entry(2), attempt: 1, SessionID(1), isGone: false), from: bob))
         #expect(none.isEmpty)
         #expect(it.find(3...3).isEmpty)
-        #expect(it.assigned(it.give(.received(.free(SessionID(1), room: 1), from: bob))) == ["2@1 to bob/1"])
-        #expect(it.assigned(it.give(.received(.ack(entry(1)), from: bob))) == ["3@1 to bob/1"])
+        #expect(it.assigned(it.feed(.received(.free(SessionID(1), room: 1), from: bob))) == ["2@1 to bob/1"])
+        #expect(it.assigned(it.feed(.received(.ack(entry(1)), from: bob))) == ["3@1 to bob/1"])
         #expect(it.decider.counters.rejected == 1)
     }
 
     @Test("redelivers an unacknowledged event after its delay, until its attempts are exhausted")
     func deadlines() {
         var it = Deciding(ada, present: [ada])
-        it.give(.joined(seat(ada, 1), limit: 1), .found(entry(1), position: 1))
+        it.feed(.joined(seat(ada, 1), limit: 1), .found(entry(1), position: 1))
         #expect(it.decider.wake == Instant(milliseconds: 2_000))
         it.now = Instant(milliseconds: 2_000)
-        #expect(it.assigned(it.give(.tick)) == ["1@2 to ada/1"])
-        #expect(it.give(.received(.nack(entry(1), attempt: 1, delayMs: 0), from: ada)).isEmpty, "an old answer")
-        #expect(it.give(.received(.nack(entry(1), attempt: 2, delayMs: 70), from: ada)).isEmpty)
+        #expect(it.assigned(it.feed(.tick)) == ["1@2 to ada/1"])
+        #expect(it.feed(.received(.nack(entry(1), attempt: 1, delayMs: 0), from: ada)).isEmpty, "an old answer")
+        #expect(it.feed(.received(.nack(entry(1), attempt: 2, delayMs: 70), from: ada)).isEmpty)
         #expect(it.decider.wake == Instant(milliseconds: 2_070))
         it.now = Instant(milliseconds: 2_070)
-        #expect(it.assigned(it.give(.tick)) == ["1@3 to ada/1"])
-        let end = it.give(.received(.nack(entry(1), attempt: 0, delayMs: 0), from: ada))
+        #expect(it.assigned(it.feed(.tick)) == ["1@3 to ada/1"])
+        let end = it.feed(.received(.nack(entry(1), attempt: 0, delayMs: 0), from: ada))
         #expect(end == [.exhausted(entry(1), position: 1, attempt: 3)])
         // It cannot be buried now.
-        it.give(.received(.nack(entry(1), attempt: 0, delayMs: 1_000), from: ada))
+        it.feed(.received(.nack(entry(1), attempt: 0, delayMs: 1_000), from: ada))
         it.now = Instant(milliseconds: 3_070)
-        #expect(it.give(.tick) == [.exhausted(entry(1), position: 1, attempt: 3)])
-        it.give(.void(entry(1)))
+        #expect(it.feed(.tick) == [.exhausted(entry(1), position: 1, attempt: 3)])
+        it.feed(.void(entry(1)))
         #expect(it.decider.items.isEmpty)
         #expect(it.decider.isSettled(entry(1)))
     }
@@ -114,24 +114,24 @@ struct GroupDeciderTests {
     @Test("reassigns the events of a departed consumer, and skips events that can no longer be delivered")
     func gone() {
         var it = Deciding(ada, present: [ada, bob])
-        it.give(.joined(seat(bob, 1), limit: 9))
+        it.feed(.joined(seat(bob, 1), limit: 9))
         _ = it.find(1...2)
         #expect(
-            it.assigned(it.give(.joined(seat(ada, 2), limit: 9), .left(seat(bob, 1)))).sorted() == [
+            it.assigned(it.feed(.joined(seat(ada, 2), limit: 9), .left(seat(bob, 1)))).sorted() == [
                 "1@2 to ada/2", "2@2 to ada/2",
             ])
-        #expect(it.give(.found(entry(7), position: 7), unwanted: [7]).isEmpty)
+        #expect(it.feed(.found(entry(7), position: 7), unwanted: [7]).isEmpty)
         #expect(it.decider.isSettled(entry(7)))
     }
 
     @Test("assigns nothing to an unreachable node, and repeats its assignments when it is reachable again")
     func reach() {
         var it = Deciding(ada, present: [ada, bob])
-        it.give(.joined(seat(bob, 1), limit: 9))
+        it.feed(.joined(seat(bob, 1), limit: 9))
         _ = it.find(1...1)
-        it.give(.linked(bob, false))
+        it.feed(.linked(bob, false))
         #expect(it.find(2...2).isEmpty)
-        #expect(it.assigned(it.give(.linked(bob, true))) == ["1@1 to bob/1", "2@1 to bob/1"])
+        #expect(it.assigned(it.feed(.linked(bob, true))) == ["1@1 to bob/1", "2@1 to bob/1"])
     }
 
     @Test(
@@ -144,7 +144,7 @@ struct GroupDeciderTests {
         var sum = 0
         for me in [bob, cyd] {
             var it = Deciding(me, present: [bob, cyd], orphans: [ada], takeover: policy, majority: majority)
-            it.give(.joined(seat(me, 1), limit: 9))
+            it.feed(.joined(seat(me, 1), limit: 9))
             let out = it.find(1...1)
             sum += it.assigned(out).count
             if !out.isEmpty { #expect(it.decider.attempt(of: entry(1)) == 1_001) }
@@ -160,41 +160,41 @@ struct GroupDeciderTests {
         let written = [ada: dead]
         let present: Set = [bob]
         var it = Deciding(bob, present: present, orphans: [ada])
-        it.give(.joined(seat(bob, 1), limit: 9))
-        #expect(it.give(.progress(ada, written)) == [.look(entry(4))])
+        it.feed(.joined(seat(bob, 1), limit: 9))
+        #expect(it.feed(.progress(ada, written)) == [.look(entry(4))])
         #expect(it.find(1...3).isEmpty)
         #expect(it.assigned(it.find(4...4)) == ["4@1001 to bob/1"])
         #expect(it.find(5...5).isEmpty)
         #expect(it.assigned(it.find(6...7)) == ["6@1001 to bob/1", "7@1001 to bob/1"])
         #expect(it.decider.isUrgent)
         // The dead one is back, with what it had: what was tried here stays here, the rest is its own again.
-        it.give(.joined(seat(bob, 1), limit: 3), .found(entry(8), position: 8))
+        it.feed(.joined(seat(bob, 1), limit: 3), .found(entry(8), position: 8))
         let back = ClusterView(me: bob, present: [ada, bob], log: bob)
-        #expect(it.give(.clusterChanged(back)).isEmpty)
+        #expect(it.feed(.clusterChanged(back)).isEmpty)
         #expect(it.decider.items.keys.sorted() == [entry(4), entry(6), entry(7)])
         // It has settled one of them.
         var theirs = dead
         theirs.settle(6)
-        #expect(it.give(.progress(ada, [ada: theirs])) == [.send(bob, .revoke(entry(6), attempt: 1_001))])
-        it.give(.received(.ack(entry(4)), from: bob), .received(.ack(entry(7)), from: bob))
+        #expect(it.feed(.progress(ada, [ada: theirs])) == [.send(bob, .revoke(entry(6), attempt: 1_001))])
+        it.feed(.received(.ack(entry(4)), from: bob), .received(.ack(entry(7)), from: bob))
         theirs.merge(it.decider.mine[ada]!.untried)
-        it.give(.progress(ada, [ada: theirs]))
+        it.feed(.progress(ada, [ada: theirs]))
         #expect(it.decider.takeProgress().map(\.progress) == [nil], "said by the writer of the log, too")
     }
 
     @Test("stops when another coordinator has a higher takeover count")
     func stops() {
         var it = Deciding(ada, present: [ada, bob])
-        it.give(.joined(seat(ada, 1), limit: 9))
+        it.feed(.joined(seat(ada, 1), limit: 9))
         _ = it.find(1...2)
         var theirs = Settled()
         theirs.tried(1, attempt: 1_001)
-        #expect(it.give(.progress(ada, [bob: theirs])) == [.send(ada, .revoke(entry(1), attempt: 1))])
+        #expect(it.feed(.progress(ada, [bob: theirs])) == [.send(ada, .revoke(entry(1), attempt: 1))])
         #expect(it.decider.items.keys.sorted() == [entry(2)])
         #expect(!it.decider.isSettled(entry(1)))
         // And goes on when that one is dead.
-        #expect(it.give(.clusterChanged(ClusterView(me: ada, present: [ada], log: ada))) == [.look(entry(1))])
-        #expect(it.assigned(it.give(.found(entry(1), position: 1))) == ["1@2001 to ada/1"])
+        #expect(it.feed(.clusterChanged(ClusterView(me: ada, present: [ada], log: ada))) == [.look(entry(1))])
+        #expect(it.assigned(it.feed(.found(entry(1), position: 1))) == ["1@2001 to ada/1"])
     }
 
     @Test(
@@ -202,7 +202,7 @@ struct GroupDeciderTests {
     func takeoverAttempts(known: UInt32) {
         let bases = [ada, bob, cyd].map { me in
             var it = Deciding(me, present: [me])
-            it.give(.clusterChanged(ClusterView(me: me, present: [me], log: me, roster: [ada, bob, cyd])))
+            it.feed(.clusterChanged(ClusterView(me: me, present: [me], log: me, roster: [ada, bob, cyd])))
             return it.decider.takeoverBase(of: ada, after: known)
         }
         #expect(bases.sorted() == (1...3).map { (known / 1_000 + $0) * 1_000 })
@@ -211,9 +211,9 @@ struct GroupDeciderTests {
     @Test("raises the next attempt above that of another coordinator in a nack")
     func raisedAttempt() {
         var it = Deciding(ada, present: [ada, bob])
-        it.give(.joined(seat(bob, 1), limit: 9))
+        it.feed(.joined(seat(bob, 1), limit: 9))
         _ = it.find(1...1)
-        let effects = it.give(.received(.nack(entry(1), attempt: 2_001, delayMs: 0), from: bob))
+        let effects = it.feed(.received(.nack(entry(1), attempt: 2_001, delayMs: 0), from: bob))
         #expect(it.assigned(effects) == ["1@3001 to bob/1"])
     }
 
@@ -223,7 +223,7 @@ struct GroupDeciderTests {
         done.pass(5)
         let kept = [(bob, cyd), (cyd, bob)].filter { me, other in
             var it = Deciding(me, present: [ada, bob, cyd])
-            it.give(.progress(ada, [me: done, other: done]))
+            it.feed(.progress(ada, [me: done, other: done]))
             return !it.decider.takeProgress().contains { $0.progress == nil }
         }
         #expect(kept.count == 1)
@@ -236,7 +236,7 @@ struct GroupDeciderTests {
         _ = it.find(9...9)
         it.decider.makersRead.append(VersionVector())
         it.decider.startOver()
-        it.give(.joined(seat(ada, 1), limit: 9))
+        it.feed(.joined(seat(ada, 1), limit: 9))
         #expect(it.assigned(it.find(3...3) + it.find(9...9)) == ["3@1 to ada/1", "9@1 to ada/1"])
     }
 
@@ -244,21 +244,21 @@ struct GroupDeciderTests {
     func secondTakeover() {
         var it = Deciding(ada, present: [ada], orphans: [bob])
         let alone = it.decider.view
-        it.give(.joined(seat(ada, 1), limit: 1), .found(entry(1), position: 1))
-        it.give(
+        it.feed(.joined(seat(ada, 1), limit: 1), .found(entry(1), position: 1))
+        it.feed(
             .found(entry(5, of: bob), position: 2), .found(entry(2), position: 3),
             .found(entry(6, of: bob), position: 4))
-        it.give(.clusterChanged(ClusterView(me: ada, present: [ada, bob], orphans: [], hasMajority: true, log: ada)))
-        it.give(.clusterChanged(alone), .found(entry(5, of: bob), position: 2), .found(entry(6, of: bob), position: 4))
-        it.give(.joined(seat(ada, 1), limit: 9))
+        it.feed(.clusterChanged(ClusterView(me: ada, present: [ada, bob], orphans: [], hasMajority: true, log: ada)))
+        it.feed(.clusterChanged(alone), .found(entry(5, of: bob), position: 2), .found(entry(6, of: bob), position: 4))
+        it.feed(.joined(seat(ada, 1), limit: 9))
         #expect(it.decider.joined(bob).open.map(\.sequence) == [5, 6])
     }
 
     @Test("scans its own log again after it was impaired, even without progress there")
     func impaired() {
         var it = Deciding(ada, present: [ada, bob])
-        it.give(.clusterChanged(ClusterView(me: ada, present: [bob], orphans: [], hasMajority: true, log: ada)))
-        let out = it.give(
+        it.feed(.clusterChanged(ClusterView(me: ada, present: [bob], orphans: [], hasMajority: true, log: ada)))
+        let out = it.feed(
             .clusterChanged(ClusterView(me: ada, present: [ada, bob], orphans: [], hasMajority: true, log: ada)))
         #expect(out.contains { if case .look(entry(1)) = $0 { true } else { false } })
     }
@@ -269,9 +269,9 @@ struct GroupDeciderTests {
         _ = it.find(1...UInt64(GroupDecider.window))
         #expect(!it.decider.hasRoom)
         #expect(it.decider.freshCount == GroupDecider.window)
-        it.give(.joined(seat(ada, 1), limit: 1))
+        it.feed(.joined(seat(ada, 1), limit: 1))
         #expect(it.decider.hasRoom)
-        it.give(.dropped(ada, before: 500))
+        it.feed(.dropped(ada, before: 500))
         #expect(it.decider.items.keys.allSatisfy { $0.sequence >= 500 })
         #expect(it.decider.freshCount == it.decider.items.count { !$0.value.wasTried })
     }

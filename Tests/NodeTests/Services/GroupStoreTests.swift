@@ -10,14 +10,14 @@ import Testing
 @Suite("A queue group of a durable node")
 struct GroupStoreTests {
     private func consume(_ world: inout StoreWorld, _ session: UInt64) {
-        world.give(.sessionOpened(SessionID(session), by: .local))
-        world.give(.sessionText(SessionID(session)), #"{"type":"subscribe","group":"g","filter":{"topic":"a"}}"#)
-        world.give(.turnEnded)
+        world.feed(.sessionOpened(SessionID(session), by: .local))
+        world.feed(.sessionText(SessionID(session)), #"{"type":"subscribe","group":"g","filter":{"topic":"a"}}"#)
+        world.feed(.turnEnded)
     }
 
     private func post(_ world: inout StoreWorld, _ number: Int) {
         #expect(
-            world.ask(.postEvent, #"{"id":"\#(id(number))","topic":"a","type":"t","source":"s"}"#)?.status == 201)
+            world.send(.postEvent, #"{"id":"\#(id(number))","topic":"a","type":"t","source":"s"}"#)?.status == 201)
     }
 
     /// Ids and attempts that a session got.
@@ -38,11 +38,11 @@ struct GroupStoreTests {
         for number in 1...5 { post(&world, number) }
         #expect(got(world, 1) == ["1@1", "2@1", "3@1", "4@1", "5@1"])
         for number in [1, 2, 4] {
-            world.give(.sessionText(SessionID(1)), #"{"type":"ack","group":"g","id":"\#(id(number))"}"#)
-            world.give(.turnEnded)
+            world.feed(.sessionText(SessionID(1)), #"{"type":"ack","group":"g","id":"\#(id(number))"}"#)
+            world.feed(.turnEnded)
         }
         world.pass(milliseconds: 300, step: 10)
-        world.give(.sessionClosed(SessionID(1)))
+        world.feed(.sessionClosed(SessionID(1)))
         post(&world, 6)
         try world.restart()
         post(&world, 7)
@@ -59,10 +59,10 @@ struct GroupStoreTests {
         var world = try StoreWorld()
         consume(&world, 1)
         world.isPrompt = false
-        world.give(
+        world.feed(
             .request(RequestID(77), .postEvent, by: .local),
             #"{"id":"\#(id(1))","topic":"a","type":"t","source":"s"}"#)
-        world.give(.turnEnded)
+        world.feed(.turnEnded)
         #expect(got(world, 1).isEmpty)
         while !world.jobs.isEmpty { world.work() }
         #expect(got(world, 1) == ["1@1"])

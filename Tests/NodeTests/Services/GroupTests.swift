@@ -250,7 +250,7 @@ struct GroupTests {
         }
         #expect(it.got.map(\.attempt) == [1, 2, 3])
         it.run(200)
-        let letters = it.world.ask(1, .get("/api/events/topic/hypha.dead_letters.g?limit=10")).list
+        let letters = it.world.send(1, .get("/api/events/topic/hypha.dead_letters.g?limit=10")).list
         #expect(letters.count == 1)
         #expect(letters.first?["correlation_id"] as? String == id(1))
         let data = letters.first?["data"] as? [String: Any]
@@ -269,18 +269,18 @@ struct GroupTests {
         it.post(1, at: 0)
         it.post(2, at: 0)
         it.run(20)
-        let answer = it.world.ask(2, .post("/api/groups/g/ack"), #"{"ids":["\#(id(1))","\#(id(7))"]}"#)
-        #expect(answer.status == 200)
-        #expect(answer.text == #"{"acked":1,"unknown":["\#(id(7))"]}"#)
-        #expect(it.world.ask(2, .post("/api/groups/g/nack"), #"{"id":"\#(id(2))","delay_ms":0}"#).status == 200)
+        let response = it.world.send(2, .post("/api/groups/g/ack"), #"{"ids":["\#(id(1))","\#(id(7))"]}"#)
+        #expect(response.status == 200)
+        #expect(response.text == #"{"acked":1,"unknown":["\#(id(7))"]}"#)
+        #expect(it.world.send(2, .post("/api/groups/g/nack"), #"{"id":"\#(id(2))","delay_ms":0}"#).status == 200)
         it.run(300)
         #expect(it.got.map(\.id) == [id(1), id(2), id(2)])
         #expect(it.open(2) == 1)
         // The place at the consumer is free again.
         #expect(it.world.metric(1, "group_held") == 1)
-        #expect(it.world.ask(0, .post("/api/groups/x/ack"), #"{"id":"\#(id(1))"}"#).status == 404)
-        #expect(it.world.ask(0, .post("/api/groups/g/ack"), "{}").status == 400)
-        #expect(it.world.ask(0, .post("/api/groups/g/ack"), #"{"id":7}"#).status == 400)
+        #expect(it.world.send(0, .post("/api/groups/x/ack"), #"{"id":"\#(id(1))"}"#).status == 404)
+        #expect(it.world.send(0, .post("/api/groups/g/ack"), "{}").status == 400)
+        #expect(it.world.send(0, .post("/api/groups/g/ack"), #"{"id":7}"#).status == 400)
     }
 
     @Test("may be created on two sides of a partition, and is one group when it heals")
@@ -330,9 +330,9 @@ struct GroupTests {
         var it = GroupWorld(nodes: 2)
         it.consume(1, at: 0)
         it.run(50)
-        #expect(it.world.ask(1, .delete("/api/groups/g")).status == 204)
+        #expect(it.world.send(1, .delete("/api/groups/g")).status == 204)
         it.run(50)
-        #expect(it.world.ask(0, .get("/api/groups/g")).status == 404)
+        #expect(it.world.send(0, .get("/api/groups/g")).status == 404)
         #expect(it.said.contains { $0.contains(#""type":"left","group":"g""#) })
         it.post(1, at: 0)
         it.run(50)
@@ -343,7 +343,7 @@ struct GroupTests {
         it.run(50)
         #expect(it.got.map(\.id) == [id(2)])
         #expect(it.group(0)["max_attempts"] as? Int == 2)
-        #expect(it.world.ask(1, .delete("/api/groups/nobody")).status == 404)
+        #expect(it.world.send(1, .delete("/api/groups/nobody")).status == 404)
     }
 
     @Test("refuses a consumer that requests different options")
@@ -352,7 +352,7 @@ struct GroupTests {
         it.consume(1, at: 0, options: ",\"max_attempts\":3")
         it.world.open(9, at: 0)
         func refused(_ text: String, because: String) {
-            it.world.say(9, text, to: 0)
+            it.world.sendText(9, text, to: 0)
             it.work()
             #expect(it.said.last?.contains(because) == true, "\(it.said.last ?? "")")
         }
@@ -372,7 +372,7 @@ struct GroupTests {
         refused(
             #"{"type":"subscribe","group":"ä","filter":{"topic":"a"}}"#,
             because: "1 to 128 printable ASCII characters")
-        #expect(it.world.ask(0, .get("/api/groups")).text.contains("\"max_attempts\":3"))
+        #expect(it.world.send(0, .get("/api/groups")).text.contains("\"max_attempts\":3"))
     }
 
     @Test("also serves SEMP events, and shows its consumers only the events assigned to them")

@@ -28,7 +28,7 @@ struct ListTests {
     }
 
     private mutating func page(_ i: Int, _ limit: Int, before: String? = nil) -> [String] {
-        world.ask(i, .get("/api/events", query: ["limit": limit, "before": before])).list.compactMap {
+        world.send(i, .get("/api/events", query: ["limit": limit, "before": before])).list.compactMap {
             $0["id"] as? String
         }
     }
@@ -38,7 +38,7 @@ struct ListTests {
         for i in 0...1 {
             #expect(page(i, 100) == order)
             #expect(page(i, 3) == Array(order.prefix(3)))
-            let stamps = world.ask(i, .get("/api/events?limit=100")).list.compactMap { $0["stamp"] as? String }
+            let stamps = world.send(i, .get("/api/events?limit=100")).list.compactMap { $0["stamp"] as? String }
             #expect(stamps == stamps.sorted(by: >))
         }
     }
@@ -47,7 +47,7 @@ struct ListTests {
     mutating func paging(by field: String) {
         var (seen, before) = ([String](), String?.none)
         for _ in 0..<6 {
-            let list = world.ask(0, .get("/api/events?limit=3", query: ["before": before])).list
+            let list = world.send(0, .get("/api/events?limit=3", query: ["before": before])).list
             seen += list.compactMap { $0["id"] as? String }
             before = list.last?[field] as? String ?? before
         }
@@ -57,7 +57,7 @@ struct ListTests {
 
     @Test("before a time contain the events stamped before it")
     mutating func beforeMoment() {
-        let list = world.ask(0, .get("/api/events?limit=100")).list
+        let list = world.send(0, .get("/api/events?limit=100")).list
         for (i, event) in list.enumerated() {
             let timestamp = event["timestamp"] as! String
             let expected = list[(i + 1)...].filter { ($0["timestamp"] as! String) < timestamp }.map {
@@ -83,9 +83,9 @@ struct ListTests {
             .get("/api/events/scope/ui?limit=9", query: ["before": before]),
             .get("/api/events/trace/t1?limit=9", query: ["before": before]),
         ] {
-            let answer = world.ask(0, request)
-            #expect(answer.status == 400)
-            #expect(answer.message.contains(message))
+            let response = world.send(0, request)
+            #expect(response.status == 400)
+            #expect(response.message.contains(message))
         }
     }
 
@@ -93,7 +93,7 @@ struct ListTests {
     mutating func byScopeAndTrace() {
         func ids(_ request: Request) -> [String] {
             var world = world
-            return world.ask(1, request).list.compactMap { $0["id"] as? String }
+            return world.send(1, request).list.compactMap { $0["id"] as? String }
         }
         #expect(ids(.get("/api/events/scope/third?limit=9")) == [9, 6, 3].map(id))
         #expect(ids(.get("/api/events/scope/third?limit=1", query: ["before": id(9)])) == [id(6)])
@@ -113,21 +113,21 @@ struct ListTests {
     mutating func escapes(spelling: String, text: String) {
         let posted = world.post(
             0, id: id(50), "proposal", scope: spelling, trace: spelling, #"{"action":"\#(spelling)"}"#)
-        #expect(world.ask(0, .get("/api/events/scope/\(text)?limit=9")).text == "[\(posted.text)]")
-        #expect(world.ask(0, .get("/api/events/trace/\(text)?limit=9")).text == "[\(posted.text)]")
+        #expect(world.send(0, .get("/api/events/scope/\(text)?limit=9")).text == "[\(posted.text)]")
+        #expect(world.send(0, .get("/api/events/trace/\(text)?limit=9")).text == "[\(posted.text)]")
         #expect(
-            world.ask(0, .get("/api/signals/\(text)/\(text)")).object["pattern"] as? String == text)
+            world.send(0, .get("/api/signals/\(text)/\(text)")).object["pattern"] as? String == text)
         #expect(
-            world.ask(0, .get("/api/signals", query: ["scope": text])).list.count == 1)
+            world.send(0, .get("/api/signals", query: ["scope": text])).list.count == 1)
     }
 
     @Test("do not contain an event that was never posted")
     mutating func missing() {
         for text in [id(99), "x", " "] {
-            let answer = world.ask(0, .get("/api/events/\(text)"))
-            #expect(answer.status == 404)
-            #expect(answer.message.contains("no event"))
+            let response = world.send(0, .get("/api/events/\(text)"))
+            #expect(response.status == 404)
+            #expect(response.message.contains("no event"))
         }
-        #expect(world.ask(1, .get("/api/events/\(id(2).uppercased())")).id == id(2))
+        #expect(world.send(1, .get("/api/events/\(id(2).uppercased())")).id == id(2))
     }
 }

@@ -98,14 +98,15 @@ struct MailboxFaultTests {
         world.deliver()
         world.silent = [1]
         #expect(
-            world.give(
+            world.feed(
                 .request(RequestID(5), .post("/api/bus/mailbox/\(agent)/take?max=9"), by: .local), [], to: 0)
                 == nil)
         world.deliver()
         for _ in 0..<6 { world.tick(0, afterMs: 1_000) }
-        let answer = world.answers(0, to: 5).first
+        let response = world.responses(0, to: 5).first
         #expect(
-            answer?.status == 503 && answer?.message.contains("nothing was taken") == true, "\(world.answers(0, to: 5))"
+            response?.status == 503 && response?.message.contains("nothing was taken") == true,
+            "\(world.responses(0, to: 5))"
         )
         world.silent = []
         world.deliver()
@@ -120,10 +121,10 @@ struct MailboxFaultTests {
         }!
         _ = world.send(0, message(1, to: agent))
         world.deliver()
-        world.give(.request(RequestID(5), .post("/api/bus/mailbox/\(agent)/take?max=9"), by: .local), [], to: 0)
-        world.give(.requestAbandoned(RequestID(5)), [], to: 0)
+        world.feed(.request(RequestID(5), .post("/api/bus/mailbox/\(agent)/take?max=9"), by: .local), [], to: 0)
+        world.feed(.requestAbandoned(RequestID(5)), [], to: 0)
         world.deliver()
-        #expect(world.answers(0, to: 5).isEmpty && world.metric(0, "forwards_waiting") == 0)
+        #expect(world.responses(0, to: 5).isEmpty && world.metric(0, "forwards_waiting") == 0)
         #expect(world.taken(1, agent) == [id(1)])
     }
 
@@ -136,10 +137,10 @@ struct MailboxFaultTests {
             let before = world.written(0)
             let take = Request.post("/api/bus/mailbox/\(agent)/take?max=1")
             #expect(world.write(0, as: 9, take, "mem:2", "") == nil, "nobody has confirmed yet")
-            for _ in 0..<100 where world.answers(0, to: 9).isEmpty { world.run(milliseconds: 20) }
-            let answer = world.answers(0, to: 9).last
-            #expect(answer?.status == 200 && answer?.ack == "mem:2" && answer?.list.count == 1)
-            #expect(answer?.clock.isEmpty == false)
+            for _ in 0..<100 where world.responses(0, to: 9).isEmpty { world.run(milliseconds: 20) }
+            let response = world.responses(0, to: 9).last
+            #expect(response?.status == 200 && response?.ack == "mem:2" && response?.list.count == 1)
+            #expect(response?.clock.isEmpty == false)
             #expect(world.written(0) > before)
             world.forget(0, 9)
         }
@@ -192,24 +193,24 @@ struct MailboxFaultTests {
             }
             for number in 1...40 {
                 #expect(
-                    world.ask(.post("/api/bus/messages"), message(number, priority: number == 30 ? 9 : 5))?.status
+                    world.send(.post("/api/bus/messages"), message(number, priority: number == 30 ? 9 : 5))?.status
                         == 201)
                 world.pass(milliseconds: 20)
             }
-            #expect(world.ask(.post("/api/bus/messages"), message(41, to: "broadcast"))?.status == 201)
-            let taken = list(world.ask(.post("/api/bus/mailbox/bob/take?max=3"))?.text)
+            #expect(world.send(.post("/api/bus/messages"), message(41, to: "broadcast"))?.status == 201)
+            let taken = list(world.send(.post("/api/bus/mailbox/bob/take?max=3"))?.text)
             #expect(taken == [30, 1, 2].map { id($0) })
-            let before = world.ask(.get("/api/bus/peek?agent_id=bob&limit=100"))?.text
-            let past = world.ask(.get("/api/bus/history?limit=100"))?.text
+            let before = world.send(.get("/api/bus/peek?agent_id=bob&limit=100"))?.text
+            let past = world.send(.get("/api/bus/history?limit=100"))?.text
             world.pass(milliseconds: 2_000, step: 50)
             for _ in 0..<2 {
                 try world.restart()
                 world.pass(milliseconds: 1_000, step: 50)
-                #expect(world.ask(.get("/api/bus/peek?agent_id=bob&limit=100"))?.text == before)
-                #expect(world.ask(.get("/api/bus/history?limit=100"))?.text == past)
-                #expect(world.ask(.post("/api/bus/messages"), message(1))?.status == 200, "its id is known")
+                #expect(world.send(.get("/api/bus/peek?agent_id=bob&limit=100"))?.text == before)
+                #expect(world.send(.get("/api/bus/history?limit=100"))?.text == past)
+                #expect(world.send(.post("/api/bus/messages"), message(1))?.status == 200, "its id is known")
             }
-            let rest = list(world.ask(.post("/api/bus/mailbox/bob/take?max=1000"))?.text)
+            let rest = list(world.send(.post("/api/bus/mailbox/bob/take?max=1000"))?.text)
             #expect(rest == ([3...29, 31...41].flatMap { Array($0) }).map { id($0) })
         }
     }

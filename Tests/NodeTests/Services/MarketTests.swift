@@ -12,19 +12,19 @@ import Testing
 extension NodeWorld {
     /// An agent that waits for work over a session of its own.
     fileprivate mutating func employ(_ agent: String, _ session: UInt64, with capabilities: [String] = []) {
-        introduce(agent, at: 0, with: capabilities)
+        registerAgent(agent, at: 0, with: capabilities)
         open(session, at: 0)
-        say(session, "{\"type\":\"identify\",\"agent_id\":\"\(agent)\"}", to: 0)
-        say(session, "{\"type\":\"work\",\"max\":1}", to: 0)
+        sendText(session, "{\"type\":\"identify\",\"agent_id\":\"\(agent)\"}", to: 0)
+        sendText(session, "{\"type\":\"work\",\"max\":1}", to: 0)
     }
 
     fileprivate mutating func balance(_ agent: String, at i: Int = 0) -> Int? {
-        ask(i, .get("/api/accounts/\(agent)")).object["balance"] as? Int
+        send(i, .get("/api/accounts/\(agent)")).object["balance"] as? Int
     }
 
     fileprivate mutating func grant(_ agent: String, _ amount: Int, at i: Int = 0) {
-        let answer = ask(i, .post("/api/accounts/\(agent)/grants"), "{\"amount\":\(amount)}")
-        #expect(answer.status == 200, "\(answer.text)")
+        let response = send(i, .post("/api/accounts/\(agent)/grants"), "{\"amount\":\(amount)}")
+        #expect(response.status == 200, "\(response.text)")
     }
 }
 
@@ -32,17 +32,17 @@ extension NodeWorld {
 struct MarketTests {
     private var world = NodeWorld(clocksAheadMs: [0])
 
-    init() { world.introduce("boss", at: 0) }
+    init() { world.registerAgent("boss", at: 0) }
 
     @Test("An unreadable slot of an account is a counted error, and its credits cannot be spent")
     mutating func unreadableSlot() {
-        world.introduce("ada", at: 0)
+        world.registerAgent("ada", at: 0)
         world.grant("boss", 10)
         let slot = DocumentMap.Change.set(field: "credits/00000000000000ff", value: Array(#"{"spent":"all"}"#.utf8))
         world.put("account/boss", [slot], at: 0)
         let before = world.metric(0, "stored_values_unreadable_total") ?? 0
-        #expect(world.ask(0, .get("/api/accounts/boss")).status == 500)
-        #expect(world.ask(0, .post("/api/accounts/boss/transfers"), #"{"to":"ada","amount":1}"#).status == 500)
+        #expect(world.send(0, .get("/api/accounts/boss")).status == 500)
+        #expect(world.send(0, .post("/api/accounts/boss/transfers"), #"{"to":"ada","amount":1}"#).status == 500)
         #expect(world.metric(0, "stored_values_unreadable_total") ?? 0 >= before + 2)
         #expect(world.balance("ada") == 0)
     }
@@ -55,7 +55,7 @@ struct MarketTests {
             let terms = "\"skills_required\":[\"sums\"],\"choose\":\"signals\",\"retry_ms\":0,\"max_attempts\":100"
             _ = world.postTask(0, id: "t\(number)", terms)
             for attempt in 0..<20 {
-                let task = world.ask(0, .get("/api/tasks/t\(number)")).object
+                let task = world.send(0, .get("/api/tasks/t\(number)")).object
                 guard let agent = (task["assigned_to"] as? [String])?.first, let token = task["token"] as? Int else {
                     world.run(milliseconds: 10)
                     continue
@@ -65,7 +65,7 @@ struct MarketTests {
                 let fails = isBroken && agent == "w0" && tries % 2 == 1
                 let body = "{\"agent_id\":\"\(agent)\",\"token\":\(token)}"
                 #expect(
-                    world.taskAnswer(0, .post("/api/tasks/t\(number)/\(fails ? "fail" : "complete")"), body).status
+                    world.taskResponse(0, .post("/api/tasks/t\(number)/\(fails ? "fail" : "complete")"), body).status
                         == 200)
                 if !fails { break }
             }
@@ -88,57 +88,58 @@ struct MarketTests {
     @Test("A task is not assigned to a bidder that has retired")
     mutating func retiredBidders() {
         let terms = "\"choose\":\"bids\",\"bid_ms\":1000,\"assigned_to\":[\"ada\",\"bob\"]"
-        for agent in ["ada", "bob", "eve"] { world.introduce(agent, at: 0) }
+        for agent in ["ada", "bob", "eve"] { world.registerAgent(agent, at: 0) }
         _ = world.postTask(0, terms)
         func bid(_ agent: String, _ world: inout NodeWorld) -> UInt16 {
-            world.ask(0, .post("/api/tasks/t/bids"), "{\"agent_id\":\"\(agent)\",\"price\":0}").status
+            world.send(0, .post("/api/tasks/t/bids"), "{\"agent_id\":\"\(agent)\",\"price\":0}").status
         }
         #expect(bid("ada", &world) == 200 && bid("bob", &world) == 200)
         #expect(bid("eve", &world) == 403, "the task is not for her")
-        for agent in ["ada", "bob"] { #expect(world.ask(0, .delete("/api/agents/\(agent)")).status < 300) }
+        for agent in ["ada", "bob"] { #expect(world.send(0, .delete("/api/agents/\(agent)")).status < 300) }
         world.run(milliseconds: 2_000)
-        #expect(world.ask(0, .get("/api/tasks/t")).object["status"] as? String == "open")
+        #expect(world.send(0, .get("/api/tasks/t")).object["status"] as? String == "open")
     }
 
     @Test("An agent whose name is not valid in a topic is paid too")
     mutating func strangeNames() {
-        world.introduce("Acme, Inc..*", at: 0)
+        world.registerAgent("Acme, Inc..*", at: 0)
         world.grant("boss", 9)
         let body = "{\"to\":\"Acme, Inc..*\",\"amount\":4}"
-        #expect(world.ask(0, .post("/api/accounts/boss/transfers"), body).status == 200)
+        #expect(world.send(0, .post("/api/accounts/boss/transfers"), body).status == 200)
         #expect(world.balance("Acme, Inc..*") == 4 && world.balance("boss") == 5)
-        #expect(world.ask(0, .get("/api/accounts/\("Acme, Inc..*")/statement?limit=10")).list.count == 1)
+        #expect(world.send(0, .get("/api/accounts/\("Acme, Inc..*")/statement?limit=10")).list.count == 1)
     }
 
     @Test("A transfer that is sent twice while its credits are elsewhere is carried out once")
     func twice() {
         var world = NodeWorld.linked(2)
-        for agent in ["ada", "bob"] { world.introduce(agent, at: 0) }
+        for agent in ["ada", "bob"] { world.registerAgent(agent, at: 0) }
         world.grant("ada", 8, at: 1)
         world.deliver()
         let body = Array("{\"to\":\"bob\",\"amount\":3,\"id\":\"\(id(1))\"}".utf8)
         for request: UInt64 in [50, 51] {
-            world.give(.request(RequestID(request), .post("/api/accounts/ada/transfers"), by: .local), body, to: 0)
+            world.feed(.request(RequestID(request), .post("/api/accounts/ada/transfers"), by: .local), body, to: 0)
         }
-        #expect(world.answers(0, to: 50).isEmpty, "it has to ask the other node")
+        #expect(world.responses(0, to: 50).isEmpty, "it has to ask the other node")
         world.run(milliseconds: 3_000)
-        #expect(world.answers(0, to: 50).map(\.status) == [200] && world.answers(0, to: 51).map(\.status) == [200])
+        #expect(world.responses(0, to: 50).map(\.status) == [200] && world.responses(0, to: 51).map(\.status) == [200])
         #expect((0..<2).map { world.balance("bob", at: $0) } == [3, 3])
         let other = "{\"to\":\"ada\",\"amount\":3,\"id\":\"\(id(1))\"}"
         #expect(
-            world.ask(0, .post("/api/accounts/bob/transfers"), other).status == 409, "the id is that of something else")
+            world.send(0, .post("/api/accounts/bob/transfers"), other).status == 409, "the id is that of something else"
+        )
     }
 
     @Test("An agent gets no reputation for doing its own tasks")
     mutating func ownTasks() {
         _ = world.postTask(0)
         let token =
-            world.taskAnswer(0, .post("/api/tasks/t/claim"), "{\"agent_id\":\"boss\"}").object["token"] as? Int ?? 0
+            world.taskResponse(0, .post("/api/tasks/t/claim"), "{\"agent_id\":\"boss\"}").object["token"] as? Int ?? 0
         #expect(
-            world.taskAnswer(0, .post("/api/tasks/t/complete"), "{\"agent_id\":\"boss\",\"token\":\(token)}").status
+            world.taskResponse(0, .post("/api/tasks/t/complete"), "{\"agent_id\":\"boss\",\"token\":\(token)}").status
                 == 200)
-        #expect(world.taskAnswer(0, .post("/api/tasks/t/rate"), "{\"agent_id\":\"boss\",\"rating\":1}").status == 200)
-        #expect(world.taskAnswer(0, .get("/api/agents/boss/reputation")).object["score"] as? Int == 0)
+        #expect(world.taskResponse(0, .post("/api/tasks/t/rate"), "{\"agent_id\":\"boss\",\"rating\":1}").status == 200)
+        #expect(world.taskResponse(0, .get("/api/agents/boss/reputation")).object["score"] as? Int == 0)
     }
 }
 
@@ -185,16 +186,16 @@ struct VoteTests {
     @Test("Only members see the votes in their chat, and only the creator of a vote can cancel it")
     func members() {
         var world = NodeWorld(clocksAheadMs: [0])
-        for agent in ["ada", "bob", "eve"] { world.introduce(agent, at: 0) }
+        for agent in ["ada", "bob", "eve"] { world.registerAgent(agent, at: 0) }
         let chat = "{\"id\":\"c\",\"chat_type\":\"group\",\"created_by\":\"ada\",\"participants\":[\"bob\"]}"
-        #expect(world.ask(0, .post("/api/chats"), chat).status == 201)
+        #expect(world.send(0, .post("/api/chats"), chat).status == 201)
         let vote = "{\"id\":\"v\",\"question\":\"?\",\"options\":[\"x\",\"y\"],\"chat_id\":\"c\"}"
-        #expect(world.ask(0, .post("/api/votes"), by: "eve", vote).status == 403)
-        #expect(world.ask(0, .post("/api/votes"), by: "ada", vote).status == 201)
-        #expect(world.ask(0, .get("/api/votes/v"), by: "eve").status == 403)
-        #expect(world.ask(0, .get("/api/votes?limit=10"), by: "eve").text == "[]")
-        #expect(world.ask(0, .get("/api/votes?limit=10"), by: "bob").list.count == 1)
-        #expect(world.ask(0, .delete("/api/votes/v"), by: "bob").status == 403)
-        #expect(world.ask(0, .delete("/api/votes/v"), by: "ada").status == 200)
+        #expect(world.send(0, .post("/api/votes"), by: "eve", vote).status == 403)
+        #expect(world.send(0, .post("/api/votes"), by: "ada", vote).status == 201)
+        #expect(world.send(0, .get("/api/votes/v"), by: "eve").status == 403)
+        #expect(world.send(0, .get("/api/votes?limit=10"), by: "eve").text == "[]")
+        #expect(world.send(0, .get("/api/votes?limit=10"), by: "bob").list.count == 1)
+        #expect(world.send(0, .delete("/api/votes/v"), by: "bob").status == 403)
+        #expect(world.send(0, .delete("/api/votes/v"), by: "ada").status == 200)
     }
 }

@@ -25,21 +25,21 @@ func message(
 }
 
 extension NodeWorld {
-    mutating func send(_ i: Int, _ message: String) -> Answer { ask(i, .post("/api/bus/messages"), message) }
+    mutating func send(_ i: Int, _ message: String) -> TestResponse { send(i, .post("/api/bus/messages"), message) }
 
     /// Takes messages, and lets the world go on until the answer is there.
-    mutating func take(_ i: Int, _ agent: String = "bob", type: String? = nil, max: Int = 100) -> Answer {
+    mutating func take(_ i: Int, _ agent: String = "bob", type: String? = nil, max: Int = 100) -> TestResponse {
         let request = 1_000 + UInt64(replies[i].count)
-        give(
+        feed(
             .request(
                 RequestID(request), .post("/api/bus/mailbox/\(agent)/take", query: ["type": type, "max": max]),
                 by: .local), [], to: i)
-        for _ in 0..<200 where answers(i, to: request).isEmpty {
+        for _ in 0..<200 where responses(i, to: request).isEmpty {
             deliver()
-            if answers(i, to: request).isEmpty { run(milliseconds: 50) }
+            if responses(i, to: request).isEmpty { run(milliseconds: 50) }
         }
         deliver()
-        return answers(i, to: request)[0]
+        return responses(i, to: request)[0]
     }
 
     mutating func taken(_ i: Int, _ agent: String = "bob", type: String? = nil, max: Int = 100) -> [String] {
@@ -47,15 +47,15 @@ extension NodeWorld {
     }
 
     mutating func peek(_ i: Int, _ agent: String = "bob", limit: Int = 2_000) -> [String] {
-        ids(ask(i, .get("/api/bus/peek", query: ["agent_id": agent, "limit": limit])))
+        ids(send(i, .get("/api/bus/peek", query: ["agent_id": agent, "limit": limit])))
     }
 
     mutating func count(_ i: Int, _ agent: String = "bob") -> Int {
-        ask(i, .get("/api/bus/count", query: ["agent_id": agent])).object["count"] as? Int ?? -1
+        send(i, .get("/api/bus/count", query: ["agent_id": agent])).object["count"] as? Int ?? -1
     }
 
     mutating func history(_ i: Int, _ agent: String? = nil, after: String? = nil, limit: Int = 1_000) -> [String] {
-        ids(ask(i, .get("/api/bus/history", query: ["agent_id": agent, "after": after, "limit": limit])))
+        ids(send(i, .get("/api/bus/history", query: ["agent_id": agent, "after": after, "limit": limit])))
     }
 
 }
@@ -121,8 +121,8 @@ struct MessageTests {
             (whole + #","correlation_id":7}"#, "correlation_id: "), (whole + #","id":"x"}"#, "id: expected a UUID"),
             (whole, "invalid JSON"), ("[]", "one JSON object"),
         ] {
-            let answer = world.send(0, text)
-            #expect(answer.status == 400 && answer.message.contains(part), "\(text): \(answer.message)")
+            let response = world.send(0, text)
+            #expect(response.status == 400 && response.message.contains(part), "\(text): \(response.message)")
         }
         #expect(world.send(0, whole + #","priority":10.0}"#).object["priority"] as? Int == 10)
         #expect(world.take(0, "broadcast").status == 400 && world.take(0, "").status == 405)
@@ -154,11 +154,11 @@ struct MessageTests {
         #expect(world.send(0, message(1, ",\"metadata\":{\(disguised.dropFirst())}")).status == 201)
         world.deliver()
         for i in 0..<2 {
-            #expect(world.ask(i, .get("/api/events?limit=10")).list.isEmpty)
-            #expect(world.ask(i, .get("/api/events/scope/ui?limit=10")).list.isEmpty)
-            #expect(world.ask(i, .get("/api/events/trace/t?limit=10")).list.isEmpty)
-            #expect(world.ask(i, .get("/api/events/topic/t?limit=10")).list.isEmpty)
-            #expect(world.ask(i, .get("/api/events/\(id(1))")).status == 404)
+            #expect(world.send(i, .get("/api/events?limit=10")).list.isEmpty)
+            #expect(world.send(i, .get("/api/events/scope/ui?limit=10")).list.isEmpty)
+            #expect(world.send(i, .get("/api/events/trace/t?limit=10")).list.isEmpty)
+            #expect(world.send(i, .get("/api/events/topic/t?limit=10")).list.isEmpty)
+            #expect(world.send(i, .get("/api/events/\(id(1))")).status == 404)
             #expect(world.broadcasts[i].isEmpty && world.sent[i].isEmpty)
             #expect(world.strengths(i).isEmpty)
         }
@@ -185,7 +185,7 @@ struct MessageTests {
         _ = world.send(0, message(1, to: "bob"))
         world.deliver()
         #expect(world.taken(1, "eve") == [], "taking opens a mailbox")
-        world.give(.sessionOpened(SessionID(5), by: Claim("ada", .loopback)), [], to: 2)
+        world.feed(.sessionOpened(SessionID(5), by: Claim("ada", .loopback)), [], to: 2)
         world.deliver()
         #expect(world.send(2, message(2, to: "broadcast", type: "broadcast")).status == 201)
         world.deliver()
@@ -218,7 +218,7 @@ struct MessageTests {
         for i in 0..<2 {
             let all = world.peek(i)
             #expect(all.count == 1_000 && all.first == id(204) && all.last == id(1_203))
-            let stats = world.ask(i, .get("/api/bus/stats")).object
+            let stats = world.send(i, .get("/api/bus/stats")).object
             #expect(stats["dropped"] as? Int == 203 && stats["mailboxes"] as? Int == 1)
         }
         #expect(world.taken(0, max: 1_000).count == 1_000)
@@ -244,32 +244,32 @@ struct MessageTests {
             #expect(world.history(i, limit: 2) == [3, 4].map { id($0) })
             #expect(world.history(i, after: id(2)) == [3, 4].map { id($0) })
             #expect(world.history(i, "bob", after: id(1), limit: 1) == [id(2)])
-            #expect(world.ids(world.ask(i, .get("/api/bus/conversation/x?limit=100"))) == [1, 2, 4].map { id($0) })
-            let stats = world.ask(i, .get("/api/bus/stats")).object
+            #expect(world.ids(world.send(i, .get("/api/bus/conversation/x?limit=100"))) == [1, 2, 4].map { id($0) })
+            let stats = world.send(i, .get("/api/bus/stats")).object
             #expect(stats["messages"] as? Int == 4)
             #expect((stats["by_type"] as? [String: Int]) == ["notification": 4])
             let agents = stats["by_agent"] as? [String: [String: Int]]
             #expect(agents?["eve"] == ["sent": 2, "received": 0] && agents?["ada"] == ["sent": 1, "received": 2])
         }
-        #expect(world.ask(0, .get("/api/bus/history?after=soon&limit=1")).status == 400)
+        #expect(world.send(0, .get("/api/bus/history?after=soon&limit=1")).status == 400)
     }
 
     @Test("reach connected agents at once and stay until taken")
     func live() {
         var world = NodeWorld.linked(2)
-        world.give(.sessionOpened(SessionID(1), by: Claim("bob", .loopback)), [], to: 1)
+        world.feed(.sessionOpened(SessionID(1), by: Claim("bob", .loopback)), [], to: 1)
         world.open(2, at: 1)
         world.deliver()
         let posted = world.send(0, message(1))
         world.deliver()
         #expect(world.sent[1].map(\.text) == [#"{"type":"message","data":\#(posted.text)}"#])
         #expect(world.sent[1].map(\.session) == [SessionID(1)])
-        world.say(1, #"{"type":"take","max":5,"ref":9}"#, to: 1)
+        world.sendText(1, #"{"type":"take","max":5,"ref":9}"#, to: 1)
         for _ in 0..<20 { world.run(milliseconds: 20) }
         #expect(world.sent[1].last?.text == #"{"type":"taken","ref":9,"data":[\#(posted.text)]}"#)
-        world.say(2, #"{"type":"take"}"#, to: 1)
+        world.sendText(2, #"{"type":"take"}"#, to: 1)
         #expect(world.sent[1].last?.text.contains("say first whose mailbox it is") == true)
-        world.say(2, #"{"type":"send","ref":"s","message":\#(message(7, from: "bob", to: "ada"))}"#, to: 1)
+        world.sendText(2, #"{"type":"send","ref":"s","message":\#(message(7, from: "bob", to: "ada"))}"#, to: 1)
         #expect(world.sent[1].last?.text == #"{"type":"sent","ref":"s","id":"\#(id(7))"}"#)
         #expect(world.count(1) == 0 && world.peek(1, "ada") == [id(7)])
     }
@@ -279,9 +279,9 @@ struct MessageTests {
         var world = NodeWorld.linked(2)
         _ = world.send(0, message(1))
         world.deliver()
-        #expect(world.ask(1, .delete("/api/bus/mailbox/bob")).status == 204)
+        #expect(world.send(1, .delete("/api/bus/mailbox/bob")).status == 204)
         world.deliver()
-        #expect(world.ask(0, .delete("/api/bus/mailbox/bob")).status == 404)
+        #expect(world.send(0, .delete("/api/bus/mailbox/bob")).status == 404)
         _ = world.send(0, message(2))
         world.deliver()
         for i in 0..<2 { #expect(world.peek(i) == [id(2)]) }

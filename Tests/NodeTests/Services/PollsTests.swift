@@ -13,14 +13,14 @@ struct PollsTests {
         var world = NodeWorld(clocksAheadMs: [0, 0], router: router)
         world.link(0, 1)
         let vote = router.request(.put, "/api/polls/lunch/vote")
-        #expect(world.ask(0, vote, by: "ada", #"{"option":"pizza"}"#).text == #"{"counts":{"pizza":1}}"#)
-        #expect(world.ask(0, vote, by: "ada", #"{"opton":"pizza"}"#).status == 400)
+        #expect(world.send(0, vote, by: "ada", #"{"option":"pizza"}"#).text == #"{"counts":{"pizza":1}}"#)
+        #expect(world.send(0, vote, by: "ada", #"{"opton":"pizza"}"#).status == 400)
 
         world.begin(router.request(.get, "/api/polls/lunch?quorum=2&wait_ms=5000"), at: 1)
         world.deliver()
-        #expect(world.answers(1).isEmpty)
-        _ = world.ask(0, vote, by: "bob", #"{"option":"soup"}"#)
+        #expect(world.responses(1).isEmpty)
+        _ = world.send(0, vote, by: "bob", #"{"option":"soup"}"#)
         world.deliver()
-        #expect(world.answers(1).map(\.text) == [#"{"counts":{"pizza":1,"soup":1}}"#])
+        #expect(world.responses(1).map(\.text) == [#"{"counts":{"pizza":1,"soup":1}}"#])
     }
 }

@@ -27,8 +27,8 @@ private func reply(_ number: Int, to correlation: String, on topic: String, type
 struct ReplyTests {
     private func asked(
         _ world: inout NodeWorld, _ i: Int, as request: UInt64, _ event: String, timeoutMs: Int? = nil
-    ) -> Answer? {
-        world.give(
+    ) -> TestResponse? {
+        world.feed(
             .request(RequestID(request), .post("/api/request", query: ["timeout_ms": timeoutMs]), by: .local),
             Array(event.utf8), to: i
         )
@@ -39,18 +39,18 @@ struct ReplyTests {
         var world = NodeWorld.linked(3)
         #expect(asked(&world, 0, as: 50, request(1)) == nil)
         world.deliver()
-        let published = world.ask(2, .get("/api/events/\(id(1))")).object
+        let published = world.send(2, .get("/api/events/\(id(1))")).object
         #expect(published["response_topic"] as? String == "hypha.replies.\(id(1))")
         #expect(published["correlation_id"] as? String == id(1))
         _ = world.post(1, reply(2, to: id(1), on: "elsewhere"))
         _ = world.post(1, reply(3, to: id(9), on: "hypha.replies.\(id(1))"))
         world.deliver()
-        #expect(world.answers(0, to: 50).isEmpty)
-        let answer = world.post(2, reply(4, to: id(1), on: "hypha.replies.\(id(1))"))
+        #expect(world.responses(0, to: 50).isEmpty)
+        let response = world.post(2, reply(4, to: id(1), on: "hypha.replies.\(id(1))"))
         _ = world.post(2, reply(5, to: id(1), on: "hypha.replies.\(id(1))"))
         world.deliver()
-        #expect(world.answers(0, to: 50).map(\.text) == [answer.text])
-        #expect(world.answers(0, to: 50)[0].status == 200 && !world.answers(0, to: 50)[0].clock.isEmpty)
+        #expect(world.responses(0, to: 50).map(\.text) == [response.text])
+        #expect(world.responses(0, to: 50)[0].status == 200 && !world.responses(0, to: 50)[0].clock.isEmpty)
         #expect(world.metric(0, waiting) == 0)
     }
 
@@ -63,10 +63,10 @@ struct ReplyTests {
         world.deliver()
         _ = world.post(1, reply(3, to: "c", on: "mine", type: "progress"))
         world.deliver()
-        #expect(world.answers(0, to: 50).isEmpty && world.answers(0, to: 51).count == 1)
+        #expect(world.responses(0, to: 50).isEmpty && world.responses(0, to: 51).count == 1)
         _ = world.post(1, reply(4, to: "c", on: "mine"))
         world.deliver()
-        #expect(world.answers(0, to: 50).map(\.id) == [id(4)])
+        #expect(world.responses(0, to: 50).map(\.id) == [id(4)])
     }
 
     @Test("A request without a reply times out, and the published event stays")
@@ -75,19 +75,19 @@ struct ReplyTests {
         #expect(asked(&world, 0, as: 50, request(1), timeoutMs: 700) == nil)
         #expect(asked(&world, 0, as: 51, request(2), timeoutMs: 90_000) == nil)
         world.tick(0, afterMs: 699)
-        #expect(world.answers(0, to: 50).isEmpty)
+        #expect(world.responses(0, to: 50).isEmpty)
         world.tick(0, afterMs: 1)
-        let answer = world.answers(0, to: 50)[0]
-        #expect(answer.status == 504 && answer.object["id"] as? String == id(1))
-        #expect(answer.object["correlation_id"] as? String == id(1))
-        #expect(answer.object["response_topic"] as? String == "hypha.replies.\(id(1))")
-        #expect(world.ask(0, .get("/api/events/\(id(1))")).status == 200)
+        let response = world.responses(0, to: 50)[0]
+        #expect(response.status == 504 && response.object["id"] as? String == id(1))
+        #expect(response.object["correlation_id"] as? String == id(1))
+        #expect(response.object["response_topic"] as? String == "hypha.replies.\(id(1))")
+        #expect(world.send(0, .get("/api/events/\(id(1))")).status == 200)
         #expect(world.metric(0, "wait_timeouts_total") == 1 && world.metric(0, waiting) == 1)
         // Asked again, after the answer came.
         let done = world.post(0, reply(3, to: id(1), on: "hypha.replies.\(id(1))"))
         #expect(asked(&world, 0, as: 52, request(1))?.text == done.text)
-        world.give(.leave, [], to: 0)
-        let left = world.answers(0, to: 51)[0]
+        world.feed(.leave, [], to: 0)
+        let left = world.responses(0, to: 51)[0]
         #expect(left.status == 503 && left.object["id"] as? String == id(2))
     }
 
@@ -95,21 +95,21 @@ struct ReplyTests {
     func refused() {
         var world = NodeWorld()
         #expect(asked(&world, 0, as: 50, request(1)) == nil)
-        world.give(.requestAbandoned(RequestID(50)), [], to: 0)
+        world.feed(.requestAbandoned(RequestID(50)), [], to: 0)
         #expect(world.metric(0, waiting) == 0 && world.nodes[0].engine.deferrals.isEmpty)
         #expect(asked(&world, 0, as: 51, #"{"type":"do","source":"a"}"#)?.message.contains("topic") == true)
         #expect(asked(&world, 0, as: 52, request(2), timeoutMs: 600_001)?.status == 400)
         #expect(asked(&world, 0, as: 53, request(3, #","response_topic":"a.*""#))?.status == 400)
-        for number in [2, 3] { #expect(world.ask(0, .get("/api/events/\(id(number))")).status == 404) }
+        for number in [2, 3] { #expect(world.send(0, .get("/api/events/\(id(number))")).status == 404) }
     }
 
     @Test("On /ws a request is answered under its ref")
     func session() {
         var world = NodeWorld.linked(2)
         world.open(1, at: 0)
-        world.say(1, #"{"type":"unsubscribe"}"#, to: 0)
-        world.say(1, #"{"type":"request","ref":"r","event":\#(request(1))}"#, to: 0)
-        world.say(1, #"{"type":"request","ref":"s","timeout_ms":100,"event":\#(request(2))}"#, to: 0)
+        world.sendText(1, #"{"type":"unsubscribe"}"#, to: 0)
+        world.sendText(1, #"{"type":"request","ref":"r","event":\#(request(1))}"#, to: 0)
+        world.sendText(1, #"{"type":"request","ref":"s","timeout_ms":100,"event":\#(request(2))}"#, to: 0)
         world.deliver()
         let done = world.post(1, reply(3, to: id(1), on: "hypha.replies.\(id(1))"))
         world.deliver()
@@ -138,20 +138,20 @@ struct ReplyTests {
         }
         #expect(world.metric(0, waiting) == maximum)
         #expect(asked(&world, 0, as: 50, request(1))?.status == 503)
-        #expect(world.ask(0, .get("/api/events/\(id(1))")).status == 404)
-        world.give(.requestAbandoned(RequestID(100)), [], to: 0)
+        #expect(world.send(0, .get("/api/events/\(id(1))")).status == 404)
+        world.feed(.requestAbandoned(RequestID(100)), [], to: 0)
         #expect(world.metric(0, waiting) == maximum - 1)
         #expect(asked(&world, 0, as: 51, request(1)) == nil)
 
         // So many responses take several turns.
         world.tick(0, afterMs: 2_000)
         world.run(milliseconds: 20)
-        let late = world.replies[0].filter { $0.answer.status == 504 }.map { timeoutMs(Int($0.request)) }
+        let late = world.replies[0].filter { $0.response.status == 504 }.map { timeoutMs(Int($0.request)) }
         #expect(late == (101..<100 + maximum).map(timeoutMs).filter { $0 <= 2_000 }.sorted())
         #expect(world.metric(0, waiting) == maximum - late.count)
         world.forget(0, 50)
-        world.give(.leave, [], to: 0)
-        #expect(world.replies[0].count { $0.answer.status == 503 } == maximum - late.count)
+        world.feed(.leave, [], to: 0)
+        #expect(world.replies[0].count { $0.response.status == 503 } == maximum - late.count)
         #expect(world.metric(0, waiting) == 0)
     }
 }

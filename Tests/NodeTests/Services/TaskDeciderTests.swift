@@ -41,7 +41,7 @@ private struct Desk {
 
     /// Gives one input; returns the refusal if it is refused.
     @discardableResult
-    mutating func give(_ input: TaskDecider.Input) -> NodeError? {
+    mutating func feed(_ input: TaskDecider.Input) -> NodeError? {
         var decider = decider
         var effects: [TaskDecider.Effect] = []
         do throws(NodeError) { try decider.handle(input, into: &effects) } catch { return error }
@@ -63,15 +63,15 @@ private struct Desk {
         return nil
     }
 
-    mutating func claim(_ agent: Name) -> NodeError? { give(.claim(agent, leaseMs: nil)) }
+    mutating func claim(_ agent: Name) -> NodeError? { feed(.claim(agent, leaseMs: nil)) }
     mutating func complete(_ agent: Name, _ token: FencingToken?) -> NodeError? {
-        give(.complete(agent, token ?? FencingToken(rawValue: 1)!, .string("done by \(agent)")))
+        feed(.complete(agent, token ?? FencingToken(rawValue: 1)!, .string("done by \(agent)")))
     }
     /// Time passes until something is due.
     mutating func wait() {
         guard let due = state.dueMs else { return }
         nowMs = due
-        give(.due(due))
+        feed(.due(due))
     }
     var token: FencingToken? { state.claimed?.token }
     var agent: Name? { state.result?.agent ?? state.claimed?.agent }
@@ -103,8 +103,8 @@ struct TaskDeciderTests {
         #expect(desk.complete("x", token) == nil && desk.state.status == .completed)
         #expect(desk.complete("x", token) == nil, "asked again, it was done already")
         #expect(desk.claim("y")?.message.contains("was completed by x") == true)
-        #expect(desk.give(.fail("x", token, reason: nil))?.status == 409)
-        #expect(desk.give(.cancel(by: "boss"))?.status == 409)
+        #expect(desk.feed(.fail("x", token, reason: nil))?.status == 409)
+        #expect(desk.feed(.cancel(by: "boss"))?.status == 409)
         #expect(desk.told == ["TaskClaimed x", "TaskCompleted x."] && desk.merits == ["completed x"])
     }
 
@@ -114,8 +114,8 @@ struct TaskDeciderTests {
         for (attempt, pause) in [(1, 100), (2, 200)] as [(Int, UInt64)] {
             #expect(desk.claim("x") == nil && desk.state.claimed?.attempt == attempt)
             let token = desk.token!
-            #expect(desk.give(.fail("x", token, reason: "tired")) == nil && desk.state.status == .waiting)
-            #expect(desk.give(.fail("x", token, reason: "tired")) == nil, "asked again, it was done already")
+            #expect(desk.feed(.fail("x", token, reason: "tired")) == nil && desk.state.status == .waiting)
+            #expect(desk.feed(.fail("x", token, reason: "tired")) == nil, "asked again, it was done already")
             #expect(desk.state.dueMs == desk.nowMs + pause)
             let refusal = desk.claim("y")
             #expect(refusal?.status == 409 && refusal?.message.contains("failed \(attempt) of 3 times") == true)
@@ -128,7 +128,7 @@ struct TaskDeciderTests {
         let stale = desk.complete("x", old)
         #expect(stale?.status == 409 && stale?.message.contains("stale token \(old.rawValue)") == true)
         #expect(stale?.message.contains("claimed by y until") == true)
-        #expect(desk.give(.fail("y", desk.token!, reason: nil)) == nil && desk.state.status == .failed)
+        #expect(desk.feed(.fail("y", desk.token!, reason: nil)) == nil && desk.state.status == .failed)
         #expect(desk.claim("x")?.message.contains("has failed 3 times") == true)
         #expect(desk.merits == ["failed x", "failed x", "failed y"])
         #expect(desk.told.suffix(2) == ["TaskClaimed y", "TaskFailed y."])
@@ -148,7 +148,7 @@ struct TaskDeciderTests {
         var desk = Desk("\"lease_ms\":500,\"max_attempts\":1")
         _ = desk.claim("x")
         let token = desk.token!
-        desk.give(.due(desk.state.dueMs! - 1))
+        desk.feed(.due(desk.state.dueMs! - 1))
         #expect(desk.state.status == .claimed, "that was another lease's")
         desk.wait()
         #expect(desk.state.status == .failed && desk.merits == ["failed x"])
@@ -172,8 +172,8 @@ struct TaskDeciderTests {
         var desk = Desk()
         _ = desk.claim("x")
         let token = desk.token!
-        #expect(desk.give(.cancel(by: "boss")) == nil && desk.state.status == .cancelled)
-        #expect(desk.give(.cancel(by: "boss")) == nil, "asked again, it was done already")
+        #expect(desk.feed(.cancel(by: "boss")) == nil && desk.state.status == .cancelled)
+        #expect(desk.feed(.cancel(by: "boss")) == nil, "asked again, it was done already")
         #expect(desk.complete("x", token)?.message.contains("cancelled by boss") == true)
         #expect(desk.claim("x")?.message.contains("was cancelled") == true)
         let due = desk.state.dueMs!
@@ -205,12 +205,12 @@ struct TaskDeciderTests {
     @Test("A completed task is rated once")
     func rated() {
         var desk = Desk()
-        #expect(desk.give(.rate(1, by: "boss"))?.message.contains("is open") == true)
+        #expect(desk.feed(.rate(1, by: "boss"))?.message.contains("is open") == true)
         _ = desk.claim("x")
         _ = desk.complete("x", desk.token)
-        #expect(desk.give(.rate(-1, by: "boss")) == nil)
-        #expect(desk.give(.rate(-1, by: "boss")) == nil, "asked again, it was done already")
-        #expect(desk.give(.rate(1, by: "boss"))?.message.contains("was rated -1 already") == true)
+        #expect(desk.feed(.rate(-1, by: "boss")) == nil)
+        #expect(desk.feed(.rate(-1, by: "boss")) == nil, "asked again, it was done already")
+        #expect(desk.feed(.rate(1, by: "boss"))?.message.contains("was rated -1 already") == true)
         #expect(desk.merits == ["completed x", "down x"])
     }
 
@@ -220,9 +220,9 @@ struct TaskDeciderTests {
         _ = desk.claim("x")
         var other = desk
         (other.me, other.decides) = (bob, false)
-        other.give(.check(agentHasRetired: true))
+        other.feed(.check(agentHasRetired: true))
         #expect(other.state.status == .claimed)
-        desk.give(.check(agentHasRetired: true))
+        desk.feed(.check(agentHasRetired: true))
         #expect(desk.state.status == .open && desk.merits.isEmpty && desk.told.last == "TaskReopened x")
     }
 
@@ -238,7 +238,7 @@ struct TaskDeciderTests {
         #expect(desk.complete("x", desk.token) == nil)
         (desk.me, desk.present) = (ada, [ada, bob, cyd])
         let told = desk.told.count
-        desk.give(.check(agentHasRetired: false))
+        desk.feed(.check(agentHasRetired: false))
         #expect(desk.told.count == told && desk.decider.conflicts(sinceMs: 0).isEmpty)
         #expect(desk.complete("x", desk.state.result!.token) == nil)
     }
@@ -269,12 +269,12 @@ struct TaskDeciderTests {
             #expect(conflicts.map(\.detail) == ["x, y"] && conflicts.first?.kind == .doubleClaim)
             #expect(conflicts.first?.kept.hasPrefix("claimed by y") == true)
         }
-        there.give(.check(agentHasRetired: false))
+        there.feed(.check(agentHasRetired: false))
         #expect(there.told == ["TaskClaimed y"], "not this node's to revoke")
-        here.give(.check(agentHasRetired: false))
+        here.feed(.check(agentHasRetired: false))
         #expect(here.told.last == "TaskRevoked x" && here.agent == "y" && here.merits.isEmpty)
         #expect(here.complete("x", lost)?.message.contains("claimed by y until") == true)
-        here.give(.check(agentHasRetired: false))
+        here.feed(.check(agentHasRetired: false))
         #expect(here.told.count == 2, "once")
         #expect(here.complete("y", here.token) == nil, "decided by the node whose task it is")
     }
@@ -297,8 +297,8 @@ struct TaskDeciderTests {
                 #expect(desk.state.status == .completed && desk.agent == winner)
                 #expect(desk.decider.conflicts(sinceMs: 0).map(\.detail) == ["x, y"])
             }
-            here.give(.check(agentHasRetired: false))
-            there.give(.check(agentHasRetired: false))
+            here.feed(.check(agentHasRetired: false))
+            there.feed(.check(agentHasRetired: false))
             #expect((completesHere ? there : here).told.last == "TaskRevoked \(loser)")
             #expect((here.told + there.told).filter { $0.hasPrefix("TaskRevoked") }.count == 1)
             here.merge(there)
@@ -327,10 +327,10 @@ struct TaskDeciderTests {
         there.merge(here)
         (here.present, there.present, there.decides) = ([ada, bob, cyd], [ada, bob, cyd], false)
         for desk in [here, there] { #expect(desk.decider.conflicts(sinceMs: 0).map(\.detail) == ["x, y"]) }
-        here.give(.check(agentHasRetired: false))
-        there.give(.check(agentHasRetired: false))
+        here.feed(.check(agentHasRetired: false))
+        there.feed(.check(agentHasRetired: false))
         #expect(here.told.last == "TaskRevoked x" && there.told.last == "TaskCompleted y." && here.agent == "y")
-        here.give(.check(agentHasRetired: false))
+        here.feed(.check(agentHasRetired: false))
         #expect(here.told.count == 3, "once")
     }
 
@@ -338,13 +338,13 @@ struct TaskDeciderTests {
     func goneAgents() {
         var desk = Desk("\"max_attempts\":1")
         let seat = ConsumerID(node: bob, session: SessionID(.max - 5))
-        #expect(desk.give(.claim("x", leaseMs: nil, at: seat)) == nil)
+        #expect(desk.feed(.claim("x", leaseMs: nil, at: seat)) == nil)
         #expect(desk.state.claimed?.seat == seat && desk.state.claimed?.attempt == 1)
         // Renewed by a request, the claim still belongs to the connection.
         #expect(desk.claim("x") == nil && desk.state.claimed?.seat == seat)
         let token = desk.token
-        #expect(desk.give(.lost) == nil && desk.state.status == .open && desk.merits.isEmpty)
-        #expect(desk.give(.lost) == nil && desk.state.status == .open, "nobody has it")
+        #expect(desk.feed(.lost) == nil && desk.state.status == .open && desk.merits.isEmpty)
+        #expect(desk.feed(.lost) == nil && desk.state.status == .open, "nobody has it")
         #expect(desk.claim("y") == nil && desk.state.claimed?.attempt == 1 && desk.token! > token!)
     }
 

@@ -13,8 +13,8 @@ private func claim(_ agent: String) -> String { "{\"agent_id\":\"\(agent)\"}" }
 
 private func linked(_ terms: String = "") -> NodeWorld {
     var world = NodeWorld.linked(3)
-    for agent in ["boss", "ada", "bob"] { world.introduce(agent, at: 0) }
-    world.introduce("able", at: 1, with: ["sew", "é"])
+    for agent in ["boss", "ada", "bob"] { world.registerAgent(agent, at: 0) }
+    world.registerAgent("able", at: 1, with: ["sew", "é"])
     _ = world.postTask(1, terms)
     return world
 }
@@ -24,26 +24,26 @@ struct TaskTests {
     @Test("A task is posted, claimed, completed and rated, each at another node, and the reputation counts it")
     func flow() {
         var world = linked()
-        let claimed = world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada"))
+        let claimed = world.taskResponse(2, .post("/api/tasks/t/claim"), claim("ada"))
         #expect(claimed.status == 200 && claimed.object["status"] as? String == "claimed")
         let token = claimed.object["token"] as? Int ?? 0
         #expect(
             (0..<3).map { i in world.nodes[i].core.service(Tasks.self).claimedCount(by: "ada") } == [1, 1, 1])
-        let refusal = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob"))
+        let refusal = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("bob"))
         let until = claimed.object["lease_expires_at"] as? String ?? "?"
         #expect(refusal.status == 409 && refusal.message.contains("claimed by ada until \(until)"))
         let body = "{\"agent_id\":\"ada\",\"token\":\(token),\"result\":{\"n\":[1,null]}}"
-        let done = world.taskAnswer(0, .post("/api/tasks/t/complete"), body)
+        let done = world.taskResponse(0, .post("/api/tasks/t/complete"), body)
         #expect(done.status == 200 && (done.object["result"] as? [String: Any]) != nil)
-        #expect(world.taskAnswer(2, .post("/api/tasks/t/complete"), body).status == 200, "again")
-        #expect(world.taskAnswer(2, .post("/api/tasks/t/rate"), "{\"agent_id\":\"bob\",\"rating\":1}").status == 403)
+        #expect(world.taskResponse(2, .post("/api/tasks/t/complete"), body).status == 200, "again")
+        #expect(world.taskResponse(2, .post("/api/tasks/t/rate"), "{\"agent_id\":\"bob\",\"rating\":1}").status == 403)
         #expect(
-            world.taskAnswer(2, .post("/api/tasks/t/rate"), "{\"agent_id\":\"boss\",\"rating\":1}").object["rating"]
+            world.taskResponse(2, .post("/api/tasks/t/rate"), "{\"agent_id\":\"boss\",\"rating\":1}").object["rating"]
                 as? Int == 1)
         for i in 0..<3 {
-            let found = world.taskAnswer(i, .get("/api/agents/ada/reputation")).object
+            let found = world.taskResponse(i, .get("/api/agents/ada/reputation")).object
             #expect(found["score"] as? Int == 2 && found["completed"] as? Int == 1 && found["rated_up"] as? Int == 1)
-            #expect(world.taskAnswer(i, .get("/api/agents/nobody/reputation")).status == 404)
+            #expect(world.taskResponse(i, .get("/api/agents/nobody/reputation")).status == 404)
         }
         let told = world.announced(0, "hypha.tasks").compactMap { $0["type"] as? String }
         #expect(told == ["TaskPosted", "TaskClaimed", "TaskCompleted", "TaskRated"])
@@ -52,44 +52,44 @@ struct TaskTests {
     @Test("Missing skills are named, and capabilities and resources count as skills")
     func skills() {
         var world = linked("\"skills_required\":[\"sew\",\"é\",\"fly\"]")
-        let refusal = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("able"))
+        let refusal = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("able"))
         #expect(refusal.status == 403 && refusal.message.contains("able lacks what task t requires: fly;"))
         #expect(
-            world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada")).message.contains("requires: sew, é, fly;"))
-        #expect(world.ask(2, .patch("/api/agents/able"), "{\"available_resources\":[\"fly\"]}").status == 200)
+            world.taskResponse(2, .post("/api/tasks/t/claim"), claim("ada")).message.contains("requires: sew, é, fly;"))
+        #expect(world.send(2, .patch("/api/agents/able"), "{\"available_resources\":[\"fly\"]}").status == 200)
         world.deliver()
-        #expect(world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("able")).status == 200)
+        #expect(world.taskResponse(0, .post("/api/tasks/t/claim"), claim("able")).status == 200)
     }
 
     @Test("Leases, backoffs and deadlines expire at one node, and all nodes see that")
     func time() {
         var world = linked("\"lease_ms\":1000,\"retry_ms\":500,\"max_attempts\":2")
         _ = world.postTask(2, id: "u", "\"deadline_at\":\(NodeWorld.startMs + 2_000)")
-        let first = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada"))
+        let first = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("ada"))
         world.run(milliseconds: 900)
-        _ = world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada"))
+        _ = world.taskResponse(2, .post("/api/tasks/t/claim"), claim("ada"))
         world.run(milliseconds: 900)
         func status(_ i: Int, _ id: String) -> String? {
-            world.ask(i, .get("/api/tasks/\(id)")).object["status"] as? String
+            world.send(i, .get("/api/tasks/\(id)")).object["status"] as? String
         }
         for i in 0..<3 { #expect(status(i, "t") == "claimed", "renewed") }
         world.run(milliseconds: 300)
         for i in 0..<3 { #expect(status(i, "t") == "waiting" && status(i, "u") == "expired") }
         #expect(
-            world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob")).message.contains(
+            world.taskResponse(0, .post("/api/tasks/t/claim"), claim("bob")).message.contains(
                 "has failed 1 of 2 times, and is open again at"))
         world.run(milliseconds: 500)
         for i in 0..<3 { #expect(status(i, "t") == "open") }
         let token = first.object["token"] as? Int ?? 0
-        let stale = world.taskAnswer(0, .post("/api/tasks/t/complete"), "{\"agent_id\":\"ada\",\"token\":\(token)}")
+        let stale = world.taskResponse(0, .post("/api/tasks/t/complete"), "{\"agent_id\":\"ada\",\"token\":\(token)}")
         #expect(stale.status == 409 && stale.message.contains("has ended"), "\(stale.text)")
-        _ = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob"))
+        _ = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("bob"))
         world.run(milliseconds: 1_100)
         for i in 0..<3 { #expect(status(i, "t") == "failed") }
         let told = world.announced(1, "hypha.tasks").compactMap { $0["type"] as? String }
         #expect(
             told.suffix(6) == ["TaskClaimed", "TaskFailed", "TaskExpired", "TaskReopened", "TaskClaimed", "TaskFailed"])
-        #expect(world.taskAnswer(1, .get("/api/agents/bob/reputation")).object["score"] as? Int == -1)
+        #expect(world.taskResponse(1, .get("/api/agents/bob/reputation")).object["score"] as? Int == -1)
     }
 
     @Test("A node that cannot write when it learns of a better result revokes its own as soon as it can")
@@ -98,15 +98,15 @@ struct TaskTests {
         world.hasNetwork = true
         for _ in 0..<3 { world.add() }
         world.run(milliseconds: 3_000)
-        for agent in ["boss", "ada", "bob"] { world.introduce(agent, at: 0) }
+        for agent in ["boss", "ada", "bob"] { world.registerAgent(agent, at: 0) }
         _ = world.postTask(1)
         world.run(milliseconds: 1_000)
         world.cutOff = [2]
         world.run(milliseconds: 5_000)
         for (i, agent) in [(0, "ada"), (2, "bob")] {
-            let token = world.taskAnswer(i, .post("/api/tasks/t/claim"), claim(agent)).object["token"] as? Int ?? 0
+            let token = world.taskResponse(i, .post("/api/tasks/t/claim"), claim(agent)).object["token"] as? Int ?? 0
             #expect(
-                world.taskAnswer(i, .post("/api/tasks/t/complete"), "{\"agent_id\":\"\(agent)\",\"token\":\(token)}")
+                world.taskResponse(i, .post("/api/tasks/t/complete"), "{\"agent_id\":\"\(agent)\",\"token\":\(token)}")
                     .status == 200)
         }
         func revoked() -> [String] {
@@ -128,12 +128,12 @@ struct TaskTests {
     func retired() {
         for i in 0..<3 {
             var world = linked()
-            _ = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada"))
+            _ = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("ada"))
             world.removeAgent("ada", at: i)
             for j in 0..<3 {
-                #expect(world.ask(j, .get("/api/tasks/t")).object["status"] as? String == "open")
+                #expect(world.send(j, .get("/api/tasks/t")).object["status"] as? String == "open")
             }
-            #expect(world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("bob")).object["attempt"] as? Int == 2)
+            #expect(world.taskResponse(2, .post("/api/tasks/t/claim"), claim("bob")).object["attempt"] as? Int == 2)
         }
     }
 
@@ -144,8 +144,8 @@ struct TaskTests {
             world.run(milliseconds: 2)
             _ = world.postTask(number % 3, id: "n\(number)")
         }
-        _ = world.taskAnswer(0, .post("/api/tasks/n2/claim"), claim("ada"))
-        _ = world.taskAnswer(1, .delete("/api/tasks/n3"))
+        _ = world.taskResponse(0, .post("/api/tasks/n2/claim"), claim("ada"))
+        _ = world.taskResponse(1, .delete("/api/tasks/n3"))
         func found(
             _ i: Int, status: String? = nil, skill: String? = nil, agent: String? = nil, cursor: String? = nil,
             limit: Int = 100
@@ -153,19 +153,19 @@ struct TaskTests {
             let query: Request.Query = [
                 "status": status, "skill": skill, "agent_id": agent, "cursor": cursor, "limit": limit,
             ]
-            return world.ask(i, .get("/api/tasks", query: query)).list.compactMap { $0["id"] as? String }
+            return world.send(i, .get("/api/tasks", query: query)).list.compactMap { $0["id"] as? String }
         }
         for i in 0..<3 {
             #expect(found(i) == ["n4", "n3", "n2", "n1", "t"])
-            let cursor = world.ask(i, .get("/api/tasks?limit=2")).cursor
+            let cursor = world.send(i, .get("/api/tasks?limit=2")).cursor
             #expect(found(i, cursor: cursor, limit: 2) == ["n2", "n1"])
             #expect(found(i, status: "open") == ["n4", "n1", "t"] && found(i, status: "cancelled") == ["n3"])
             #expect(found(i, skill: "sew") == ["t"] && found(i, agent: "ada") == ["n2"] && found(i, agent: "bob") == [])
             for wrong in [("odd", nil), (nil, "nowhere")] as [(String?, String?)] {
                 let request = Request.get("/api/tasks?limit=5", query: ["status": wrong.0, "cursor": wrong.1])
-                #expect(world.ask(i, request).status == 400)
+                #expect(world.send(i, request).status == 400)
             }
-            let text = world.ask(i, .get("/metrics")).text
+            let text = world.send(i, .get("/metrics")).text
             #expect(
                 text.contains("hypha_tasks{status=\"claimed\"} 1\n")
                     && text.contains("hypha_tasks{status=\"open\"} 3\n"))
@@ -192,12 +192,12 @@ struct TaskTests {
             ("{\"created_by\":\"boss\",\"description\":\"d\",\"status\":\"completed\"}", nil, 400, "status"),
         ]
         for (body, agent, status, text) in rows {
-            let answer = world.ask(0, .post("/api/tasks"), by: agent, body)
-            #expect(answer.status == status && (text.isEmpty || answer.message.contains(text)), "\(answer.text)")
+            let response = world.send(0, .post("/api/tasks"), by: agent, body)
+            #expect(response.status == status && (text.isEmpty || response.message.contains(text)), "\(response.text)")
         }
         world.begin(.delete("/api/tasks/t"), by: "ada", at: 2, id: 8)
         world.run(milliseconds: 100)
-        #expect(world.answers(2, to: 8).last?.message.contains("posted by boss, who alone may") == true)
-        #expect(world.taskAnswer(2, .delete("/api/tasks/t")).object["status"] as? String == "cancelled")
+        #expect(world.responses(2, to: 8).last?.message.contains("posted by boss, who alone may") == true)
+        #expect(world.taskResponse(2, .delete("/api/tasks/t")).object["status"] as? String == "cancelled")
     }
 }

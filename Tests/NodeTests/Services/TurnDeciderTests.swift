@@ -36,7 +36,7 @@ private struct Table {
 
     /// Gives one input; returns the refusal if it is refused.
     @discardableResult
-    mutating func give(_ input: TurnDecider.Input) -> NodeError? {
+    mutating func feed(_ input: TurnDecider.Input) -> NodeError? {
         var decider = decider
         var effects: [TurnDecider.Effect] = []
         do throws(NodeError) { try decider.handle(input, into: &effects) } catch { return error }
@@ -58,7 +58,7 @@ private struct Table {
     }
 
     mutating func ask(_ agent: String, _ priority: Int = 5) -> NodeError? {
-        give(.ask(Name(agent), priority: priority))
+        feed(.ask(Name(agent), priority: priority))
     }
     var speaker: String? { state.granted?.agent.text }
     var token: FencingToken? { state.granted?.token }
@@ -85,11 +85,11 @@ struct TurnDeciderTests {
         #expect(table.ask("y", 9) == nil && table.queue == ["z", "y"])
         let first = table.token!
         #expect(table.ask("x") == nil && table.token == first, "asked again it has what it has")
-        #expect(table.give(.release("x", first)) == nil && table.speaker == "z" && table.queue == ["y"])
+        #expect(table.feed(.release("x", first)) == nil && table.speaker == "z" && table.queue == ["y"])
         #expect(table.token! > first)
-        #expect(table.give(.release("z", nil)) == nil && table.speaker == "y" && table.queue.isEmpty)
-        #expect(table.give(.release("y", nil)) == nil && table.speaker == nil)
-        #expect(table.give(.release("y", nil)) == nil, "asked again, it was done already")
+        #expect(table.feed(.release("z", nil)) == nil && table.speaker == "y" && table.queue.isEmpty)
+        #expect(table.feed(.release("y", nil)) == nil && table.speaker == nil)
+        #expect(table.feed(.release("y", nil)) == nil, "asked again, it was done already")
     }
 
     @Test("By priority the most urgent request is next, then the one that has waited longest")
@@ -104,7 +104,7 @@ struct TurnDeciderTests {
         #expect(table.queue == ["q", "r", "p"])
         #expect(table.ask("p", 10) == nil && table.queue == ["p", "q", "r"], "it may change its mind")
         rules.order = .fifo
-        #expect(table.give(.setRules(rules, by: "x")) == nil && table.queue == ["p", "q", "r"])
+        #expect(table.feed(.setRules(rules, by: "x")) == nil && table.queue == ["p", "q", "r"])
     }
 
     @Test("A turn ends when its time is up, and not earlier")
@@ -114,9 +114,9 @@ struct TurnDeciderTests {
         _ = table.ask("y")
         let due = table.state.dueMs!
         #expect(due == table.nowMs + 60_000)
-        table.give(.due(due - 1))
+        table.feed(.due(due - 1))
         #expect(table.speaker == "x", "that was another turn's")
-        table.give(.due(due))
+        table.feed(.due(due))
         #expect(table.speaker == "y")
         #expect(
             table.told == [
@@ -130,38 +130,38 @@ struct TurnDeciderTests {
         var rules = TurnRules()
         rules.moderator = "mo"
         var table = Table(ada, rules)
-        #expect(table.give(.grant(nil, by: "mo"))?.status == 409, "nobody waits")
+        #expect(table.feed(.grant(nil, by: "mo"))?.status == 409, "nobody waits")
         _ = table.ask("x")
         _ = table.ask("y")
         #expect(table.speaker == nil && table.queue == ["x", "y"])
-        #expect(table.give(.grant("y", by: "mo")) == nil && table.speaker == "y" && table.queue == ["x"])
-        #expect(table.give(.grant("y", by: "mo")) == nil, "asked again, it was done already")
-        let refusal = table.give(.grant(nil, by: "mo"))
+        #expect(table.feed(.grant("y", by: "mo")) == nil && table.speaker == "y" && table.queue == ["x"])
+        #expect(table.feed(.grant("y", by: "mo")) == nil, "asked again, it was done already")
+        let refusal = table.feed(.grant(nil, by: "mo"))
         #expect(refusal?.status == 409)
         #expect(refusal?.message.contains("y has the turn in chat c until 1970-01-01T00:17:40.000Z") == true)
-        #expect(table.give(.revoke(by: "mo")) == nil && table.speaker == nil)
-        #expect(table.give(.revoke(by: "mo")) == nil, "asked again, it was done already")
-        #expect(table.give(.grant(nil, by: "mo")) == nil && table.speaker == "x")
+        #expect(table.feed(.revoke(by: "mo")) == nil && table.speaker == nil)
+        #expect(table.feed(.revoke(by: "mo")) == nil, "asked again, it was done already")
+        #expect(table.feed(.grant(nil, by: "mo")) == nil && table.speaker == "x")
         rules.moderator = nil
         _ = table.ask("z")
-        #expect(table.give(.release("x", nil)) == nil && table.speaker == nil)
-        #expect(table.give(.setRules(rules, by: "mo")) == nil && table.speaker == "z", "nobody has to grant it now")
+        #expect(table.feed(.release("x", nil)) == nil && table.speaker == nil)
+        #expect(table.feed(.setRules(rules, by: "mo")) == nil && table.speaker == "z", "nobody has to grant it now")
     }
 
     @Test("Releasing another agent's turn is refused, with its holder and its expiry")
     func refusals() {
         var table = Table()
-        #expect(table.give(.release("x", nil))?.message.contains("nobody has had it yet") == true)
-        #expect(table.give(.revoke(by: "x"))?.status == 409)
+        #expect(table.feed(.release("x", nil))?.message.contains("nobody has had it yet") == true)
+        #expect(table.feed(.revoke(by: "x"))?.status == 409)
         _ = table.ask("x")
         let old = table.token!
         _ = table.ask("y")
         _ = table.ask("z")
-        #expect(table.give(.release("z", nil)) == nil && table.queue == ["y"], "it waits no longer")
+        #expect(table.feed(.release("z", nil)) == nil && table.queue == ["y"], "it waits no longer")
         #expect(
-            table.give(.release("z", nil))?.message.contains("not your turn: x has the turn in chat c until") == true)
-        table.give(.due(table.state.dueMs!))
-        let stale = table.give(.release("x", old))
+            table.feed(.release("z", nil))?.message.contains("not your turn: x has the turn in chat c until") == true)
+        table.feed(.due(table.state.dueMs!))
+        let stale = table.feed(.release("x", old))
         #expect(stale?.status == 409 && stale?.message.contains("stale token \(old.rawValue)") == true)
         #expect(stale?.message.contains("y has it until") == true)
         #expect(table.speaker == "y")
@@ -186,16 +186,16 @@ struct TurnDeciderTests {
         let refusal = table.ask("x")
         #expect(refusal?.status == 503)
         #expect(refusal?.message.contains("this side reaches 1 node and needs 2") == true)
-        #expect(table.queue.isEmpty && table.give(.grant("x", by: "mo"))?.status == 503)
+        #expect(table.queue.isEmpty && table.feed(.grant("x", by: "mo"))?.status == 503)
         table.majority = Majority(reachable: 2, needed: 2)
         _ = table.ask("x")
         _ = table.ask("y")
         #expect(table.speaker == "x")
         // The side becomes the smaller one: who speaks may give back, and nobody follows until it has healed.
         table.majority = Majority(reachable: 1, needed: 2)
-        #expect(table.give(.release("x", nil)) == nil && table.speaker == nil && table.queue == ["y"])
+        #expect(table.feed(.release("x", nil)) == nil && table.speaker == nil && table.queue == ["y"])
         table.majority = Majority(reachable: 3, needed: 2)
-        table.give(.look(gone: []))
+        table.feed(.look(gone: []))
         #expect(table.speaker == "y")
     }
 
@@ -208,9 +208,9 @@ struct TurnDeciderTests {
         }
         var other = table
         (other.me, other.decides) = (bob, false)
-        other.give(.look(gone: ["x", "y"]))
+        other.feed(.look(gone: ["x", "y"]))
         #expect(other.speaker == "x", "that is for another node to decide")
-        table.give(.look(gone: ["x", "y"]))
+        table.feed(.look(gone: ["x", "y"]))
         #expect(table.speaker == "z" && table.queue.isEmpty)
         #expect(table.told.suffix(2) == ["speaker_revoked x", "speaker_granted z"])
     }
@@ -224,22 +224,22 @@ struct TurnDeciderTests {
         table.present = [bob, cyd]
         _ = table.ask("y")
         #expect(table.speaker == "x" && table.queue == ["y"])
-        table.give(.due(table.state.dueMs!))
+        table.feed(.due(table.state.dueMs!))
         #expect(table.speaker == "y" && table.token!.term == old.term + 1)
         // Back again, the first node neither revokes nor reports what was ended properly.
         var back = table
         (back.me, back.present) = (ada, [ada, bob, cyd])
         back.nowMs -= 1
-        back.give(.look(gone: []))
+        back.feed(.look(gone: []))
         #expect(back.state == table.state && back.decider.conflicts(sinceMs: 0).isEmpty)
-        #expect(back.give(.release("y", table.token)) == nil && back.state.highest!.token.term == old.term + 2)
+        #expect(back.feed(.release("y", table.token)) == nil && back.state.highest!.token.term == old.term + 2)
     }
 
     @Test("If both sides of a partition grant, the lower token is revoked by its node, and every node sees that")
     func partition() {
         var here = Table(ada)
         _ = here.ask("x")
-        _ = here.give(.release("x", nil))
+        _ = here.feed(.release("x", nil))
         var there = here
         (there.me, there.present) = (bob, [bob, cyd])
         here.present = [ada]
@@ -257,17 +257,17 @@ struct TurnDeciderTests {
             let conflicts = table.decider.conflicts(sinceMs: table.nowMs)
             #expect(conflicts.count == 1 && conflicts.first?.detail == "h, t" && conflicts.first?.kind == .doubleGrant)
         }
-        there.give(.look(gone: []))
+        there.feed(.look(gone: []))
         #expect(there.state.grants.contains { $0.token == lost && $0.state == .granted }, "not this node's to revoke")
-        here.give(.look(gone: []))
+        here.feed(.look(gone: []))
         #expect(here.told.last == "speaker_revoked h" && here.speaker == "t")
-        #expect(here.give(.release("h", lost))?.message.contains("stale token") == true)
+        #expect(here.feed(.release("h", lost))?.message.contains("stale token") == true)
         let told = here.told.count
-        here.give(.look(gone: []))
+        here.feed(.look(gone: []))
         #expect(here.told.count == told, "once")
         // Should the node that granted it be gone, the one that decides revokes it.
         there.present = [bob, cyd]
-        there.give(.look(gone: []))
+        there.feed(.look(gone: []))
         #expect(there.told.last == "speaker_revoked h" && there.speaker == "t")
         let later = there.decider.conflicts(sinceMs: there.nowMs + 1)
         #expect(later.isEmpty, "of what was revoked before nobody is told again")
@@ -289,10 +289,10 @@ struct TurnDeciderTests {
         here.me = cyd
         here.decides = true
         here.nowMs += 1
-        #expect(here.give(.release("t", nil)) == nil, "decided before the lower token was revoked")
+        #expect(here.feed(.release("t", nil)) == nil, "decided before the lower token was revoked")
         here.me = ada
         here.decides = false
-        here.give(.look(gone: []))
+        here.feed(.look(gone: []))
         #expect(here.told.last == "speaker_revoked h")
     }
 

@@ -11,10 +11,12 @@ import Testing
 @testable import Workflows
 
 extension NodeWorld {
-    fileprivate mutating func run(_ body: String, at i: Int = 0) -> Answer {
-        ask(i, .post("/api/executions?wait_ms=0"), body)
+    fileprivate mutating func run(_ body: String, at i: Int = 0) -> TestResponse {
+        send(i, .post("/api/executions?wait_ms=0"), body)
     }
-    fileprivate mutating func execution(_ id: String, at i: Int = 0) -> Answer { ask(i, .get("/api/executions/\(id)")) }
+    fileprivate mutating func execution(_ id: String, at i: Int = 0) -> TestResponse {
+        send(i, .get("/api/executions/\(id)"))
+    }
 
     /// Gives every node a turn a millisecond later. Returns the most steps that one took.
     @discardableResult fileprivate mutating func turn(afterMs ms: UInt64 = 1) -> Int {
@@ -22,7 +24,7 @@ extension NodeWorld {
         defer { deliver() }
         return nodes.indices.map { i in
             let before = nodes[i].engine.meter.total
-            give(.tick, [], to: i)
+            feed(.tick, [], to: i)
             return nodes[i].engine.meter.total - before
         }.max() ?? 0
     }
@@ -35,15 +37,15 @@ struct TurnLimitTests {
     @Test("Background work continues in later turns, and a list waits until it includes earlier writes")
     func yielding() {
         var world = NodeWorld(clocksAheadMs: [0])
-        _ = world.ask(0, .put("/api/workflows/child"), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
+        _ = world.send(0, .put("/api/workflows/child"), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
         _ = world.run(
             #"{"input":\#(list(600)),"steps":[{"id":"each","for_each":"input","workflow":"child","input":1}]}"#)
         #expect(world.nodes[0].core.service(Workflows.self).documents.backlog != nil)
         #expect(world.run(#"{"id":"last","name":"other","steps":[{"id":"a","wait":{"for_ms":100000}}]}"#).status == 202)
         let request = Request.get("/api/executions?workflow=other&limit=9")
-        #expect(world.give(.request(RequestID(9), request, by: .local), [], to: 0) == nil)
+        #expect(world.feed(.request(RequestID(9), request, by: .local), [], to: 0) == nil)
         for _ in 0..<30 { #expect(world.turn() < 3 * Meter.backgroundStepsPerTurn) }
-        #expect(world.replies[0].filter { $0.request == 9 }.map { $0.answer.list.count } == [1])
+        #expect(world.replies[0].filter { $0.request == 9 }.map { $0.response.list.count } == [1])
         #expect(world.nodes[0].core.service(Workflows.self).index.all.count == 602)
     }
 
@@ -76,10 +78,10 @@ struct TurnLimitTests {
     @Test("A tree of executions is refused where it would exceed its allowance")
     func tree() {
         var world = NodeWorld(clocksAheadMs: [0])
-        _ = world.ask(
+        _ = world.send(
             0, .put("/api/workflows/wide"),
             #"{"steps":[{"id":"a","for_each":"input","workflow":"wide","max_parallel":1}]}"#)
-        _ = world.ask(0, .post("/api/workflows/wide/execute?wait_ms=0"), #"{"id":"e","input":\#(list(100))}"#)
+        _ = world.send(0, .post("/api/workflows/wide/execute?wait_ms=0"), #"{"id":"e","input":\#(list(100))}"#)
         for _ in 0..<10 { world.turn() }
         // 25,000 descendants leave 249 to a child, 1 to a grandchild, and none to that one's children.
         #expect(world.nodes[0].core.service(Workflows.self).index.all.count == 3)
@@ -150,11 +152,11 @@ struct QuarantineTests {
         let isAside = counts.reduce(0, +) == 2
         for i in 0..<2 {
             #expect(
-                world.ask(i, .get("/health")).object["quarantined"] as? [String]
+                world.send(i, .get("/health")).object["quarantined"] as? [String]
                     == (isAside ? ["execution/e"] : []))
             #expect(world.execution("e", at: i).object["status"] as? String == (isAside ? "running" : "completed"))
             #expect(
-                world.ask(i, .get("/api/events/topic/hypha.cluster?limit=9")).text.contains("document.quarantined")
+                world.send(i, .get("/api/events/topic/hypha.cluster?limit=9")).text.contains("document.quarantined")
                     == isAside)
         }
     }
@@ -162,17 +164,17 @@ struct QuarantineTests {
     @Test("A released document is decided again, and its earlier crashes no longer count")
     func release() {
         var world = world(deaths: [2, 0])
-        #expect(world.ask(1, .post("/api/quarantine/release"), Self.document).status == 204)
+        #expect(world.send(1, .post("/api/quarantine/release"), Self.document).status == 204)
         world.deliver()
         world.turn(afterMs: 1_000)
         #expect(world.execution("e").object["status"] as? String == "completed")
-        #expect(world.ask(0, .post("/api/quarantine/release"), Self.document).status == 404)
+        #expect(world.send(0, .post("/api/quarantine/release"), Self.document).status == 404)
     }
 
     @Test("A deleted document leaves no record")
     func delete() {
         var world = world(deaths: [1, 1])
-        #expect(world.ask(1, .post("/api/quarantine/delete"), Self.document).status == 204)
+        #expect(world.send(1, .post("/api/quarantine/delete"), Self.document).status == 204)
         world.deliver()
         #expect(world.nodes.allSatisfy { $0.engine.documents.count == 0 && $0.engine.quarantined.isEmpty })
     }

@@ -17,37 +17,37 @@ extension NodeWorld {
     /// Asks about turns, as an agent or an operator, and lets the nodes talk until there is an answer.
     fileprivate mutating func turn(
         _ i: Int, _ request: Request, as agent: Name? = nil, _ body: String = ""
-    ) -> Answer {
+    ) -> TestResponse {
         forget(i, 7)
-        if let answer = give(
+        if let response = feed(
             .request(RequestID(7), request, by: Claim(agent, .loopback)), Array(body.utf8), to: i)
         {
             deliver()
-            return answer
+            return response
         }
         deliver()
-        for _ in 0..<400 where answers(i).isEmpty { run(milliseconds: 20) }
-        return answers(i).last ?? Answer(status: 0, text: "no answer", tick: nil)
+        for _ in 0..<400 where responses(i).isEmpty { run(milliseconds: 20) }
+        return responses(i).last ?? TestResponse(status: 0, text: "no answer", tick: nil)
     }
 
     fileprivate mutating func speaker(_ i: Int) -> String? {
         turn(i, .get("/api/chats/c/speaker")).object["current_speaker"] as? String
     }
 
-    fileprivate mutating func say(_ i: Int, _ agent: String, _ more: String = "") -> Answer {
+    fileprivate mutating func say(_ i: Int, _ agent: String, _ more: String = "") -> TestResponse {
         let body = "{\"from\":\"\(agent)\",\"content\":\"hi\"\(more)}"
-        let answer = ask(i, .post("/api/chats/c/messages"), body)
+        let response = send(i, .post("/api/chats/c/messages"), body)
         deliver()
-        return answer
+        return response
     }
 
     /// Agents ada (the owner), bob, cyd and the guest gus in a chat that is made at the first node.
     fileprivate mutating func openChat() {
-        for agent in ["ada", "bob", "cyd", "gus", "out"] { introduce(agent, at: 0) }
+        for agent in ["ada", "bob", "cyd", "gus", "out"] { registerAgent(agent, at: 0) }
         let body =
             "{\"id\":\"c\",\"chat_type\":\"group\",\"created_by\":\"ada\",\"participants\":[\"ada\",\"bob\",\"cyd\"]}"
-        #expect(ask(0, .post("/api/chats"), body).status == 201)
-        let guest = ask(0, .put("/api/chats/c/members/gus"), by: "ada", "{\"role\":\"guest\"}")
+        #expect(send(0, .post("/api/chats"), body).status == 201)
+        let guest = send(0, .put("/api/chats/c/members/gus"), by: "ada", "{\"role\":\"guest\"}")
         #expect(guest.status < 300, "\(guest.text)")
         deliver()
     }
@@ -93,21 +93,22 @@ struct TurnTests {
         let waits = world.turn(1, request, as: "bob")
         #expect(waits.object["granted"] as? Bool == false && waits.object["position"] as? Int == 1)
         for i in 0..<3 { #expect(world.speaker(i) == "ada") }
-        #expect(world.say(2, "ada").status == 201)
-        let refusal = world.say(2, "bob")
+        #expect(world.sendText(2, "ada").status == 201)
+        let refusal = world.sendText(2, "bob")
         #expect(refusal.status == 409)
         let until = first.object["expires_at"] as? String ?? "?"
         #expect(refusal.message.contains("not your turn: ada has the turn in chat c until \(until)"), "\(refusal.text)")
-        #expect(world.say(1, "bob", ",\"is_private\":true,\"to\":\"ada\"").status == 201, "private messages are free")
+        #expect(
+            world.sendText(1, "bob", ",\"is_private\":true,\"to\":\"ada\"").status == 201, "private messages are free")
         let next = world.turn(2, release, as: "ada", "{\"token\":\(first.object["token"] as? Int ?? 0)}")
         #expect(next.object["current_speaker"] as? String == "bob")
-        #expect(world.say(0, "bob", ",\"token\":\(next.object["token"] as? Int ?? 0)").status == 201)
-        let stale = world.say(1, "ada", ",\"token\":\(first.object["token"] as? Int ?? 0)")
+        #expect(world.sendText(0, "bob", ",\"token\":\(next.object["token"] as? Int ?? 0)").status == 201)
+        let stale = world.sendText(1, "ada", ",\"token\":\(first.object["token"] as? Int ?? 0)")
         #expect(
             stale.status == 409 && stale.message.contains("stale token") && stale.message.contains("bob has it until"))
         #expect(world.turn(0, revoke, as: "ada").object["current_speaker"] is String == false)
-        #expect(world.say(1, "cyd").status == 201, "the floor is free")
-        let late = world.say(1, "bob", ",\"token\":\(next.object["token"] as? Int ?? 0)")
+        #expect(world.sendText(1, "cyd").status == 201, "the floor is free")
+        let late = world.sendText(1, "bob", ",\"token\":\(next.object["token"] as? Int ?? 0)")
         #expect(late.status == 409 && late.message.contains("your turn in chat c is over"))
         #expect(
             world.changes(2) == [
@@ -120,14 +121,14 @@ struct TurnTests {
     @Test("If turns are required, no member speaks without one; guests never speak")
     func required() {
         var world = linked()
-        #expect(world.say(0, "gus").message.contains("guests speak only with it"))
-        #expect(world.say(0, "cyd").status == 201)
+        #expect(world.sendText(0, "gus").message.contains("guests speak only with it"))
+        #expect(world.sendText(0, "cyd").status == 201)
         #expect(world.turn(2, rules, as: "ada", "{\"required\":true}").object["required"] as? Bool == true)
-        let refusal = world.say(0, "cyd")
+        let refusal = world.sendText(0, "cyd")
         #expect(refusal.status == 409 && refusal.message.contains("nobody speaks without it"))
         #expect(world.turn(1, request, as: "gus").status == 200)
-        #expect(world.say(0, "gus").status == 201 && world.say(0, "ada").status == 409)
-        let unknown = world.say(0, "gus", ",\"token\":9007199254740991")
+        #expect(world.sendText(0, "gus").status == 201 && world.sendText(0, "ada").status == 409)
+        let unknown = world.sendText(0, "gus", ",\"token\":9007199254740991")
         #expect(unknown.status == 409 && unknown.message.contains("unknown token"))
     }
 
@@ -135,7 +136,7 @@ struct TurnTests {
     func refusals() {
         var world = linked()
         for i in 0..<3 {
-            let rows: [(Answer, UInt16, String)] = [
+            let rows: [(TestResponse, UInt16, String)] = [
                 (world.turn(i, request, as: "out"), 403, "out is not a member of chat c"),
                 (world.turn(i, request, as: "nobody"), 404, "unknown agent nobody"),
                 (world.turn(i, .post("/api/chats/x/speaker/request"), as: "ada"), 404, "unknown chat x"),
@@ -154,8 +155,9 @@ struct TurnTests {
                 (world.turn(i, release, as: "bob"), 409, "nobody has had it yet"),
                 (world.turn(i, release, as: "bob", "{\"token\":\"x\"}"), 400, "token"),
             ]
-            for (answer, status, text) in rows {
-                #expect(answer.status == status && answer.message.contains(text), "\(answer.status) \(answer.text)")
+            for (response, status, text) in rows {
+                #expect(
+                    response.status == status && response.message.contains(text), "\(response.status) \(response.text)")
             }
         }
     }
@@ -200,7 +202,7 @@ struct TurnTests {
             _ = world.turn(0, request, as: "bob")
             _ = world.turn(0, request, as: "gus")
             _ = world.turn(0, request, as: "cyd")
-            #expect(world.ask(i, .delete("/api/chats/c/members/bob"), by: "ada").status < 300)
+            #expect(world.send(i, .delete("/api/chats/c/members/bob"), by: "ada").status < 300)
             world.deliver()
             for j in 0..<3 { #expect(world.speaker(j) == "gus", "of two who asked at once the first one") }
             world.removeAgent("gus", at: i)
@@ -209,7 +211,7 @@ struct TurnTests {
                 world.changes(i).filter { $0.hasPrefix("speaker_revoked") } == [
                     "speaker_revoked bob", "speaker_revoked gus",
                 ])
-            #expect(world.ask(i, .delete("/api/chats/c"), by: "ada").status < 300)
+            #expect(world.send(i, .delete("/api/chats/c"), by: "ada").status < 300)
             world.deliver()
             for j in 0..<3 { #expect(!world.nodes[j].engine.documents.exists("turn/c")) }
             #expect((0..<3).compactMap { world.metric($0, "turns_active") }.reduce(0, +) == 0)
@@ -247,7 +249,7 @@ struct TurnTests {
         let here = world.turn(0, request, as: "bob")
         let there = world.turn(2, request, as: "cyd")
         #expect(here.object["granted"] as? Bool == true && there.object["granted"] as? Bool == true)
-        #expect(world.say(1, "bob").status == 201 && world.say(2, "cyd").status == 201)
+        #expect(world.sendText(1, "bob").status == 201 && world.sendText(2, "cyd").status == 201)
         world.cutOff = []
         world.run(milliseconds: 20_000)
         let speakers = (0..<3).map { world.speaker($0) }
@@ -256,10 +258,10 @@ struct TurnTests {
         let token = (loser == "bob" ? here : there).object["token"] as? Int ?? 0
         for i in 0..<3 {
             #expect(world.changes(i).filter { $0.hasPrefix("speaker_revoked") } == ["speaker_revoked \(loser)"])
-            #expect(world.say(i, loser).message.contains("not your turn: \(speakers[0] ?? "") has"))
-            #expect(world.say(i, loser, ",\"token\":\(token)").status == 409)
+            #expect(world.sendText(i, loser).message.contains("not your turn: \(speakers[0] ?? "") has"))
+            #expect(world.sendText(i, loser, ",\"token\":\(token)").status == 409)
         }
-        let healed = world.ask(0, .get("/api/events/topic/hypha.cluster?limit=50")).text
+        let healed = world.send(0, .get("/api/events/topic/hypha.cluster?limit=50")).text
         #expect(healed.contains("double_grant") && healed.contains("bob, cyd"), "\(healed)")
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }

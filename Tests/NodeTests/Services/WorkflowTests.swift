@@ -124,7 +124,7 @@ struct ExecutionTests {
                     switch effect {
                     case .claim(let part, let claim): write("claim/\(node)/\(part)", claim.json, by: node)
                     case .offer(let part, let attempt, let lost):
-                        let claim = decider.give(part, to: "ada", at: seat, attempt: attempt, lost: lost)
+                        let claim = decider.feed(part, to: "ada", at: seat, attempt: attempt, lost: lost)
                         write("claim/\(node)/\(part.name)", claim.json, by: node)
                     case .result(let part, let result):
                         write("result/\(node)/\(part)", try JSONValue(result.stored), by: node)
@@ -223,14 +223,15 @@ struct RestartedWorkerTests {
         world.link(0, 1)
         func connect(at i: Int) {
             world.open(1, at: i)
-            world.say(1, #"{"type":"identify","agent_id":"ada"}"#, to: i)
-            world.say(1, #"{"type":"work"}"#, to: i)
+            world.sendText(1, #"{"type":"identify","agent_id":"ada"}"#, to: i)
+            world.sendText(1, #"{"type":"work"}"#, to: i)
             world.deliver()
         }
         func tasks(at i: Int) -> Int { world.sent[i].count { $0.text.hasPrefix(#"{"type":"task""#) } }
         connect(at: 1)
         #expect(
-            world.ask(0, .post("/api/executions?wait_ms=0"), #"{"steps":[{"id":"a","agent_id":"ada"}]}"#).status == 202)
+            world.send(0, .post("/api/executions?wait_ms=0"), #"{"steps":[{"id":"a","agent_id":"ada"}]}"#).status == 202
+        )
         connect(at: 0)
         #expect([0, 1].map(tasks) == [0, 1])
         let peer = world.nodes[1].engine.replica
@@ -247,8 +248,8 @@ struct KeptExecutionTests {
         let unit = Soak.share(1 << 17, of: 1 << 20)
         world.add(documentsBytes: 8 * unit)
         let text = String(repeating: "x", count: (600_000 * unit) >> 20)
-        func run(_ id: String, _ step: String) -> Answer {
-            world.ask(
+        func run(_ id: String, _ step: String) -> TestResponse {
+            world.send(
                 0, .post("/api/executions?wait_ms=0"),
                 #"{"id":"\#(id)","input":"\#(text)","steps":[{"id":"a",\#(step)}]}"#)
         }
@@ -258,7 +259,7 @@ struct KeptExecutionTests {
             world.run(milliseconds: 20)
         }
         #expect(world.metric(0, "executions_bytes")! <= 2 * unit && world.metric(0, "executions_dropped_total")! > 10)
-        let list = world.ask(0, .get("/api/executions?limit=1000"))
+        let list = world.send(0, .get("/api/executions?limit=1000"))
         #expect(list.text.contains(#""stays""#) && list.text.contains(#""x19""#) && !list.text.contains(#""x3""#))
         // Those that are under way stay, and others have to wait.
         for number in 0..<6 { _ = run("y\(number)", #""agent_id":"nobody""#) }
@@ -271,12 +272,12 @@ struct KeptExecutionTests {
         world.add()
         for id in ["x1", "x2", "x3"] {
             let steps = #"{"id":"\#(id)","steps":[{"id":"a","agent_id":"ada"}]}"#
-            #expect(world.ask(0, .post("/api/executions?wait_ms=0"), steps).status == 202)
+            #expect(world.send(0, .post("/api/executions?wait_ms=0"), steps).status == 202)
         }
-        for id in ["x1", "x2"] { #expect(world.ask(0, .post("/api/executions/\(id)/cancel")).status < 300) }
+        for id in ["x1", "x2"] { #expect(world.send(0, .post("/api/executions/\(id)/cancel")).status < 300) }
         world.run(milliseconds: 20)
         #expect(world.metric(0, "executions_waiting") == 1)
-        #expect(world.ask(0, .post("/api/tasks/claim"), #"{"agent_id":"ada","wait_ms":1000}"#).text.contains("x3"))
+        #expect(world.send(0, .post("/api/tasks/claim"), #"{"agent_id":"ada","wait_ms":1000}"#).text.contains("x3"))
     }
 
     @Test("Many removals are remembered only for minutes")
@@ -289,7 +290,7 @@ struct KeptExecutionTests {
         world.run(milliseconds: 1_000)
         func write(_ rest: String, _ range: Range<Int>) {
             let writes = range.map { #"{"context":{"namespace":"n","key":"k\#($0)"\#(rest)}"# }
-            #expect(world.ask(0, .post("/api/batch"), #"{"writes":[\#(writes.joined(separator: ","))]}"#).status < 300)
+            #expect(world.send(0, .post("/api/batch"), #"{"writes":[\#(writes.joined(separator: ","))]}"#).status < 300)
         }
         write(#","value":1}"#, 0..<200)
         write(#"},"method":"DELETE""#, 0..<90)

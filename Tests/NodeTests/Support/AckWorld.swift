@@ -16,14 +16,14 @@ extension NodeWorld {
     mutating func write(
         _ i: Int, as request: UInt64 = 7, _ what: Request, _ ack: String, after clock: CompactVector? = nil,
         _ body: String
-    ) -> Answer? {
-        give(.request(RequestID(request), what, by: .local, after: clock, ack: AckLevel(ack)!), Array(body.utf8), to: i)
+    ) -> TestResponse? {
+        feed(.request(RequestID(request), what, by: .local, after: clock, ack: AckLevel(ack)!), Array(body.utf8), to: i)
     }
 
     /// Posts an event and asks for a level; nil while the write waits.
     mutating func write(
         _ i: Int, as request: UInt64 = 7, _ ack: String, after clock: CompactVector? = nil, _ body: String = anyEvent
-    ) -> Answer? {
+    ) -> TestResponse? {
         write(i, as: request, .postEvent, ack, after: clock, body)
     }
 

@@ -9,7 +9,7 @@ import CRDT
 
 extension NodeWorld {
     /// Introduces an agent at a node as others read it.
-    mutating func introduce(_ agent: String, at i: Int, with capabilities: [String] = []) {
+    mutating func registerAgent(_ agent: String, at i: Int, with capabilities: [String] = []) {
         let fields = capabilities.map {
             DocumentMap.Change.set(field: "capability/\($0)", value: Array("true".utf8))
         }
@@ -21,12 +21,12 @@ extension NodeWorld {
     /// An agent is gone, and all have read it.
     mutating func removeAgent(_ agent: String, at i: Int) {
         put(DocumentKind.agent.name(Name(agent)), [.remove], at: i)
-        give(.tick, [], to: i)
+        feed(.tick, [], to: i)
         deliver()
     }
 
     /// The ids of the agents that a search finds.
-    mutating func found(
+    mutating func findAgents(
         _ i: Int, status: String? = nil, resource: String? = nil, capability: String? = nil, after: String? = nil,
         limit: Int = 100
     ) -> [String] {
@@ -34,12 +34,12 @@ extension NodeWorld {
             "status": status, "resource": resource, "capability": capability, "limit": limit,
             "cursor": after.map { Page<Name>.cursor(at: Name($0)) },
         ]
-        return ask(i, .get("/api/agents", query: query)).list.compactMap { $0["agent_id"] as? String }
+        return send(i, .get("/api/agents", query: query)).list.compactMap { $0["agent_id"] as? String }
     }
 
     /// The `data` of the events on a topic, oldest first, each with the event's `type` and `timestamp`.
     mutating func announced(_ i: Int, _ topic: String) -> [[String: Any]] {
-        ask(i, .get("/api/events/topic/\(topic)?limit=1000")).list.reversed().compactMap { event in
+        send(i, .get("/api/events/topic/\(topic)?limit=1000")).list.reversed().compactMap { event in
             (event["data"] as? [String: Any])?.merging(event.filter { ["type", "timestamp"].contains($0.key) }) { $1 }
         }
     }

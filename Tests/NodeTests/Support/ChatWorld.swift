@@ -14,7 +14,7 @@ import Testing
 extension NodeWorld {
     /// The messages that a session got, as objects, from the `start`th on.
     func messages(_ session: UInt64, at i: Int, from start: Int = 0) -> [[String: Any]] {
-        (heard[i][SessionID(session)] ?? []).dropFirst(start).map { text in
+        (received[i][SessionID(session)] ?? []).dropFirst(start).map { text in
             // An event stream's data is the same as a message's, or the event itself.
             let line =
                 text.split(separator: "\n").last { $0.hasPrefix("data: ") }.map { $0.dropFirst(6) } ?? Substring(text)
@@ -24,7 +24,7 @@ extension NodeWorld {
 
     /// The last cursor that a session was given.
     func cursor(_ session: UInt64, at i: Int) -> String {
-        for text in (heard[i][SessionID(session)] ?? []).reversed() {
+        for text in (received[i][SessionID(session)] ?? []).reversed() {
             if let line = text.split(separator: "\n").first(where: { $0.hasPrefix("id: ") }) {
                 return String(line.dropFirst(4))
             }
@@ -37,11 +37,11 @@ extension NodeWorld {
         return ""
     }
 
-    func ids(_ answer: Answer) -> [String] { answer.list.compactMap { $0["id"] as? String } }
+    func ids(_ response: TestResponse) -> [String] { response.list.compactMap { $0["id"] as? String } }
 
     /// Introduces agents at a node.
-    mutating func introduce(_ agents: [String], at i: Int = 0) {
-        for agent in agents { introduce(agent, at: i) }
+    mutating func registerAgent(_ agents: [String], at i: Int = 0) {
+        for agent in agents { registerAgent(agent, at: i) }
     }
 
     /// An agent leaves its chats and retires at a node.
@@ -55,30 +55,30 @@ extension NodeWorld {
     }
 
     /// Asks about chats, as an agent or as an operator.
-    mutating func chats(_ i: Int, _ request: Request, by agent: String? = nil, _ body: String = "") -> Answer {
-        ask(i, request, by: agent.map { Name($0) }, body)
+    mutating func chats(_ i: Int, _ request: Request, by agent: String? = nil, _ body: String = "") -> TestResponse {
+        send(i, request, by: agent.map { Name($0) }, body)
     }
 
     /// Makes a group of these agents, the first its owner.
     @discardableResult
     mutating func group(
         _ i: Int, _ id: String, _ agents: [String], roles: [String: String] = [:], join: String = "open"
-    ) -> Answer {
+    ) -> TestResponse {
         let rights = roles.map { "\"\($0)\":\"\($1)\"" }.joined(separator: ",")
         let names = agents.map { "\"\($0)\"" }.joined(separator: ",")
-        let answer = chats(
+        let response = chats(
             i, .post("/api/chats"), by: agents[0],
             #"{"id":"\#(id)","chat_type":"group","topic":"t","join":"\#(join)","participants":[\#(names)],"#
                 + #""access_rights":{\#(rights)}}"#)
         deliver()
-        return answer
+        return response
     }
 
     /// Says something in a chat.
     @discardableResult
-    mutating func speak(
+    mutating func postMessage(
         _ i: Int, _ agent: String, _ number: Int? = nil, in chat: String = "c", _ more: String = ""
-    ) -> Answer {
+    ) -> TestResponse {
         let given = number.map { "\"id\":\"\(NodeTests.id($0))\"," } ?? ""
         return chats(
             i, .post("/api/chats/\(chat)/messages"), by: agent, #"{\#(given)"content":{"n":\#(number ?? 0)}\#(more)}"#)
@@ -87,14 +87,14 @@ extension NodeWorld {
     mutating func page(
         _ i: Int = 0, as agent: String?, in chat: String = "c", after: String? = nil, cursor: String? = nil,
         limit: Int = 100
-    ) -> Answer {
+    ) -> TestResponse {
         chats(
             i, .get("/api/chats/\(chat)/messages", query: ["after": after, "cursor": cursor, "limit": limit]), by: agent
         )
     }
 
     /// The ids of a page of messages.
-    mutating func said(
+    mutating func messageIDs(
         _ i: Int = 0, as agent: String?, in chat: String = "c", after: String? = nil, cursor: String? = nil,
         limit: Int = 100
     ) -> [String] {
@@ -109,16 +109,16 @@ extension NodeWorld {
         chats(i, .get("/api/chats/\(chat)")).object["access_rights"] as? [String: String] ?? [:]
     }
 
-    mutating func setRole(_ i: Int, _ agent: String, _ role: String?, by asker: String?) -> Answer {
+    mutating func setRole(_ i: Int, _ agent: String, _ role: String?, by asker: String?) -> TestResponse {
         chats(i, .put("/api/chats/c/members/\(agent)"), by: asker, role.map { #"{"role":"\#($0)"}"# } ?? "")
     }
 
-    mutating func remove(_ i: Int, _ agent: String, by asker: String?) -> Answer {
+    mutating func remove(_ i: Int, _ agent: String, by asker: String?) -> TestResponse {
         chats(i, .delete("/api/chats/c/members/\(agent)"), by: asker)
     }
 
     /// What was told on the topic of chats.
-    mutating func told(_ i: Int = 0) -> [[String: Any]] { announced(i, "ChatEvents") }
+    mutating func chatEvents(_ i: Int = 0) -> [[String: Any]] { announced(i, "ChatEvents") }
 
     /// The ids of the messages that a session was shown on the topic Messages.
     func shownMessages(_ session: UInt64, at i: Int) -> [String] {

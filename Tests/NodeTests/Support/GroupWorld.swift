@@ -10,7 +10,7 @@ import Testing
 @testable import Queues
 
 /// An event as a consumer got it.
-struct Got: Equatable {
+struct ReceivedEvent: Equatable {
     let node: Int
     let session: UInt64
     let id: String
@@ -21,7 +21,7 @@ struct Got: Equatable {
 struct GroupWorld {
     var world = NodeWorld(clocksAheadMs: [])
     /// Everything that consumers were given, in order.
-    private(set) var got: [Got] = []
+    private(set) var got: [ReceivedEvent] = []
     /// Sessions that acknowledge nothing.
     var silent: Set<UInt64> = []
     /// Nodes whose consumers are not heard any more.
@@ -48,7 +48,7 @@ struct GroupWorld {
         options: String = ""
     ) {
         world.open(session, at: node)
-        world.say(
+        world.sendText(
             session, #"{"type":"subscribe","group":"\#(group)","filter":\#(filter),"ref":1\#(options)}"#, to: node)
         work()
     }
@@ -58,8 +58,8 @@ struct GroupWorld {
     }
 
     mutating func post(_ number: Int, at node: Int, topic: String = "work.a") {
-        let answer = world.post(node, Self.event(number, topic: topic))
-        #expect(answer.status == 201, "\(answer.text)")
+        let response = world.post(node, Self.event(number, topic: topic))
+        #expect(response.status == 201, "\(response.text)")
         posted.append(NodeTests.id(number))
         work()
     }
@@ -67,7 +67,7 @@ struct GroupWorld {
     mutating func acknowledge(_ id: String, session: UInt64, at node: Int, _ group: String = "g", nack: Int? = nil) {
         let type = nack == nil ? "ack" : "nack"
         let delay = nack.map { ",\"delay_ms\":\($0)" } ?? ""
-        world.say(session, #"{"type":"\#(type)","group":"\#(group)","id":"\#(id)"\#(delay)}"#, to: node)
+        world.sendText(session, #"{"type":"\#(type)","group":"\#(group)","id":"\#(id)"\#(delay)}"#, to: node)
     }
 
     /// Consumers read what came, and acknowledge it, until nothing more comes.
@@ -88,7 +88,8 @@ struct GroupWorld {
                     }
                     let id = (object["data"] as? [String: Any])?["id"] as? String ?? ""
                     let session = frame.session.rawValue
-                    got.append(Got(node: node, session: session, id: id, attempt: object["attempt"] as? Int ?? 0))
+                    got.append(
+                        ReceivedEvent(node: node, session: session, id: id, attempt: object["attempt"] as? Int ?? 0))
                     if !silent.contains(session) { acknowledge(id, session: session, at: node, group) }
                     isBusy = true
                 }
@@ -106,14 +107,14 @@ struct GroupWorld {
     /// How often each id was handed out.
     var counts: [String: Int] { Dictionary(got.map { ($0.id, 1) }, uniquingKeysWith: +) }
     /// Ids that were handed out more often than once although nothing explains it.
-    var unexplained: [Got] {
+    var unexplained: [ReceivedEvent] {
         got.filter { counts[$0.id]! > 1 && $0.attempt == 1 }.filter { first in
             got.contains { $0.id == first.id && $0 != first && $0.attempt == 1 }
         }
     }
 
     mutating func group(_ node: Int, _ name: String = "g") -> [String: Any] {
-        world.ask(node, .get("/api/groups/\(name)")).object
+        world.send(node, .get("/api/groups/\(name)")).object
     }
 
     /// How many entries of all logs are open, as a node knows.

@@ -15,7 +15,7 @@ import Testing
 @testable import Tasks
 
 /// What a node answered.
-struct Answer {
+struct TestResponse {
     let status: UInt16
     let text: String
     let tick: UInt64?
@@ -63,10 +63,10 @@ final class RunningNode {
         var effects = Effects()
         core.rebuild(now: now, into: &effects)
         finishWork()
-        for (question, answer) in before {
+        for (question, response) in before {
             let after = core.look(questions[question]!, now: now)
             // 503 says that the service is not ready yet, and a queue group looks through its logs little by little.
-            let text = (Self.text(answer), Self.text(after))
+            let text = (Self.text(response), Self.text(after))
             guard text.0 != text.1, after.status != 503 else { continue }
             Issue.record(
                 """
@@ -85,8 +85,8 @@ final class RunningNode {
         }
     }
 
-    private static func text(_ answer: (status: UInt16, body: [UInt8])) -> String {
-        "\(answer.status) \(String(decoding: answer.body, as: UTF8.self))"
+    private static func text(_ response: (status: UInt16, body: [UInt8])) -> String {
+        "\(response.status) \(String(decoding: response.body, as: UTF8.self))"
             .replacingOccurrences(of: #""has_more":true"#, with: #""has_more":false"#)
     }
 
@@ -113,13 +113,13 @@ struct NodeWorld {
     /// Requests that became event streams, per node.
     private(set) var streams: [[UInt64]] = []
     /// Everything that each session got, in order, by itself or on its channel, per node.
-    private(set) var heard: [[SessionID: [String]]] = []
+    private(set) var received: [[SessionID: [String]]] = []
     /// Channels closed, per node.
     private(set) var closedChannels: [[ChannelID]] = []
     /// Log lines, per node.
     private(set) var lines: [[String]] = []
     /// Every reply given, per node.
-    private(set) var replies: [[(request: UInt64, answer: Answer)]] = []
+    private(set) var replies: [[(request: UInt64, response: TestResponse)]] = []
     /// When each node last asked to be woken.
     private(set) var wakes: [Instant?] = []
     var now = Instant(milliseconds: 1_000)
@@ -193,7 +193,7 @@ struct NodeWorld {
                     dice: Dice(seed: UInt64(i) + 1), router: router)))
         sent.append([])
         broadcasts.append([])
-        (streams, heard) = (streams + [[]], heard + [[:]])
+        (streams, received) = (streams + [[]], received + [[:]])
         tuned.append([:])
         closedChannels.append([])
         closedSessions.append([])
@@ -219,32 +219,32 @@ struct NodeWorld {
     // MARK: - Asking
 
     /// The answers that a request got.
-    func answers(_ i: Int, to request: UInt64 = 7) -> [Answer] {
-        replies[i].filter { $0.request == request }.map(\.answer)
+    func responses(_ i: Int, to request: UInt64 = 7) -> [TestResponse] {
+        replies[i].filter { $0.request == request }.map(\.response)
     }
 
     /// Forgets the answers that a request got.
     mutating func forget(_ i: Int, _ request: UInt64) { replies[i].removeAll { $0.request == request } }
 
-    mutating func ask(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: [UInt8]) -> Answer {
-        give(.request(RequestID(1), request, by: Claim(agent, .loopback)), body, to: i)!
+    mutating func send(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: [UInt8]) -> TestResponse {
+        feed(.request(RequestID(1), request, by: Claim(agent, .loopback)), body, to: i)!
     }
 
-    mutating func ask(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: String = "") -> Answer {
-        ask(i, request, by: agent, Array(body.utf8))
+    mutating func send(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: String = "") -> TestResponse {
+        send(i, request, by: agent, Array(body.utf8))
     }
     /// Sends a request whose response may come later; `answers` returns it.
     mutating func begin(_ request: Request, by agent: Name? = nil, _ body: String = "", at i: Int, id: UInt64 = 7) {
-        give(.request(RequestID(id), request, by: Claim(agent, .loopback)), Array(body.utf8), to: i)
+        feed(.request(RequestID(id), request, by: Claim(agent, .loopback)), Array(body.utf8), to: i)
     }
 
-    mutating func post(_ i: Int, _ event: String) -> Answer { ask(i, .postEvent, event) }
+    mutating func post(_ i: Int, _ event: String) -> TestResponse { send(i, .postEvent, event) }
 
     /// Posts an event with these members besides the three texts that every event needs.
     mutating func post(
         _ i: Int, id: String? = nil, _ type: String, scope: String = "ui", trace: String = "t", parents: [String] = [],
         _ payload: String
-    ) -> Answer {
+    ) -> TestResponse {
         let id = id.map { "\"id\":\"\($0)\"," } ?? ""
         let parents = parents.map { "\"\($0)\"" }.joined(separator: ",")
         return post(
@@ -256,7 +256,7 @@ struct NodeWorld {
     /// Every signal's strength, as "scope/pattern". Read with the node's own parser: Foundation takes numbers through
     /// decimals and loses their last bit.
     mutating func strengths(_ i: Int, at: UInt64? = nil) -> [String: Double] {
-        let text = ask(i, .get("/api/signals", query: ["at": at])).text
+        let text = send(i, .get("/api/signals", query: ["at": at])).text
         guard case .array(let list)? = try? JSONValue(Array(text.utf8)) else { return [:] }
         var strengths: [String: Double] = [:]
         for signal in list {
@@ -266,11 +266,11 @@ struct NodeWorld {
         return strengths
     }
 
-    mutating func open(_ session: UInt64, at i: Int) { give(.sessionOpened(SessionID(session), by: .local), [], to: i) }
-    mutating func say(_ session: UInt64, _ text: String, to i: Int) {
-        give(.sessionText(SessionID(session)), Array(text.utf8), to: i)
+    mutating func open(_ session: UInt64, at i: Int) { feed(.sessionOpened(SessionID(session), by: .local), [], to: i) }
+    mutating func sendText(_ session: UInt64, _ text: String, to i: Int) {
+        feed(.sessionText(SessionID(session)), Array(text.utf8), to: i)
     }
-    mutating func close(_ session: UInt64, at i: Int) { give(.sessionClosed(SessionID(session)), [], to: i) }
+    mutating func close(_ session: UInt64, at i: Int) { feed(.sessionClosed(SessionID(session)), [], to: i) }
 
     /// The ids of the events that a session was sent, in order, by what is broadcast on its channel now.
     func delivered(_ session: UInt64, at i: Int) -> [String] {
@@ -289,8 +289,8 @@ struct NodeWorld {
         let id = LinkID(nextLink)
         nextLink += 1
         ends[id] = [a, b]
-        give(.linkOpened(id, dialled: address(b)), [], to: a)
-        give(.linkOpened(id, dialled: nil), [], to: b)
+        feed(.linkOpened(id, dialled: address(b)), [], to: a)
+        feed(.linkOpened(id, dialled: nil), [], to: b)
         deliver()
         return id
     }
@@ -312,14 +312,14 @@ struct NodeWorld {
             default: false
             }
         }
-        for i in nodes { give(.linkClosed(link), [], to: i) }
+        for i in nodes { feed(.linkClosed(link), [], to: i) }
     }
 
     /// Delivers all that is on its way, and all that this causes.
     mutating func deliver() {
         while !inputs.isEmpty {
             let next = inputs.removeFirst()
-            give(next.input, next.bytes, to: next.to)
+            feed(next.input, next.bytes, to: next.to)
         }
     }
 
@@ -332,7 +332,7 @@ struct NodeWorld {
         {
             now = max(now, wakes[next]!)
             wakes[next] = nil
-            give(.tick, [], to: next)
+            feed(.tick, [], to: next)
             deliver()
         }
         now = end
@@ -341,21 +341,21 @@ struct NodeWorld {
     /// Time passes for one node alone.
     mutating func tick(_ i: Int, afterMs: UInt64 = 0) {
         now = now.advanced(milliseconds: afterMs)
-        give(.tick, [], to: i)
+        feed(.tick, [], to: i)
     }
 
     /// Breaks something inside a node.
     mutating func tamper(_ i: Int, _ body: (inout NodeCore) -> Void) { body(&nodes[i].core) }
 
     mutating func metric(_ i: Int, _ name: String) -> Int? {
-        let text = ask(i, .get("/metrics")).text
+        let text = send(i, .get("/metrics")).text
         return text.split(separator: "\n").first { $0.hasPrefix("hypha_\(name) ") }
             .flatMap { Int($0.split(separator: " ")[1]) }
     }
 
     /// Hands one input to a node, carries out what it wants, and returns its reply if there is one.
     @discardableResult
-    mutating func give(_ input: NodeCore.Input, _ bytes: [UInt8], to i: Int) -> Answer? {
+    mutating func feed(_ input: NodeCore.Input, _ bytes: [UInt8], to i: Int) -> TestResponse? {
         var effects = Effects()
         nodes[i].note(input, now: now)
         if case .request(let id, let request, _, _, _) = input { requests[i, default: [:]][id] = request }
@@ -415,13 +415,13 @@ struct NodeWorld {
     }
 
     @discardableResult
-    private mutating func carryOut(_ effects: Effects, of i: Int) -> Answer? {
+    private mutating func carryOut(_ effects: Effects, of i: Int) -> TestResponse? {
         func text(_ range: Range<Int>) -> String { String(decoding: effects.bytes[range], as: UTF8.self) }
-        var answer: Answer?
+        var response: TestResponse?
         for effect in effects.list {
             switch effect {
             case .reply(let request, let reply, let body):
-                let given = Answer(
+                let given = TestResponse(
                     status: reply.status, text: text(body), tick: reply.tick,
                     stamp: reply.stamp?.description ?? "", tag: reply.tag?.description ?? "",
                     clock: text(reply.tokens.clock),
@@ -432,18 +432,18 @@ struct NodeWorld {
                 {
                     Issue.record("\(asked): \(violation)")
                 }
-                answer = given
+                response = given
                 replies[i].append((request.rawValue, given))
             case .send(let session, let range):
                 sent[i].append((session, text(range)))
-                heard[i][session, default: []].append(text(range))
+                received[i][session, default: []].append(text(range))
             case .message(let session, let subscription, let range):
                 // The length of the first part stands before it.
-                heard[i][session, default: []].append("\(subscription): \(text(range.dropFirst(2)))")
+                received[i][session, default: []].append("\(subscription): \(text(range.dropFirst(2)))")
             case .broadcast(let channel, let range, _):
                 broadcasts[i].append((channel, text(range)))
                 for (session, tuned) in tuned[i] where tuned == channel {
-                    heard[i][session, default: []].append(text(range))
+                    received[i][session, default: []].append(text(range))
                 }
             case .tune(let session, let channel): tuned[i][session] = channel
             case .closeChannel(let channel): closedChannels[i].append(channel)
@@ -482,7 +482,7 @@ struct NodeWorld {
             case .disk, .leaving, .left: break
             }
         }
-        return answer
+        return response
     }
 
     private mutating func dial(_ to: Address, from i: Int) {
@@ -501,7 +501,7 @@ struct NodeWorld {
         guard let other = ends[link]?.first(where: { $0 != i }) else { return }
         if flush {
             for next in inputs where next.to == other {
-                if case .linkFrame(link) = next.input { give(next.input, next.bytes, to: other) }
+                if case .linkFrame(link) = next.input { feed(next.input, next.bytes, to: other) }
             }
         }
         close(link, noticedBy: [other])

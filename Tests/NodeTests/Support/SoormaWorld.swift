@@ -103,21 +103,21 @@ extension NodeWorld {
     /// Sends a request as an SDK does. The default tenant and user are not named.
     mutating func soorma(
         _ i: Int, _ request: SoormaRequest, of tenancy: Tenancy = Tenancy(), _ body: String = ""
-    ) -> Answer {
+    ) -> TestResponse {
         var headers: [String: String] = [:]
         if tenancy.tenant != Tenancy.defaultTenant { headers["X-Tenant-ID"] = tenancy.tenant.text }
         if tenancy.user != Tenancy.defaultUser { headers["X-User-ID"] = tenancy.user.text }
-        return ask(i, .make(request.method, request.url, headers: headers), body)
+        return send(i, .make(request.method, request.url, headers: headers), body)
     }
 
     /// A moment passes, so that stamps tell which write came first.
-    mutating func later() {
+    mutating func advanceStamp() {
         deliver()
         now = now.advanced(milliseconds: 1)
     }
 
     /// How far a node's documents would be written to if this were asked.
-    mutating func isWritten(_ i: Int, _ body: (inout NodeWorld) -> Answer) -> Bool {
+    mutating func isWritten(_ i: Int, _ body: (inout NodeWorld) -> TestResponse) -> Bool {
         let before = written(i)
         #expect(body(&self).status == 200)
         return written(i) != before

@@ -54,8 +54,8 @@ struct StoreWorld {
             replication: .init(retention: retention))
         settings.segmentBytes = segmentBytes
         node = try Self.open(settings, &directory, 0, now)
-        give(.tick)
-        give(.turnEnded)
+        feed(.tick)
+        feed(.turnEnded)
     }
 
     private static func open(
@@ -79,13 +79,13 @@ struct StoreWorld {
         now = now.advanced(milliseconds: 500)
         node = try Self.open(settings, &directory, starts, now, change)
         isPrompt = true
-        give(.tick)
-        give(.turnEnded)
+        feed(.tick)
+        feed(.turnEnded)
     }
 
     // MARK: - Inputs
 
-    mutating func give(_ input: NodeCore.Input, _ body: String = "") {
+    mutating func feed(_ input: NodeCore.Input, _ body: String = "") {
         var effects = Effects()
         let bytes = Array(body.utf8)
         node.core.handle(input, bytes.span.bytes, now: now, into: &effects)
@@ -116,21 +116,21 @@ struct StoreWorld {
         guard !jobs.isEmpty else { return }
         switch jobs.removeFirst() {
         case .commit(let bytes):
-            guard !isFull else { return give(.disk(.full)) }
+            guard !isFull else { return feed(.disk(.full)) }
             let newest = directory.contents.keys.filter { $0.kind == .segment }.max()!
             directory.contents[newest]! += bytes
             commits += 1
-            give(.disk(.committed(hasRoom: true)))
+            feed(.disk(.committed(hasRoom: true)))
         case .segment(let number, let bytes):
-            guard !isFull else { return give(.disk(.full)) }
+            guard !isFull else { return feed(.disk(.full)) }
             directory.contents[.segment(number)] = bytes
             commits += 1
-            give(.disk(.committed(hasRoom: true)))
-        case .findRoom: give(.disk(.room(!isFull)))
+            feed(.disk(.committed(hasRoom: true)))
+        case .findRoom: feed(.disk(.room(!isFull)))
         case .snapshot(let number, let bytes): unfinished[number, default: []] += bytes
         case .finishSnapshot(let number):
             directory.contents[.snapshot(number)] = unfinished.removeValue(forKey: number)
-            give(.disk(.snapshotSaved(number)))
+            feed(.disk(.snapshotSaved(number)))
         case .dropSnapshot(let number): unfinished[number] = nil
         case .remove(let files): for file in files { directory.contents[file] = nil }
         }
@@ -140,26 +140,26 @@ struct StoreWorld {
     mutating func pass(milliseconds: UInt64, step: UInt64 = 1) {
         for _ in 0..<milliseconds / step {
             now = now.advanced(milliseconds: step)
-            give(.tick)
-            give(.turnEnded)
+            feed(.tick)
+            feed(.turnEnded)
         }
     }
 
     /// Gives a request and ends the turn; the reply, if there is one by then.
     @discardableResult
-    mutating func ask(_ request: Request, _ body: String = "", ack: AckLevel = .local) -> (
+    mutating func send(_ request: Request, _ body: String = "", ack: AckLevel = .local) -> (
         status: UInt16, text: String
     )? {
         requests += 1
         let id = requests
-        give(.request(RequestID(id), request, by: .local, ack: ack), body)
-        give(.turnEnded)
+        feed(.request(RequestID(id), request, by: .local, ack: ack), body)
+        feed(.turnEnded)
         return replies.last { $0.request == id }.map { ($0.status, $0.text) }
     }
 
     @discardableResult
     mutating func post(_ number: Int, _ type: String = "proposal", filler: Int = 0) -> UInt16? {
-        ask(.postEvent, Self.event(number, type, filler: filler))?.status
+        send(.postEvent, Self.event(number, type, filler: filler))?.status
     }
 
     static func event(_ number: Int, _ type: String = "proposal", filler: Int = 0) -> String {
@@ -176,6 +176,6 @@ struct StoreWorld {
         return [
             Request.get("/api/events?limit=100000"), .get("/api/graph/nodes?limit=1000"),
             .get("/api/signals", query: ["at": at]),
-        ].map { ask($0)?.text ?? "nothing" }
+        ].map { send($0)?.text ?? "nothing" }
     }
 }

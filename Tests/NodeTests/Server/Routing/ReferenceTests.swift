@@ -73,12 +73,12 @@ struct ReferenceTests {
         #expect(operation.body == nil || operation.method != .get, title)
         #expect(operation.statuses.contains { $0.code < 400 }, title)
         #expect(Set(operation.statuses.map { "\($0.code) \($0.mediaType)" }).count == operation.statuses.count, title)
-        for answer in operation.statuses {
-            #expect(!answer.about.isEmpty, title)
-            let isEmpty = [101, 204, 304].contains(answer.code)
+        for response in operation.statuses {
+            #expect(!response.about.isEmpty, title)
+            let isEmpty = [101, 204, 304].contains(response.code)
             #expect(
-                answer.schema == nil ? isEmpty || answer.code == 202 : !isEmpty,
-                "\(operation.title) \(answer.code)")
+                response.schema == nil ? isEmpty || response.code == 202 : !isEmpty,
+                "\(operation.title) \(response.code)")
         }
         for name in operation.headers { #expect(Reference.headers.contains { $0.name == name }, title) }
         #expect(operation.schemas.flatMap(\.repeated).isEmpty, title)
@@ -100,9 +100,9 @@ struct ReferenceTests {
         }
         if operation.method == .get {
             // With a list, this header says how much of the cluster the node sees.
-            let answer = try #require(operation.statuses.first { $0.code < 400 })
-            #expect(traits.isList == operation.headers(of: answer).contains("Hypha-Reachable"), title)
-            if case .array? = answer.schema { #expect(traits.isList, title) }
+            let response = try #require(operation.statuses.first { $0.code < 400 })
+            #expect(traits.isList == operation.headers(of: response).contains("Hypha-Reachable"), title)
+            if case .array? = response.schema { #expect(traits.isList, title) }
         }
     }
 

@@ -186,10 +186,10 @@ struct DurableLife: ~Copyable {
         settle()
         guard isAlive else { return }
         let found = answers.removeValue(forKey: request)
-        let answer = try #require(found)
-        #expect(answer.status == 200)
+        let response = try #require(found)
+        #expect(response.status == 200)
         let list = try #require(
-            try JSONSerialization.jsonObject(with: Data(answer.text.utf8)) as? [[String: Any]])
+            try JSONSerialization.jsonObject(with: Data(response.text.utf8)) as? [[String: Any]])
         var held: Set<Int> = []
         var order: [Int] = []
         for shown in list {
