@@ -49,11 +49,11 @@ package enum Base64URL {
     }
 
     /// Writes the digits of the lowest bits of a number, six for each.
-    @inline(__always) static func write(_ bits: UInt64, digits: Int, to room: UnsafeMutableRawPointer) {
+    @inline(__always) static func write(_ bits: UInt64, digits: Int, to buffer: UnsafeMutableRawPointer) {
         var (rest, at) = (bits, digits)
         while at > 0 {
             at &-= 1
-            room.storeBytes(of: alphabet.utf8Start[Int(rest & 63)], toByteOffset: at, as: UInt8.self)
+            buffer.storeBytes(of: alphabet.utf8Start[Int(rest & 63)], toByteOffset: at, as: UInt8.self)
             rest >>= 6
         }
     }

@@ -5,8 +5,8 @@ extension [UInt8] {
         exactly count: Int, _ fill: (UnsafeMutableRawPointer) -> Void
     ) {
         append(addingCapacity: count) { out in
-            out.withUnsafeMutableBufferPointer { room, used in
-                fill(UnsafeMutableRawPointer(room.baseAddress.unsafelyUnwrapped + used))
+            out.withUnsafeMutableBufferPointer { buffer, used in
+                fill(UnsafeMutableRawPointer(buffer.baseAddress.unsafelyUnwrapped + used))
                 used += count
             }
         }

@@ -8,7 +8,7 @@ public struct DisciplinedClock: Equatable, Sendable {
     private struct Reading: Equatable, Sendable {
         let peer: ReplicaID
         let aheadMs: Int64
-        let heardMs: UInt64
+        let receivedMs: UInt64
         let isFollower: Bool
     }
 
@@ -69,10 +69,10 @@ public struct DisciplinedClock: Equatable, Sendable {
         let farMs = max(maxSkewMs, 60_000)
         isFarAhead = isFarAhead ?? (ahead < -farMs)
         guard ahead >= 0 || ageMs.map({ $0 <= UInt64(maxSkewMs) / 4 }) ?? false else { return nil }
-        readings.removeAll { $0.peer == peer || $0.heardMs + Self.memoryMs < monotonicMs }
+        readings.removeAll { $0.peer == peer || $0.receivedMs + Self.memoryMs < monotonicMs }
         if readings.count == Self.maximumReadings { readings.removeFirst() }
         readings.append(
-            Reading(peer: peer, aheadMs: ahead, heardMs: monotonicMs, isFollower: clockMs >= Self.followerBit))
+            Reading(peer: peer, aheadMs: ahead, receivedMs: monotonicMs, isFollower: clockMs >= Self.followerBit))
 
         let sorted = readings.map(\.aheadMs).sorted()
         medianAheadMs = sorted[(sorted.count - 1) / 2]
@@ -96,7 +96,7 @@ public struct DisciplinedClock: Equatable, Sendable {
     }
 
     /// The peers whose clocks were last found to differ by more than `maxSkewMs`, and how far they are ahead.
-    public var strays: [(peer: ReplicaID, aheadMs: Int64)] {
+    public var skewedPeers: [(peer: ReplicaID, aheadMs: Int64)] {
         readings.filter { abs($0.aheadMs) > maxSkewMs }.map { ($0.peer, $0.aheadMs) }
     }
 

@@ -29,7 +29,7 @@ struct ByteArena: Sendable {
     /// A larger block gets a chunk of its own.
     private static let largestShared = chunkBytes / 4
     private static let headerBytes = 16
-    private static let nobody = UInt32.max
+    private static let noOwner = UInt32.max
     private static let noValue = UInt32.max
 
     private var chunks: ContiguousArray<Chunk> = [Chunk(bytes: ContiguousArray(repeating: 0, count: Self.chunkBytes))]
@@ -131,7 +131,7 @@ struct ByteArena: Sendable {
     mutating func remove(_ place: Place) {
         let number = Int(place / Self.unitsPerChunk)
         let capacity = edit(place) { block in
-            block.storeBytes(of: Self.nobody, as: UInt32.self)
+            block.storeBytes(of: Self.noOwner, as: UInt32.self)
             return Int(Self.word(block, 4))
         }
         chunks[number].garbage += capacity
@@ -174,7 +174,7 @@ struct ByteArena: Sendable {
                 let full = filling
                 filling = makeChunk(Self.chunkBytes)
                 if chunks[full].garbage == chunks[full].used { drop(full) }
-                isCompactionDue = isCrowded
+                isCompactionDue = isFragmented
             }
             number = filling
         }
@@ -208,14 +208,14 @@ struct ByteArena: Sendable {
 
     // MARK: - Compaction
 
-    private var isCrowded: Bool { usedBytes > 4 * Self.chunkBytes && garbageBytes * 3 > usedBytes }
+    private var isFragmented: Bool { usedBytes > 4 * Self.chunkBytes && garbageBytes * 3 > usedBytes }
 
     /// Empties the chunks with most garbage. Calls `moved` for each block that has a new location.
     mutating func compact(_ moved: (_ owner: UInt32, _ place: Place) -> Void) {
         isCompactionDue = false
         // At least a third of what is emptied is garbage, so three chunks yield one, which replaces the one just
         // opened.
-        for _ in 0..<4 where isCrowded {
+        for _ in 0..<4 where isFragmented {
             let fullest = chunks.indices.max { weight($0) < weight($1) }
             guard let fullest, weight(fullest) > 0 else { return }
             empty(fullest, moved)
@@ -234,7 +234,7 @@ struct ByteArena: Sendable {
                 let block = UnsafeRawBufferPointer(rebasing: bytes[offset...])
                 let owner = block.load(as: UInt32.self)
                 let capacity = Int(block.load(fromByteOffset: 4, as: UInt32.self))
-                if owner != Self.nobody {
+                if owner != Self.noOwner {
                     let place = reserve(capacity)
                     edit(place) { $0.copyMemory(from: block.baseAddress.unsafelyUnwrapped, byteCount: capacity) }
                     moved(owner, place)

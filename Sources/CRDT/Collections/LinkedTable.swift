@@ -21,7 +21,7 @@ struct LinkedTable<Record: Linked>: Sendable {
     /// The most records. Slots have 30 bits wherever they are stored.
     static var limit: Int { 1 << 30 }
     /// The fewest buckets. There are two for each record, so few chains have more than one.
-    private static var fewestBuckets: Int { 64 }
+    private static var minimumBuckets: Int { 64 }
 
     private var records = ChunkedArray<Record>()
     private var heads = ChunkedArray<UInt32>()
@@ -32,8 +32,8 @@ struct LinkedTable<Record: Linked>: Sendable {
     private(set) var count = 0
 
     init() {
-        mask = Self.fewestBuckets - 1
-        for _ in 0..<Self.fewestBuckets { heads.append(noSlot) }
+        mask = Self.minimumBuckets - 1
+        for _ in 0..<Self.minimumBuckets { heads.append(noSlot) }
     }
 
     /// One past the highest slot ever used.
@@ -87,7 +87,7 @@ struct LinkedTable<Record: Linked>: Sendable {
         count -= 1
         // Joins two buckets for each removal, which is enough. Splitting begins at a much higher load, so the table
         // does not switch back and forth.
-        for _ in 0..<2 where heads.count > max(count * 6, Self.fewestBuckets) { join() }
+        for _ in 0..<2 where heads.count > max(count * 6, Self.minimumBuckets) { join() }
     }
 
     @inline(__always) private func bucket(_ hash: UInt64) -> Int {

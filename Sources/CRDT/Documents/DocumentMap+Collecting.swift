@@ -5,9 +5,9 @@ extension DocumentMap {
     ///
     /// Every write stamped up to `time` must have been read here. Nothing that can be read changes, nor does the hash.
     /// Costs nothing while nothing is due.
-    @discardableResult public mutating func collect(through time: UInt64, atMost most: Int) -> Int {
+    @discardableResult public mutating func collect(through time: UInt64, atMost limit: Int) -> Int {
         var forgotten = 0
-        for _ in 0..<max(0, most) {
+        for _ in 0..<max(0, limit) {
             guard let entry = tombstones.first, entry.time <= time else { break }
             tombstones.removeFirst()
             if entry.isDocument ? collectDocument(entry.slot, time) : collectField(entry.slot, time) { forgotten += 1 }

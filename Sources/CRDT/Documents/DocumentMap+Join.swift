@@ -25,7 +25,7 @@ extension DocumentMap {
         let mine: CausalContext
         let theirs: CausalContext
         /// The slots whose creation or value the other replica has, too.
-        fileprivate var sharedDocuments = SlotMarks(), sharedRegisters = SlotMarks()
+        fileprivate var sharedDocuments = SlotSet(), sharedRegisters = SlotSet()
         /// The next slot that `finish` looks at; registers come before documents.
         fileprivate var next = 0
         /// The number of values and creations dropped because the other replica had deleted them.
@@ -148,7 +148,7 @@ extension DocumentMap {
 }
 
 /// A set of slots, one bit for each.
-private struct SlotMarks: Sendable {
+private struct SlotSet: Sendable {
     private var words: [UInt64] = []
 
     mutating func insert(_ slot: UInt32) {

@@ -137,14 +137,14 @@ extension DocumentMap {
             var at = document.first
             while at != noSlot {
                 let register = other.registers[at]
-                let isNews = other.texts.name(register.text) { name in
+                let didChange = other.texts.name(register.text) { name in
                     other.texts.value(register.text) { value in
                         write(
                             slot, document.hash, name, register.isRemoved ? nil : value, at: register.stamp,
                             by: register.owner)
                     }
                 }
-                if isNews { changed = true }
+                if didChange { changed = true }
                 at = register.following
             }
         }

@@ -22,7 +22,7 @@ extension DocumentMap {
 
     /// Whether a document that does not exist has fields. They were written after its removal by a node that had not
     /// read of it. Creating the document again would show them.
-    public func hasLeftovers(_ document: String) -> Bool {
+    public func hasOrphanedFields(_ document: String) -> Bool {
         let key = Array(document.utf8)
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
         guard slot != noSlot, !documents[slot].exists else { return false }
@@ -122,7 +122,7 @@ extension DocumentMap {
     ) -> HybridTimestamp? {
         let slot = find(document, XXH64.hash(document))
         guard slot != noSlot, documents[slot].exists else { return nil }
-        func lend(_ at: UInt32) {
+        func visit(_ at: UInt32) {
             let register = registers[at]
             texts.name(register.text) { name in texts.value(register.text) { body(name, $0, register.stamp) } }
         }
@@ -130,7 +130,7 @@ extension DocumentMap {
         var at = documents[slot].first
         while at != noSlot {
             let register = registers[at]
-            if !register.isRemoved { if inOrder { found.append(at) } else { lend(at) } }
+            if !register.isRemoved { if inOrder { found.append(at) } else { visit(at) } }
             at = register.following
         }
         found.sort { a, b in
@@ -138,7 +138,7 @@ extension DocumentMap {
                 texts.name(registers[b].text) { right in left.precedes(right) }
             }
         }
-        for at in found { lend(at) }
+        for at in found { visit(at) }
         return documents[slot].created
     }
 
@@ -161,9 +161,9 @@ extension DocumentMap {
     /// documents that were created before that stamp count.
     ///
     /// Looks at every document once. A document that is too old costs one comparison.
-    public func newest(_ most: Int, prefix: String, before: HybridTimestamp? = nil) -> [String] {
-        guard most > 0 else { return [] }
-        let most = min(most, documents.end)
+    public func newest(_ limit: Int, prefix: String, before: HybridTimestamp? = nil) -> [String] {
+        guard limit > 0 else { return [] }
+        let limit = min(limit, documents.end)
         let start = Array(prefix.utf8)
         var found: [(created: HybridTimestamp, slot: UInt32)] = []
         var oldest = HybridTimestamp.never
@@ -173,12 +173,12 @@ extension DocumentMap {
             if let before, document.created >= before { continue }
             found.append((document.created, slot))
             // Sorts and cuts the list at twice the wanted length, so that sorting costs little per document.
-            guard found.count >= most * 2 else { continue }
+            guard found.count >= limit * 2 else { continue }
             found.sort { $0.created > $1.created }
-            found.removeSubrange(most...)
-            oldest = found[most - 1].created
+            found.removeSubrange(limit...)
+            oldest = found[limit - 1].created
         }
-        return found.sorted { $0.created > $1.created }.prefix(most)
+        return found.sorted { $0.created > $1.created }.prefix(limit)
             .map { String(decoding: bytes(of: documents[$0.slot].text), as: UTF8.self) }
     }
 

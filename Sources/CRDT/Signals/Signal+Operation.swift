@@ -41,14 +41,14 @@ extension Signal {
         /// The strength right after this operation, from the strength right before it. Below 0.01 the signal is gone,
         /// which gives 0.
         func strength(after before: Double) -> Double {
-            let isGone = before < Signal.vanishing
+            let isGone = before < Signal.removalThreshold
             let after: Double =
                 switch kind {
                 case .touch, .tune: isGone ? Signal.initialStrength : before
                 case .reward: min(1, (isGone ? 0 : before) + amount)
                 case .penalty: isGone ? 0 : max(0, before - amount)
                 }
-            return after >= Signal.vanishing ? after : 0
+            return after >= Signal.removalThreshold ? after : 0
         }
 
         /// What an operation that tunes has set.
@@ -65,9 +65,9 @@ extension Signal {
 
         /// What the operation adds to the hash of its minute. `key` identifies the signal.
         func hash(key: UInt64) -> UInt64 {
-            let what = XXH64.avalanche(amount.bitPattern &+ kind.rawValue &* XXH64.p1)
+            let content = XXH64.avalanche(amount.bitPattern &+ kind.rawValue &* XXH64.p1)
             return XXH64.avalanche(
-                key ^ XXH64.avalanche(stamp.time ^ XXH64.avalanche(stamp.replica.rawValue ^ what)))
+                key ^ XXH64.avalanche(stamp.time ^ XXH64.avalanche(stamp.replica.rawValue ^ content)))
         }
     }
 }

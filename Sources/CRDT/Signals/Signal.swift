@@ -53,7 +53,7 @@ public struct Signal: Mergeable, Sendable {
     /// The strength at which a touch creates a signal.
     public static let initialStrength = 0.3
     /// A signal below this strength is gone, after an operation or at a reading.
-    public static let vanishing = 0.01
+    public static let removalThreshold = 0.01
     /// The factor for rewards (α) if the event names none.
     public static let defaultAlpha = 1.2
     /// The decay per tick (λ) if the cluster sets none.
@@ -136,10 +136,10 @@ public struct Signal: Mergeable, Sendable {
     private var fadesAt: UInt64? {
         guard let checkpoint else { return nil }
         var strength = checkpoint.strength
-        guard strength >= Self.vanishing else { return checkpoint.stamp.time }
+        guard strength >= Self.removalThreshold else { return checkpoint.stamp.time }
         let lambda = checkpoint.rates.lambda ?? lambda
         var tick = checkpoint.stamp.milliseconds / Self.tickMs
-        while strength >= Self.vanishing {
+        while strength >= Self.removalThreshold {
             strength *= lambda
             tick += 1
         }
@@ -156,7 +156,7 @@ public struct Signal: Mergeable, Sendable {
             let effect = late.strength(after: folded.strength) - folded.strength
             let left = decayed(1, from: stamp.milliseconds, to: folded.stamp.milliseconds, folded.rates)
             let strength = left == 1 ? late.strength(after: folded.strength) : folded.strength + effect * left
-            if left >= Self.vanishing { checkpoint?.strength = strength < Self.vanishing ? 0 : strength }
+            if left >= Self.removalThreshold { checkpoint?.strength = strength < Self.removalThreshold ? 0 : strength }
             if late.kind == .tune { checkpoint?.rates = late.rates }
             refold(from: 0)
             return .late
@@ -203,7 +203,7 @@ public struct Signal: Mergeable, Sendable {
     ) {
         strength = decayed(strength, from: then, to: operation.stamp.milliseconds, rates)
         then = operation.stamp.milliseconds
-        if strength < Self.vanishing { rates = SignalRates() }
+        if strength < Self.removalThreshold { rates = SignalRates() }
         if operation.kind == .tune { rates = operation.rates }
     }
 
@@ -221,7 +221,8 @@ public struct Signal: Mergeable, Sendable {
         }
         let current = count == operations.count ? rates : rates(after: count)
         let strength = decayed(last.strength, from: last.stamp.milliseconds, to: atMs, current)
-        return strength < Self.vanishing ? nil : Reading(strength: strength, lastUpdatedMs: last.stamp.milliseconds)
+        return strength < Self.removalThreshold
+            ? nil : Reading(strength: strength, lastUpdatedMs: last.stamp.milliseconds)
     }
 
     /// Folds operations stamped at or before a packed time into the checkpoint, the oldest first, at most `limit`.
@@ -341,7 +342,7 @@ public struct Signal: Mergeable, Sendable {
         let lambda = rates.lambda ?? lambda
         var strength = strength
         var ticks = to / Self.tickMs - min(to, from) / Self.tickMs
-        while ticks > 0, strength >= Self.vanishing {
+        while ticks > 0, strength >= Self.removalThreshold {
             strength *= lambda
             ticks -= 1
         }

@@ -46,13 +46,13 @@ extension SignalMap {
         let first = out.count
         let end = min(slots.count, walk.slot + Self.slotsPerChunk)
         while walk.slot < end {
-            if let held = slots[walk.slot] {
+            if let stored = slots[walk.slot] {
                 let before = out.count
-                out.append(varint: UInt64(held.scope.count))
-                out.append(contentsOf: held.scope)
-                out.append(varint: UInt64(held.pattern.count))
-                out.append(contentsOf: held.pattern)
-                held.signal.encode(into: &out)
+                out.append(varint: UInt64(stored.scope.count))
+                out.append(contentsOf: stored.scope)
+                out.append(varint: UInt64(stored.pattern.count))
+                out.append(contentsOf: stored.pattern)
+                stored.signal.encode(into: &out)
                 if out.count - start > limit, before > first {
                     out.removeLast(out.count - before)
                     return true
@@ -100,17 +100,19 @@ extension SignalMap {
     /// Ends a join: drops the deleted history and removed operations of the signals that the other replica did not send.
     public mutating func finish(_ join: inout Join) {
         let absent = Signal(lambda: lambda)
-        var outdated: [Held] = []
-        for case let held? in slots where !join.received.contains(held.key) {
-            var rest = held.signal
+        var outdated: [StoredSignal] = []
+        for case let stored? in slots where !join.received.contains(stored.key) {
+            var rest = stored.signal
             rest.dropHistory(deletedFrom: absent, join.theirs, target: join.targets?.theirs ?? 0)
-            if rest != held.signal { outdated.append(held) }
+            if rest != stored.signal { outdated.append(stored) }
         }
-        for held in outdated { adopt(absent, scope: held.scope.span.bytes, pattern: held.pattern.span.bytes, &join) }
+        for stored in outdated {
+            adopt(absent, scope: stored.scope.span.bytes, pattern: stored.pattern.span.bytes, &join)
+        }
         var stamps: [(scope: [UInt8], pattern: [UInt8], stamp: HybridTimestamp)] = []
-        for case let held? in slots where !join.received.contains(held.key) {
-            stamps += held.signal.stamps(removedFrom: absent, join.theirs, after: target).map {
-                (held.scope, held.pattern, $0)
+        for case let stored? in slots where !join.received.contains(stored.key) {
+            stamps += stored.signal.stamps(removedFrom: absent, join.theirs, after: target).map {
+                (stored.scope, stored.pattern, $0)
             }
         }
         join.dropped += stamps.count
@@ -149,7 +151,7 @@ extension Signal {
         case 1:
             let stamp = HybridTimestamp(time: try cursor.u64(bytes), replica: try cursor.replica(bytes))
             let strength = Double(bitPattern: try cursor.u64(bytes))
-            guard strength.bitPattern == 0 || (Self.vanishing...1).contains(strength) else {
+            guard strength.bitPattern == 0 || (Self.removalThreshold...1).contains(strength) else {
                 throw .badValue(field: "strength")
             }
             guard let rates = SignalRates(bits: try cursor.u64(bytes)) else { throw .badValue(field: "rates") }

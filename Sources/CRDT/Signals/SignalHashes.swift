@@ -33,13 +33,13 @@ struct SignalHashes: Sendable {
     mutating func drop(through time: UInt64) {
         guard Self.minute(time) > lastFolded else { return }
         lastFolded = Self.minute(time)
-        let bound = lastFolded
-        minutes = minutes.filter { $0.key > bound }
+        let oldest = lastFolded
+        minutes = minutes.filter { $0.key > oldest }
     }
 
     func list(after time: UInt64) -> [(minute: UInt64, hash: UInt64)] {
-        let bound = max(lastFolded, Self.minute(time))
-        return minutes.filter { $0.key > bound }.map { (minute: $0.key, hash: $0.value.sum) }
+        let oldest = max(lastFolded, Self.minute(time))
+        return minutes.filter { $0.key > oldest }.map { (minute: $0.key, hash: $0.value.sum) }
             .sorted { $0.minute < $1.minute }
     }
 }

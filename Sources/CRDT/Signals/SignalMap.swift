@@ -14,7 +14,7 @@ public struct SignalMap: Sendable {
     }
 
     /// A signal in its slot, which it keeps.
-    struct Held: Sendable {
+    struct StoredSignal: Sendable {
         var signal: Signal
         let scope: [UInt8]
         let pattern: [UInt8]
@@ -43,7 +43,7 @@ public struct SignalMap: Sendable {
     /// The slot of each signal, by scope and pattern.
     private var scopes = ByteMap<ByteMap<Int32>>()
     /// The signals. Slots keep their numbers while a queue or a walk refers to them.
-    private(set) var slots: [Held?] = []
+    private(set) var slots: [StoredSignal?] = []
     private var freeSlots: [Int32] = []
     private var queue = SignalQueue()
     private var minuteHashes = SignalHashes()
@@ -58,7 +58,7 @@ public struct SignalMap: Sendable {
     /// Memory used, in bytes, without spare capacity: 32 bytes per operation, about 150 per signal, and the names.
     public var byteCount: Int {
         operationCount * MemoryLayout<Signal.Operation>.stride + nameBytes
-            + slots.count * (MemoryLayout<Held?>.stride + SignalQueue.bytesPerSignal)
+            + slots.count * (MemoryLayout<StoredSignal?>.stride + SignalQueue.bytesPerSignal)
     }
 
     /// The earliest time that can be read, in milliseconds since the Unix epoch. Before it, earlier and later
@@ -106,9 +106,9 @@ public struct SignalMap: Sendable {
     @discardableResult public mutating func remove(at stamps: Set<HybridTimestamp>) -> Int {
         guard !stamps.isEmpty else { return 0 }
         var found: [(scope: [UInt8], pattern: [UInt8], stamp: HybridTimestamp)] = []
-        for case let held? in slots {
-            for operation in held.signal.operations where stamps.contains(operation.stamp) {
-                found.append((held.scope, held.pattern, operation.stamp))
+        for case let stored? in slots {
+            for operation in stored.signal.operations where stamps.contains(operation.stamp) {
+                found.append((stored.scope, stored.pattern, operation.stamp))
             }
         }
         // Removes by name, because a removal may number the slots again.
@@ -155,9 +155,9 @@ public struct SignalMap: Sendable {
         var found: [Entry] = []
         func collect(_ slot: Int32) {
             guard found.count < limit else { return }
-            let held = slots[Int(slot)]!
-            guard let reading = held.signal.reading(atMs: atMs), reading.strength >= minimumStrength else { return }
-            found.append(Entry(scope: held.scope, pattern: held.pattern, reading: reading))
+            let stored = slots[Int(slot)]!
+            guard let reading = stored.signal.reading(atMs: atMs), reading.strength >= minimumStrength else { return }
+            found.append(Entry(scope: stored.scope, pattern: stored.pattern, reading: reading))
         }
         func collect(scope s: Int) {
             if let pattern {
@@ -179,8 +179,8 @@ public struct SignalMap: Sendable {
 
     /// The strongest signals of a scope at a time, the strongest first, ties by pattern. The time must not be before
     /// `oldestReadableMs`.
-    public func strongest(_ most: Int, scope: RawSpan, atMs: UInt64) -> [Entry] {
-        guard most > 0, let s = scopes.index(of: scope) else { return [] }
+    public func strongest(_ limit: Int, scope: RawSpan, atMs: UInt64) -> [Entry] {
+        guard limit > 0, let s = scopes.index(of: scope) else { return [] }
         let scope = scope.withUnsafeBytes { Array($0) }
         var found: [(reading: Signal.Reading, slot: Int)] = []
         func precedes(_ a: (reading: Signal.Reading, slot: Int), _ b: (reading: Signal.Reading, slot: Int)) -> Bool {
@@ -193,11 +193,11 @@ public struct SignalMap: Sendable {
             found.append((reading, Int(slot)))
             // Sorts and cuts the list at twice the wanted length, so that a scope with many patterns never needs all of
             // them at once.
-            guard found.count >= 2 * most else { continue }
+            guard found.count >= 2 * limit else { continue }
             found.sort(by: precedes)
-            found.removeLast(found.count - most)
+            found.removeLast(found.count - limit)
         }
-        return found.sorted(by: precedes).prefix(most).map {
+        return found.sorted(by: precedes).prefix(limit).map {
             Entry(scope: scope, pattern: slots[$0.slot]!.pattern, reading: $0.reading)
         }
     }
@@ -307,7 +307,7 @@ public struct SignalMap: Sendable {
         let p = scopes.values[s].index(of: pattern, default: Int32(slot))
         if slot == slots.count { slots.append(nil) }
         // Shares the names with the maps, so they are stored once.
-        slots[slot] = Held(
+        slots[slot] = StoredSignal(
             signal: Signal(lambda: lambda), scope: scopes.keys[s], pattern: scopes.values[s].keys[p],
             key: XXH64.hash(pattern, seed: XXH64.hash(scope)))
         count += 1
@@ -316,35 +316,35 @@ public struct SignalMap: Sendable {
     }
 
     private mutating func delete(_ slot: Int) {
-        let held = slots[slot]!
-        let s = scopes.index(of: held.scope.span.bytes)!
-        let p = scopes.values[s].index(of: held.pattern.span.bytes)!
+        let stored = slots[slot]!
+        let s = scopes.index(of: stored.scope.span.bytes)!
+        let p = scopes.values[s].index(of: stored.pattern.span.bytes)!
         scopes.values[s].remove(at: p)
         if scopes.values[s].count == 0 {
             scopes.remove(at: s)
-            nameBytes -= held.scope.count
+            nameBytes -= stored.scope.count
         }
         queue.remove(slot)
         slots[slot] = nil
         freeSlots.append(Int32(slot))
         count -= 1
-        nameBytes -= held.pattern.count
-        if slots.count > Self.slotsWorthKeeping, count < slots.count / 4 { renumber() }
+        nameBytes -= stored.pattern.count
+        if slots.count > Self.renumberThreshold, count < slots.count / 4 { renumber() }
     }
 
     /// The slots are numbered again only if there are at least this many.
-    static let slotsWorthKeeping = 1_024
+    static let renumberThreshold = 1_024
 
     /// Frees the memory of deleted signals. This is rare: three quarters of all signals must have been deleted since
     /// the last time.
     private mutating func renumber() {
         let kept = slots.compactMap { $0 }
         (scopes, slots, freeSlots, queue) = (ByteMap(), [], [], SignalQueue())
-        for held in kept {
-            let s = scopes.index(of: held.scope.span.bytes, default: ByteMap())
-            _ = scopes.values[s].index(of: held.pattern.span.bytes, default: Int32(slots.count))
-            queue.set(slots.count, due: held.signal.due)
-            slots.append(held)
+        for stored in kept {
+            let s = scopes.index(of: stored.scope.span.bytes, default: ByteMap())
+            _ = scopes.values[s].index(of: stored.pattern.span.bytes, default: Int32(slots.count))
+            queue.set(slots.count, due: stored.signal.due)
+            slots.append(stored)
         }
     }
 }

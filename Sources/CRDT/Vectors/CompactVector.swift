@@ -156,16 +156,16 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
 
     /// Removes entries until the text fits into `maximumTextBytes`: first those that do not matter, each group from the
     /// highest prefix on. Returns the number removed.
-    @discardableResult public mutating func shorten(keeping matters: (Entry) -> Bool) -> Int {
+    @discardableResult public mutating func shorten(keeping isImportant: (Entry) -> Bool) -> Int {
         guard isTooLong else { return 0 }
-        var room = Self.maximumBytes - 1
+        var available = Self.maximumBytes - 1
         let before = entries.count
         var isKept = [Bool](repeating: false, count: before)
-        let first = entries.map(matters)
+        let first = entries.map(isImportant)
         for wanted in [true, false] {
-            for i in entries.indices where first[i] == wanted && entries[i].byteCount <= room {
+            for i in entries.indices where first[i] == wanted && entries[i].byteCount <= available {
                 isKept[i] = true
-                room -= entries[i].byteCount
+                available -= entries[i].byteCount
             }
         }
         entries = entries.indices.filter { isKept[$0] }.map { entries[$0] }
@@ -195,10 +195,10 @@ extension CompactVector {
         while rest >= 0x80 { (tail, bits, rest) = (tail << 8 | rest & 0x7f | 0x80, bits &+ 8, rest >> 7) }
         let digits = (bits &+ 5) / 6
         tail = (tail << 8 | rest) &<< UInt64(truncatingIfNeeded: digits &* 6 &- bits)
-        out.append(exactly: 12 &+ digits) { room in
-            Base64URL.write(UInt64(version) << 16 | 8 << 8 | id >> 56, digits: 4, to: room)
-            Base64URL.write(id >> 8, digits: 8, to: room + 4)
-            Base64URL.write(tail, digits: digits, to: room + 12)
+        out.append(exactly: 12 &+ digits) { buffer in
+            Base64URL.write(UInt64(version) << 16 | 8 << 8 | id >> 56, digits: 4, to: buffer)
+            Base64URL.write(id >> 8, digits: 8, to: buffer + 4)
+            Base64URL.write(tail, digits: digits, to: buffer + 12)
         }
     }
 

@@ -30,7 +30,7 @@ public struct ClockSkew: Sendable, CustomStringConvertible {
 extension Cluster {
     /// The linked peers whose clocks differ too much from that of this node.
     public var skews: [ClockSkew] {
-        clock.strays.map { peer, aheadMs in
+        clock.skewedPeers.map { peer, aheadMs in
             ClockSkew(
                 peer: peer, name: membership.member(peer)?.name ?? "\(peer)", aheadMs: aheadMs, allowedMs: maxSkewMs)
         }

@@ -81,14 +81,14 @@ package struct ClientSocket: ~Copyable {
         // OpenSSL writes without the flag that suppresses the signal.
         signal(SIGPIPE, SIG_IGN)
         let library: OpenSSL
-        do throws(OpenSSL.Missing) { library = try OpenSSL.shared.get() } catch {
+        do throws(OpenSSL.LoadError) { library = try OpenSSL.shared.get() } catch {
             throw .unreachable(node, reason: error.description)
         }
         let host = node.target.host.filter { $0 != "[" && $0 != "]" }
         let tls = TLSClient(library, descriptor: descriptor, host: host, trust: trust)
         var room = [UInt8](repeating: 0, count: 16 << 10)
         while true {
-            do throws(TLSIdentity.Refused) { if try tls.shakeHands() { return tls } } catch {
+            do throws(TLSError) { if try tls.continueHandshake() { return tls } } catch {
                 let hint = "; if this is your cluster, log in with one of its tokens: hypha login \(node)"
                 throw .unreachable(node, reason: "TLS: \(error)" + (trust == Login.trust ? hint : ""))
             }

@@ -17,7 +17,7 @@ package struct HTTPAnswer: Equatable {
     /// Parses a complete response (RFC 9112), whose body is chunked, has a length, or ends with the connection. Returns
     /// nil if it is incomplete. `atEnd` means that no more bytes will arrive.
     package static func parse(_ bytes: [UInt8], atEnd: Bool) throws(Problem) -> HTTPAnswer? {
-        switch HTTPAnswerHead.read(bytes.span.bytes) {
+        switch HTTPResponseHead.read(bytes.span.bytes) {
         case .malformed: throw Problem("it does not speak HTTP")
         case .needMore:
             if atEnd { throw Problem(bytes.isEmpty ? "it closed the connection" : "the answer breaks off") }
@@ -35,7 +35,7 @@ package struct HTTPAnswer: Equatable {
     }
 
     private static func body(
-        _ bytes: ArraySlice<UInt8>, _ head: HTTPAnswerHead, atEnd: Bool
+        _ bytes: ArraySlice<UInt8>, _ head: HTTPResponseHead, atEnd: Bool
     ) throws(Problem) -> [UInt8]? {
         if let length = head.contentLength {
             if bytes.count >= length { return Array(bytes.prefix(length)) }
@@ -146,7 +146,7 @@ package struct HTTPClient {
 
     /// The length of the whole response, if its head has a `Content-Length`.
     private static func expectedBytes(_ bytes: [UInt8]) -> Int? {
-        guard case .head(let head) = HTTPAnswerHead.read(bytes.span.bytes), let length = head.contentLength,
+        guard case .head(let head) = HTTPResponseHead.read(bytes.span.bytes), let length = head.contentLength,
             length <= maximumBytes
         else { return nil }
         return head.end + length

@@ -86,7 +86,7 @@ package struct UpstreamRequest {
 
     /// Sends the request. `begin` receives the response head, and `take` each piece of the body as it arrives.
     package func send(
-        begin: (HTTPAnswerHead, RawSpan) -> Void, take: (ArraySlice<UInt8>) -> Void
+        begin: (HTTPResponseHead, RawSpan) -> Void, take: (ArraySlice<UInt8>) -> Void
     ) throws(UpstreamFailure) {
         // The server may have closed an idle connection. In that case, retry immediately on a new one.
         if let kept = pool.take(node) {
@@ -112,7 +112,7 @@ package struct UpstreamRequest {
     }
 
     private func exchange(
-        _ connection: UpstreamPool.Connection, _ begin: (HTTPAnswerHead, RawSpan) -> Void,
+        _ connection: UpstreamPool.Connection, _ begin: (HTTPResponseHead, RawSpan) -> Void,
         _ take: (ArraySlice<UInt8>) -> Void
     ) throws(UpstreamFailure) {
         let request =
@@ -123,10 +123,10 @@ package struct UpstreamRequest {
             throw UpstreamFailure(error)
         }
         var received: [UInt8] = []
-        var head: HTTPAnswerHead?
+        var head: HTTPResponseHead?
         while head == nil {
             guard try receive(connection, &received) else { throw .brokenOff("it closed the connection") }
-            switch HTTPAnswerHead.read(received.span.bytes) {
+            switch HTTPResponseHead.read(received.span.bytes) {
             case .malformed: throw .brokenOff("it does not speak HTTP")
             case .needMore: continue
             // Skip informational (1xx) responses (RFC 9110, section 15.2).

@@ -21,13 +21,13 @@ package struct WebSocketClient: ~Copyable {
     /// Connects and performs the opening handshake (RFC 6455, section 4.1).
     package init(to node: NodeURL, path: String, token: String? = nil) throws(ClientError) {
         let socket = try ClientSocket(to: node, milliseconds: 3_000)
-        (received, consumed) = try Self.shakeHands(socket, node, path, token: token)
+        (received, consumed) = try Self.handshake(socket, node, path, token: token)
         self.socket = socket
         self.node = node
     }
 
     /// Requests the WebSocket upgrade. Returns the received bytes and the offset of the first frame in them.
-    package static func shakeHands(
+    package static func handshake(
         _ socket: borrowing ClientSocket, _ node: NodeURL, _ path: String, token: String? = nil
     ) throws(ClientError) -> ([UInt8], Int) {
         let key = WebSocketHandshake.key(Entropy.next(), Entropy.next())
@@ -38,7 +38,7 @@ package struct WebSocketClient: ~Copyable {
         let deadline = Deadline(milliseconds: patienceMs)
         var received: [UInt8] = []
         while try socket.receive(into: &received, deadline: deadline) {
-            switch WebSocketHandshake.checkAnswer(received.span.bytes, key: key) {
+            switch WebSocketHandshake.checkResponse(received.span.bytes, key: key) {
             case .needMore: continue
             case .accepted(let end): return (received, end)
             case .refused(503, _): throw .refused(status: 503, message: "\(node) takes no more clients")

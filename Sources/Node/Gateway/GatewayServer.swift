@@ -63,10 +63,10 @@ final class GatewayServer: ClientHandler {
 
     // MARK: - Requests
 
-    func request(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
+    func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) {
         guard let server else { return }
         func answer(_ status: UInt16, _ body: [UInt8]) {
-            server.answer(connection, status: status, body: body.span.bytes)
+            server.respond(connection, status: status, body: body.span.bytes)
         }
         func refuse(_ status: UInt16, _ message: String) {
             answer(status, ModelCall.error(message, type: "invalid_request_error"))
@@ -82,7 +82,7 @@ final class GatewayServer: ClientHandler {
             let lines = gateway.counters.withLock { $0 }.sorted { $0.key < $1.key }.map {
                 "hypha_llm_\($0)_total \($1)\n"
             }
-            return server.answer(
+            return server.respond(
                 connection, status: 200, contentType: "text/plain; version=0.0.4",
                 body: Array(lines.joined().utf8).span.bytes)
         default: break
@@ -133,7 +133,7 @@ final class GatewayServer: ClientHandler {
                 var lines = HTTPHeaderLines()
                 // The gateway has tried again already.
                 if status >= 400 { lines.add("x-should-retry", "false") }
-                server.answer(id, status: UInt16(status), headers: lines.bytes.span.bytes, body: body.span.bytes)
+                server.respond(id, status: UInt16(status), headers: lines.bytes.span.bytes, body: body.span.bytes)
             case .begin(let id): _ = server.stream(id)
             case .piece(let id, let bytes): server.send(id, .text, bytes.span.bytes)
             case .end(let id, let isWhole):
@@ -155,6 +155,6 @@ final class GatewayServer: ClientHandler {
     func message(_ connection: ConnectionID, _ kind: WebSocketMessage, _ bytes: RawSpan) {}
     func emptied(_ connection: ConnectionID) {}
     func drained() {}
-    func crowded() {}
-    func mistaken(_ remote: SocketAddress) {}
+    func connectionLimitReached() {}
+    func receivedPeerFrame(_ remote: SocketAddress) {}
 }

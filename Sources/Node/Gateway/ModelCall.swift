@@ -237,7 +237,7 @@ struct ModelCall {
 
         private var isPassedOn: Bool { isStream && status == 200 }
 
-        mutating func begin(_ head: HTTPAnswerHead, _ bytes: RawSpan) {
+        mutating func begin(_ head: HTTPResponseHead, _ bytes: RawSpan) {
             status = head.status
             func number(_ name: StaticString) -> Double? {
                 head.header(name, in: bytes).flatMap { Double(bytes.text($0)) }

@@ -2,7 +2,7 @@ import Glibc
 import Transport
 
 /// Reports this process's state to its service manager (`sd_notify(3)`). Does nothing without one.
-final class ServiceManager: LoopPart {
+final class ServiceManager: LoopObserver {
     private let socket: FileDescriptor
     private var address = sockaddr_un()
     private var length: socklen_t

@@ -23,14 +23,14 @@ extension Shell: LinksHandler, DatagramHandler {
         feed(.dialFailed(Address(address), isRefused: isRefused), to: tenants.instances[realm])
     }
 
-    func strangerRefused(_ remote: SocketAddress, why: String) {
+    func handshakeFailed(_ remote: SocketAddress, reason: String) {
         // Any remote host can trigger these log lines.
         let host = SocketAddress(high: remote.high, low: remote.low, port: 0)
         let isNews = loop.now >= strangers[host, default: 0] && strangers.count < 1_024
         if isNews { strangers[host] = loop.now + 600_000_000 }
         log(
             isNews ? .warning : .debug,
-            "\(remote) connects to the port for peers, and has no key of this cluster (\(why)); if it is to join, give it the key "
+            "\(remote) connects to the port for peers, and has no key of this cluster (\(reason)); if it is to join, give it the key "
                 + "that `hypha key show` prints here")
         if strangers.count >= 1_024 { strangers = strangers.filter { $0.value > loop.now } }
     }

@@ -338,7 +338,7 @@ final class Shell {
         for place in options.nats {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()
             let address = try sides[0].server.listen(
-                on: Self.address(of: place), option: "--nats", as: identity, speaksLines: true)
+                on: Self.address(of: place), option: "--nats", as: identity, isLineProtocol: true)
             // Prefer to advertise an address that other machines can reach.
             if pubSubAddress.isEmpty || !place.isLoopback { pubSubAddress = Self.told(address, options) }
         }
@@ -347,7 +347,7 @@ final class Shell {
             side.nats.settings.name = options.name
             side.nats.addresses = pubSubAddress.isEmpty ? [] : [pubSubAddress]
         }
-        for side in sides.dropFirst() { try side.server.listen(besides: sides[0].server) }
+        for side in sides.dropFirst() { try side.server.listen(sharingWith: sides[0].server) }
         return urls
     }
 

@@ -65,13 +65,13 @@ struct ByteBuffer: ~Copyable {
     /// Appends a number that is not negative, in decimal digits.
     mutating func append(decimal number: Int) {
         reserve(20)
-        var (rest, digits, bound) = (UInt(number), 1, UInt(10))
-        while rest >= bound { (digits, bound) = (digits &+ 1, bound &* 10) }
-        let room = base! + end
+        var (rest, digits, limit) = (UInt(number), 1, UInt(10))
+        while rest >= limit { (digits, limit) = (digits &+ 1, limit &* 10) }
+        let buffer = base! + end
         end += digits
         while digits > 0 {
             digits &-= 1
-            room.storeBytes(of: UInt8(truncatingIfNeeded: 48 &+ rest % 10), toByteOffset: digits, as: UInt8.self)
+            buffer.storeBytes(of: UInt8(truncatingIfNeeded: 48 &+ rest % 10), toByteOffset: digits, as: UInt8.self)
             rest /= 10
         }
     }

@@ -36,10 +36,10 @@ extension ClientServer {
     ///   - abruptly: without the close frame or the last chunk, so that the client takes it for a lost connection.
     public func close(_ id: ConnectionID, code: UInt16, reason: String, abruptly: Bool = false) {
         guard let connection = connection(id), connection.isOpen else { return }
-        tune(id, nil)
+        setChannel(id, nil)
         if connection.phase == .webSocket, !abruptly { return sendClose(connection, code, reason) }
         if connection.framing == .chunks, !abruptly { connection.output.append("0\r\n\r\n") }
-        if connection.speaksLines { connection.output.append(Array(reason.utf8).span.bytes) }
+        if connection.isLineProtocol { connection.output.append(Array(reason.utf8).span.bytes) }
         connection.closeCode = code
         connection.input.clear()
         finish(connection)
@@ -59,7 +59,7 @@ extension ClientServer {
     /// A subscriber reads too slowly. Its unsent frames of the channel are dropped, and the handler is told.
     private func overrun(_ connection: ClientConnection) {
         count { $0.slowSubscribers += 1 }
-        let mark = connection.fanout?.mark(connection.member, behind: connection.tunedAt)
+        let mark = connection.fanout?.mark(connection.member, behind: connection.joinedAt)
         leaveChannel(connection)
         connection.isCutOff = true
         notices.append(.overran(connection.id, mark: mark))
@@ -85,7 +85,7 @@ extension ClientServer {
 
     /// Sends three pieces that belong together to a connection of lines.
     public func send(_ id: ConnectionID, _ first: RawSpan, _ second: RawSpan, _ third: RawSpan) {
-        guard let connection = takesLines(id) else { return }
+        guard let connection = lineConnection(id) else { return }
         connection.output.append(first)
         connection.output.append(second)
         connection.output.append(third)
@@ -94,7 +94,7 @@ extension ClientServer {
 
     /// The same with a number in the middle, in decimal digits.
     public func send(_ id: ConnectionID, _ first: RawSpan, _ number: Int, _ third: RawSpan) {
-        guard let connection = takesLines(id) else { return }
+        guard let connection = lineConnection(id) else { return }
         connection.output.append(first)
         connection.output.append(decimal: number)
         connection.output.append(third)
@@ -102,7 +102,7 @@ extension ClientServer {
     }
 
     /// A connection of lines, unless it reads too slowly.
-    private func takesLines(_ id: ConnectionID) -> ClientConnection? {
+    private func lineConnection(_ id: ConnectionID) -> ClientConnection? {
         guard let connection = connection(id), connection.phase == .lines, !connection.hasOverrun else { return nil }
         guard connection.output.count > settings.subscriberBytes else { return connection }
         connection.hasOverrun = true
@@ -138,7 +138,7 @@ extension ClientServer {
     /// Moves a WebSocket or an event stream to `channel`: from now on it gets the messages of that channel and of no
     /// other. Nil for none. Unsent messages of its former channel still come, first. The members of a channel must all
     /// be WebSockets, or all event streams.
-    public func tune(_ id: ConnectionID, _ channel: BroadcastChannel?) {
+    public func setChannel(_ id: ConnectionID, _ channel: BroadcastChannel?) {
         guard let connection = connection(id), connection.isOpen, !connection.isCutOff, let framing = connection.framing
         else { return }
         let wanted = channel.map { Int32($0.rawValue) } ?? -1
@@ -152,7 +152,7 @@ extension ClientServer {
         let fanout = fanout(UInt32(wanted), framing)
         connection.channel = wanted
         connection.fanout = fanout
-        connection.tunedAt = fanout.ring.head
+        connection.joinedAt = fanout.ring.head
         connection.member = fanout.add(
             connection.descriptor, slot: Int32(connection.id.slot),
             isHeld: connection.isFull || !connection.output.isEmpty)
@@ -178,7 +178,7 @@ extension ClientServer {
     /// Removes a connection from its channel. The rest of a partly sent frame becomes its own bytes.
     func leaveChannel(_ connection: ClientConnection) {
         guard let channel = connection.fanout else { return }
-        if !connection.isDoomed { channel.takeFrameRest(connection.member, into: &connection.output) }
+        if !connection.isDead { channel.takeFrameRest(connection.member, into: &connection.output) }
         if let moved = channel.remove(connection.member) { connections[Int(moved)]?.member = connection.member }
         connection.fanout = nil
         connection.channel = -1
@@ -197,12 +197,12 @@ extension ClientServer {
 
     private func broadcast(_ fanout: Fanout, _ bytes: RawSpan, _ mark: UInt64) {
         guard fanout.count > 0, bytes.byteCount > 0 || !fanout.ring.framing.isStream else { return }
-        if !fanout.hasRoom(forMessage: bytes.byteCount) {
+        if !fanout.hasCapacity(forMessage: bytes.byteCount) {
             // All connections, since members with bytes of their own would keep the ring full.
             flushAll()
-            if !fanout.hasRoom(forMessage: bytes.byteCount) {
-                fanout.findSlow(beforeMessage: bytes.byteCount, into: &trouble)
-                settleTrouble()
+            if !fanout.hasCapacity(forMessage: bytes.byteCount) {
+                fanout.findSlow(beforeMessage: bytes.byteCount, into: &report)
+                handleFlushReport()
                 fanout.release()
             }
         }
@@ -225,17 +225,17 @@ extension ClientServer {
             guard let connection = connections[Int(fanout.slot(fanout.count - 1))] else {
                 preconditionFailure("a member of a channel has no connection")
             }
-            tune(connection.id, nil)
+            setChannel(connection.id, nil)
             // A closing connection has left its channel already, and a doomed one gets nothing more.
             if connection.fanout != nil { leaveChannel(connection) }
         }
     }
 
     /// Handles the members that a flush could not serve.
-    func settleTrouble() {
-        guard !trouble.isEmpty || trouble.sends > 0 else { return }
-        let found = trouble
-        trouble = Fanout.Trouble()
+    func handleFlushReport() {
+        guard !report.isEmpty || report.sends > 0 else { return }
+        let found = report
+        report = Fanout.FlushReport()
         count {
             $0.bytesOut += found.bytes
             $0.deliveries += found.sends
@@ -248,7 +248,7 @@ extension ClientServer {
         for slot in found.failed {
             guard let connection = connections[Int(slot)] else { continue }
             count { $0.sendErrors += 1 }
-            doom(connection)
+            markDead(connection)
         }
         for slot in found.slow {
             if let connection = connections[Int(slot)], connection.isOpen { overrun(connection) }

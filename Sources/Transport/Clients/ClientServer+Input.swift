@@ -5,12 +5,12 @@ extension ClientServer {
     /// How many bytes may wait behind an unanswered request.
     static let waitingBytes = 64 << 10
     /// How many requests of one connection the handler may have at once.
-    private static let mostWaiting = 256
+    private static let maximumWaiting = 256
 
     func read(_ connection: ClientConnection) {
-        switch Socket.receive(connection.descriptor, into: room) {
+        switch Socket.receive(connection.descriptor, into: readBuffer) {
         case .nothing: return
-        case .failed: doom(connection)
+        case .failed: markDead(connection)
         case .end:
             connection.hasEnded = true
             ended(connection)
@@ -22,10 +22,10 @@ extension ClientServer {
             case .finishing, .lingering, .eventStream: return
             case .http, .webSocket, .lines, .closing: break
             }
-            let fresh = UnsafeMutableRawBufferPointer(rebasing: room[..<count])
+            let fresh = UnsafeMutableRawBufferPointer(rebasing: readBuffer[..<count])
             if connection.input.isEmpty {
                 let (used, drop) = process(connection, fresh)
-                if connection.isDoomed { return }
+                if connection.isDead { return }
                 connection.input.append(UnsafeRawBufferPointer(rebasing: fresh[used..<drop.lowerBound]))
                 reserveBody(connection)
                 connection.input.append(UnsafeRawBufferPointer(rebasing: fresh[drop.upperBound...]))
@@ -55,7 +55,7 @@ extension ClientServer {
 
     /// Continues with bytes that waited for an answer or for the socket.
     func processWaiting(_ connection: ClientConnection) {
-        guard !connection.isDoomed else { return }
+        guard !connection.isDead else { return }
         if !connection.input.isEmpty { processInput(connection) }
         handler.passedWaitingRequests()
         if connection.hasEnded { ended(connection) }
@@ -91,7 +91,7 @@ extension ClientServer {
 
     /// Decides whether to read on.
     private func settle(_ connection: ClientConnection) {
-        guard !connection.isDoomed else { return }
+        guard !connection.isDead else { return }
         switch connection.phase {
         case .finishing, .lingering, .eventStream: connection.input.clear()
         case .http, .webSocket, .lines, .closing: break
@@ -107,9 +107,9 @@ extension ClientServer {
             if connection.isWaiting, !connection.isResuming { handler.closing(connection.id) }
             if connection.isWaiting || connection.isResuming { return }
             if !connection.input.isEmpty, connection.output.count > settings.unsentBytes { return }
-            if connection.output.isEmpty { doom(connection) } else { finish(connection) }
+            if connection.output.isEmpty { markDead(connection) } else { finish(connection) }
         case .finishing: markDirty(connection)
-        case .webSocket, .lines, .eventStream, .closing, .lingering: doom(connection)
+        case .webSocket, .lines, .eventStream, .closing, .lingering: markDead(connection)
         }
     }
 
@@ -154,8 +154,8 @@ extension ClientServer {
             let rest = UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes
             let known = connection.parser.isAtStart ? heads.head(of: rest) : nil
             if connection.isWaiting, connection.parser.isAtStart {
-                guard let known, known.serial == connection.orderedHead, connection.waiting < Self.mostWaiting,
-                    !connection.closesAfterAnswer
+                guard let known, known.serial == connection.orderedHead, connection.waiting < Self.maximumWaiting,
+                    !connection.closesAfterResponse
                 else {
                     break
                 }
@@ -165,7 +165,7 @@ extension ClientServer {
             case .needMore where connection.requestStart == 0 && Links.isFrame(rest),
                 .refused where connection.requestStart == 0 && Links.isFrame(rest):
                 // The other end waits for an answer, and sends no more.
-                if let remote = SocketAddress.remote(of: connection.descriptor) { handler.mistaken(remote) }
+                if let remote = SocketAddress.remote(of: connection.descriptor) { handler.receivedPeerFrame(remote) }
                 refuse(connection, .badMethod)
                 used = bytes.count
             case .needMore(let drop):
@@ -193,8 +193,8 @@ extension ClientServer {
                 connection.orderedHead = 0
                 connection.requestedAt = loop.now
                 connection.isHead = connection.parser.head.method == .head
-                connection.closesAfterAnswer = !connection.parser.head.keepsAlive || isDraining || connection.isSpare
-                connection.isOldHTTP = connection.parser.head.flags.contains(.http10)
+                connection.closesAfterResponse = !connection.parser.head.keepsAlive || isDraining || connection.isSpare
+                connection.isHTTP10 = connection.parser.head.flags.contains(.http10)
                 let head = connection.parser.head
                 if known == nil { heads.note(head, rest) }
                 if connection.parser.isChunked {
@@ -212,8 +212,8 @@ extension ClientServer {
                 // The refusal comes after the answers to earlier requests, and then this one is read again.
                 connection.parser.reset()
                 break reading
-            case .refused(let refusal):
-                refuse(connection, refusal)
+            case .refused(let failure):
+                refuse(connection, failure)
                 used = bytes.count
             }
         }
@@ -227,7 +227,7 @@ extension ClientServer {
         guard var receiver = connection.receiver.take() else { return }
         defer { connection.receiver = receiver }
         var span = bytes.mutableBytes
-        reading: while !connection.isDoomed {
+        reading: while !connection.isDead {
             if used < bytes.count, mustYield(connection) { break }
             let step = receiver.read(&span, at: &used)
             switch step {

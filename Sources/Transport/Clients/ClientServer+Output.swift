@@ -12,34 +12,34 @@ extension ClientServer {
     ///     so it must not come from a client.
     ///   - headers: further whole lines, each ending with CR LF (see `HTTPHeaderLines`).
     ///   - body: copied; left out in the answer to `HEAD` (with its length kept) and with status 204.
-    public func answer(
+    public func respond(
         _ id: ConnectionID, status: UInt16, contentType: StaticString? = "application/json",
         header: StaticString = "", value: RawSpan = RawSpan(), headers: RawSpan = RawSpan(), body: RawSpan
     ) {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return }
         connection.waiting -= 1
-        countAnswer(connection, status: status)
+        countResponse(connection, status: status)
         // The answers to the requests behind this one are likely to be as long.
         let size = 384 + value.byteCount + headers.byteCount + body.byteCount
         connection.output.reserve(
             size + (connection.output.isEmpty ? min(size * Int(connection.waiting), 64 << 10) : 0))
         head.append(
             to: &connection.output, status: status, contentType: contentType, header: header, value: value,
-            headers: headers, length: .bytes(body.byteCount), keeping: keeping(connection), second: seconds,
+            headers: headers, length: .bytes(body.byteCount), persistence: persistence(connection), second: seconds,
             origin: connection.originLines)
         if !connection.originLines.isEmpty { connection.originLines = [] }
         if !connection.isHead, status != 204, status != 304 { connection.output.append(body) }
-        answered(connection)
+        didRespond(connection)
     }
 
     /// What the next answer says about the connection.
-    private func keeping(_ connection: ClientConnection) -> AnswerHead.Keeping {
-        connection.closesAfterAnswer && !connection.isWaiting ? .close : connection.isOldHTTP ? .keepOld : .keep
+    private func persistence(_ connection: ClientConnection) -> ResponseHeadWriter.Persistence {
+        connection.closesAfterResponse && !connection.isWaiting ? .close : connection.isHTTP10 ? .keepHTTP10 : .keep
     }
 
     /// A whole answer was appended to the output.
-    private func answered(_ connection: ClientConnection) {
-        if connection.closesAfterAnswer, !connection.isWaiting {
+    private func didRespond(_ connection: ClientConnection) {
+        if connection.closesAfterResponse, !connection.isWaiting {
             finish(connection)
         } else {
             markDirty(connection)
@@ -54,14 +54,14 @@ extension ClientServer {
     }
 
     /// Answers a request that cannot be read, and closes the connection.
-    func refuse(_ connection: ClientConnection, _ refusal: HTTPRefusal) {
+    func refuse(_ connection: ClientConnection, _ failure: HTTPRequestError) {
         count { $0.badRequests += 1 }
         connection.waiting += 1
         connection.route = 0
         connection.requestedAt = loop.now
         connection.isHead = false
-        connection.closesAfterAnswer = true
-        refuse(connection, refusal.status, refusal.message)
+        connection.closesAfterResponse = true
+        refuse(connection, failure.status, failure.message)
     }
 
     /// Responds with an error in the form of the node's own: a code and a message.
@@ -71,7 +71,7 @@ extension ClientServer {
         var text = "{\"code\":\"\(Self.errorCodes[status] ?? "invalid_request")\",\"message\":\"\(message)\"}"
         let lines = UnsafeRawBufferPointer(start: headers.utf8Start, count: headers.utf8CodeUnitCount)
         text.withUTF8 {
-            answer(connection.id, status: status, headers: lines.bytes, body: UnsafeRawBufferPointer($0).bytes)
+            respond(connection.id, status: status, headers: lines.bytes, body: UnsafeRawBufferPointer($0).bytes)
         }
         return false
     }
@@ -88,12 +88,12 @@ extension ClientServer {
     ///
     /// - Parameter messageBytes: the longest message that is taken; nil for that of the settings.
     public func upgrade(
-        _ id: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, messageBytes: Int? = nil
+        _ id: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, messageBytes: Int? = nil
     ) -> Bool {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return false }
         if isDraining { return refuse(connection, 503, Self.shuttingDown) }
         switch WebSocketHandshake.check(head, bytes) {
-        case .notAsked:
+        case .notUpgrade:
             return refuse(
                 connection, 426, "this is a WebSocket; send a GET with Connection: Upgrade and Upgrade: websocket",
                 "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n")
@@ -108,7 +108,7 @@ extension ClientServer {
             connection.waiting -= 1
             connection.phase = .webSocket
             connection.framing = .frames
-            countAnswer(connection, status: 101)
+            countResponse(connection, status: 101)
             connection.receiver = WebSocketReceiver(.server, limit: messageBytes ?? settings.messageBytes)
             connection.output.append(
                 "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: "
@@ -129,17 +129,17 @@ extension ClientServer {
     public func stream(_ id: ConnectionID, headers: RawSpan = RawSpan()) -> Bool {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return false }
         if isDraining { return refuse(connection, 503, Self.shuttingDown) }
-        let isBare = connection.isOldHTTP
+        let isBare = connection.isHTTP10
         connection.waiting -= 1
-        countAnswer(connection, status: 200)
+        countResponse(connection, status: 200)
         head.append(
             to: &connection.output, status: 200, contentType: "text/event-stream; charset=utf-8", headers: headers,
-            length: isBare ? .untilClose : .chunked, keeping: connection.isHead ? keeping(connection) : .close,
+            length: isBare ? .untilClose : .chunked, persistence: connection.isHead ? persistence(connection) : .close,
             second: seconds, also: "Cache-Control: no-store\r\nX-Accel-Buffering: no\r\n",
             origin: connection.originLines)
         connection.originLines = []
         if connection.isHead {
-            answered(connection)
+            didRespond(connection)
             return false
         }
         connection.phase = .eventStream
@@ -177,15 +177,15 @@ extension ClientServer {
             dirtyChannels.removeAll(keepingCapacity: true)
             for channel in flushing {
                 channel.isDirty = false
-                channel.flush(into: &trouble)
-                settleTrouble()
+                channel.flush(into: &report)
+                handleFlushReport()
             }
         }
     }
 
     /// Sends the unsent bytes of one connection, as far as its socket takes them.
     func flush(_ connection: ClientConnection) {
-        guard !connection.isDoomed else { return }
+        guard !connection.isDead else { return }
         if !connection.output.isEmpty {
             let waiting = UnsafeRawBufferPointer(connection.output.readable)
             guard let sent = Socket.send(connection.descriptor, waiting) else { return sendFailed(connection) }
@@ -220,7 +220,7 @@ extension ClientServer {
         }
         switch connection.phase {
         case .finishing:
-            if connection.hasEnded { return doom(connection) }
+            if connection.hasEnded { return markDead(connection) }
             shutdown(connection.descriptor, Int32(SHUT_WR))
             connection.phase = .lingering
             connection.deadline = seconds + 2
@@ -238,12 +238,12 @@ extension ClientServer {
 
     private func sendFailed(_ connection: ClientConnection) {
         count { $0.sendErrors += 1 }
-        doom(connection)
+        markDead(connection)
     }
 
     /// Watches the socket as the connection's state requires. Calls the system only after a change.
     func updateInterest(_ connection: ClientConnection) {
-        guard !connection.isDoomed else { return }
+        guard !connection.isDead else { return }
         var wanted: Readiness = []
         let isPaused =
             connection.hasEnded || connection.isHeld || connection.isYielding

@@ -28,16 +28,16 @@ public struct BroadcastChannel: Hashable, Sendable {
 /// Answers clients. All calls come on the loop's thread, between calls into the server and never inside one.
 public protocol ClientHandler: AnyObject {
     /// A whole request came. Answer it with `answer`, `upgrade` or `stream`, now or later (but `upgrade` only now). The
-    /// next request of this connection comes after the answer, unless `answersInOrder` was called. The ranges of `head` point into `bytes`. These and
+    /// next request of this connection comes after the answer, unless `allowPipelining` was called. The ranges of `head` point into `bytes`. These and
     /// `body` are lent for the call.
-    func request(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan)
+    func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan)
     /// The client went away before its request was answered.
     func abandoned(_ connection: ConnectionID)
     /// The client has closed its side while its request waits for the answer. Most such clients are gone.
     func closing(_ connection: ConnectionID)
     /// A whole message came from a WebSocket client. It is lent for the call.
     func message(_ connection: ConnectionID, _ kind: WebSocketMessage, _ bytes: RawSpan)
-    /// A client connected where lines are spoken (`ClientServer.listen(on:speaksLines:)`). Returns what it is told first, before
+    /// A client connected where lines are spoken (`ClientServer.listen(on:isLineProtocol:)`). Returns what it is told first, before
     /// it has to speak TLS if the connection is to be secured.
     func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8]
     /// Such a client has sent something. Returns how many bytes were used; the rest comes again, with more behind it. The bytes
@@ -59,9 +59,9 @@ public protocol ClientHandler: AnyObject {
     /// After `drain`: the last connection is gone.
     func drained()
     /// All connections are taken (`ClientSettings.connections`), and another client came. Must not call the server.
-    func crowded()
+    func connectionLimitReached()
     /// A peer's frame came instead of a request: somebody took this port for the one for peers. Must not call the server.
-    func mistaken(_ remote: SocketAddress)
+    func receivedPeerFrame(_ remote: SocketAddress)
 }
 
 extension ClientHandler {
@@ -188,7 +188,7 @@ final class ClientConnection {
     /// How many requests the handler has and has not answered. More than one only if they have the head `orderedHead`.
     var waiting = 0
     var isWaiting: Bool { waiting > 0 }
-    /// A head whose requests the handler answers in order (`HTTPHead.serial`); 0 for none.
+    /// A head whose requests the handler answers in order (`HTTPRequestHead.serial`); 0 for none.
     var orderedHead: UInt64 = 0
     /// The number of the current request from `setMetricsLabel`; 0 for none.
     var route: UInt8 = 0
@@ -197,7 +197,7 @@ final class ClientConnection {
     /// The current request is a `HEAD`.
     var isHead = false
     /// The connection closes after the current answer.
-    var closesAfterAnswer = false
+    var closesAfterResponse = false
     var isProcessing = false
     /// In the list of connections to flush.
     var isDirty = false
@@ -208,7 +208,7 @@ final class ClientConnection {
     /// The client will send no more.
     var hasEnded = false
     /// The connection has failed, and is destroyed at the end of the turn.
-    var isDoomed = false
+    var isDead = false
     var wasPinged = false
     /// The framing of messages to this connection; nil unless it is or was a WebSocket or an event stream.
     var framing: Framing?
@@ -222,7 +222,7 @@ final class ClientConnection {
     /// The handler takes no more lines now (`ClientServer.hold`).
     var isHeld = false
     /// The client and the handler speak lines, no HTTP.
-    var speaksLines: Bool { framing == .bare && !isOldHTTP }
+    var isLineProtocol: Bool { framing == .bare && !isHTTP10 }
     /// One of `ClientSettings.spareConnections`.
     var isSpare = false
     /// The client speaks TLS.
@@ -236,7 +236,7 @@ final class ClientConnection {
     /// Header lines that let a page of another origin read the next answer; mostly empty.
     var originLines: [UInt8] = []
     /// The client speaks HTTP/1.0: it knows no chunks, and has to be told if the connection stays open.
-    var isOldHTTP = false
+    var isHTTP10 = false
     /// The number of its channel; -1 for none.
     var channel: Int32 = -1
     /// The index of the member in `fanout`.
@@ -244,7 +244,7 @@ final class ClientConnection {
     /// The channel of which it is a member.
     var fanout: Fanout?
     /// The position of the channel when it joined.
-    var tunedAt: UInt64 = 0
+    var joinedAt: UInt64 = 0
     /// The close code for `closed`.
     var closeCode: UInt16 = 1006
     /// When the last byte came or went, in seconds of the loop's clock.
@@ -266,7 +266,7 @@ final class ClientConnection {
     }
 
     /// Moves all times of the connection by the seconds for which this process did not run.
-    func excuse(_ late: UInt32, now: UInt32) {
+    func shiftDeadlines(_ late: UInt32, now: UInt32) {
         lastActivity = min(now, lastActivity + late)
         if requestStart != 0 { requestStart = min(now, requestStart + late) }
         if deadline != .max { deadline += late }

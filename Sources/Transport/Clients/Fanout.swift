@@ -16,7 +16,7 @@ final class Fanout {
     }
 
     /// The slots of members that the server has to handle after a flush.
-    struct Trouble {
+    struct FlushReport {
         var full: [Int32] = []
         var failed: [Int32] = []
         var slow: [Int32] = []
@@ -104,7 +104,7 @@ final class Fanout {
     }
 
     /// Whether a message fits into the present memory.
-    func hasRoom(forMessage length: Int) -> Bool { ring.hasRoom(forMessage: length) }
+    func hasCapacity(forMessage length: Int) -> Bool { ring.hasCapacity(forMessage: length) }
 
     /// Frames a message for all members.
     func append(_ payload: borrowing RawSpan, mark: UInt64) { ring.append(payload, mark: mark) }
@@ -118,11 +118,11 @@ final class Fanout {
 
     /// Reports the members that would exceed the budget with a message of this length. The caller removes them and then
     /// calls `release`.
-    func findSlow(beforeMessage length: Int, into trouble: inout Trouble) {
+    func findSlow(beforeMessage length: Int, into report: inout FlushReport) {
         let limit = max(0, budget - ring.framing.size(ofMessage: length))
         guard ring.held > limit else { return }
         for at in 0..<count where members[at].isHeld && Int(ring.head - members[at].reader.position) > limit {
-            trouble.slow.append(members[at].slot)
+            report.slow.append(members[at].slot)
         }
     }
 
@@ -134,7 +134,7 @@ final class Fanout {
     }
 
     /// Sends all unsent frames to every member that is not held, with one system call for each.
-    func flush(into trouble: inout Trouble) {
+    func flush(into report: inout FlushReport) {
         let head = ring.head
         var least = head
         var sends = 0
@@ -145,7 +145,7 @@ final class Fanout {
             let position = member.pointee.reader.position
             if position == head { continue }
             if member.pointee.isHeld {
-                if Int(head - position) > budget { trouble.slow.append(member.pointee.slot) }
+                if Int(head - position) > budget { report.slow.append(member.pointee.slot) }
             } else {
                 let (first, second) = ring.pieces(position, to: head)
                 let sent = Socket.send(member.pointee.descriptor, first, second)
@@ -158,15 +158,15 @@ final class Fanout {
                 member.pointee.isHeld = true
                 if let sent {
                     member.pointee.reader.sent(sent, of: ring)
-                    trouble.full.append(member.pointee.slot)
+                    report.full.append(member.pointee.slot)
                 } else {
-                    trouble.failed.append(member.pointee.slot)
+                    report.failed.append(member.pointee.slot)
                 }
             }
             least = min(least, member.pointee.reader.position)
         }
-        trouble.sends += sends
-        trouble.bytes += bytes
+        report.sends += sends
+        report.bytes += bytes
         ring.release(upTo: least)
     }
 

@@ -40,12 +40,12 @@ struct FrameRing: ~Copyable {
     var heldFrames: Int { ends.count }
 
     /// Whether a message fits into the present memory.
-    func hasRoom(forMessage length: Int) -> Bool { held + framing.size(ofMessage: length) <= capacity }
+    func hasCapacity(forMessage length: Int) -> Bool { held + framing.size(ofMessage: length) <= capacity }
 
     /// Frames a message, as text if the framing has kinds. Takes more memory if needed.
     mutating func append(_ payload: borrowing RawSpan, mark: UInt64 = 0) {
         let length = payload.byteCount
-        if !hasRoom(forMessage: length) { grow(toHold: held + framing.size(ofMessage: length)) }
+        if !hasCapacity(forMessage: length) { grow(toHold: held + framing.size(ofMessage: length)) }
         switch framing {
         case .frames:
             FrameHeader(WebSocketFrame.Opcode.text.rawValue, length).withBytes { put($0) }

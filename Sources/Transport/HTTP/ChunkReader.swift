@@ -27,7 +27,7 @@ package struct ChunkReader: Sendable {
     /// needed.
     package mutating func read(
         _ bytes: RawSpan, from start: Int, limit: Int, into body: inout [UInt8]
-    ) throws(HTTPRefusal) -> Int {
+    ) throws(HTTPRequestError) -> Int {
         var at = start
         while true {
             switch state {
@@ -65,13 +65,13 @@ package struct ChunkReader: Sendable {
         }
     }
 
-    private mutating func countExtra(_ count: Int) throws(HTTPRefusal) {
+    private mutating func countExtra(_ count: Int) throws(HTTPRequestError) {
         extra += count
         if extra > Self.extraLimit { throw .headTooLong }
     }
 
     /// The line that begins at `start`, without its CR LF; nil if it is not whole.
-    private func line(_ bytes: RawSpan, _ start: Int) throws(HTTPRefusal) -> Range<Int>? {
+    private func line(_ bytes: RawSpan, _ start: Int) throws(HTTPRequestError) -> Range<Int>? {
         let feed = bytes.withUnsafeBytes { all in
             all.baseAddress.flatMap { ByteScan.find(10, $0.assumingMemoryBound(to: UInt8.self), start, all.count) }
         }
@@ -83,7 +83,7 @@ package struct ChunkReader: Sendable {
         return start..<feed - 1
     }
 
-    private mutating func chunkLength(_ bytes: RawSpan, _ line: Range<Int>) throws(HTTPRefusal) -> Int {
+    private mutating func chunkLength(_ bytes: RawSpan, _ line: Range<Int>) throws(HTTPRequestError) -> Int {
         var length = 0
         var at = line.lowerBound
         while at < line.upperBound, let digit = ByteScan.hex(bytes.byte(at)) {
@@ -102,7 +102,7 @@ package struct ChunkReader: Sendable {
         return length
     }
 
-    private func checkTrailer(_ bytes: RawSpan, _ line: Range<Int>) throws(HTTPRefusal) {
+    private func checkTrailer(_ bytes: RawSpan, _ line: Range<Int>) throws(HTTPRequestError) {
         if bytes.byte(line.lowerBound) == 32 || bytes.byte(line.lowerBound) == 9 { throw .foldedHeader }
         var at = line.lowerBound
         while at < line.upperBound, ByteScan.isToken(bytes.byte(at)) { at += 1 }

@@ -10,7 +10,7 @@ import Glibc
 ///     case .refused(let why):          // answer with why.status and close
 ///     }
 ///
-/// The parser is strict where two lenient programs could read the same bytes differently: see `HTTPRefusal`.
+/// The parser is strict where two lenient programs could read the same bytes differently: see `HTTPRequestError`.
 public struct HTTPParser: Sendable {
     /// The result of one read.
     public enum Step: Equatable, Sendable {
@@ -20,7 +20,7 @@ public struct HTTPParser: Sendable {
         /// A request is whole and takes this many bytes.
         case request(consumed: Int)
         /// Nothing more can be read from this connection.
-        case refused(HTTPRefusal)
+        case refused(HTTPRequestError)
     }
 
     /// The limits of one request, in bytes.
@@ -40,14 +40,14 @@ public struct HTTPParser: Sendable {
         }
 
         /// The most bytes of the body behind a head.
-        func body(behind head: HTTPHead, _ bytes: RawSpan) -> Int {
+        func body(behind head: HTTPRequestHead, _ bytes: RawSpan) -> Int {
             let path = bytes.extracting(head.path.range)
             return longBodies.first { long in path.withUnsafeBytes { $0.elementsEqual(long.path) } }?.bytes ?? body
         }
     }
 
     /// The head of the request being read; whole once `hasHead`.
-    public private(set) var head = HTTPHead()
+    public private(set) var head = HTTPRequestHead()
     /// Whether the head is whole.
     public private(set) var hasHead = false
     /// The decoded body of a chunked request.
@@ -75,8 +75,8 @@ public struct HTTPParser: Sendable {
     /// How many bytes the whole request takes, if that is known.
     var expectedBytes: Int? { hasHead && !isChunked ? bodyRange.upperBound : nil }
 
-    /// Goes on behind a head that was not read, but compared (`HeadMemory`). Only before anything of the request was read.
-    mutating func begin(with head: HTTPHead) {
+    /// Goes on behind a head that was not read, but compared (`HeadCache`). Only before anything of the request was read.
+    mutating func begin(with head: HTTPRequestHead) {
         self.head = head
         hasHead = true
     }
@@ -98,7 +98,7 @@ public struct HTTPParser: Sendable {
 
     /// Reads on. `bytes` begin with the first byte that was neither consumed nor dropped.
     public mutating func read(_ bytes: RawSpan, limits: Limits = Limits()) -> Step {
-        do throws(HTTPRefusal) {
+        do throws(HTTPRequestError) {
             if !hasHead {
                 guard try findHead(bytes, limits) else { return .needMore(drop: 0..<0) }
                 hasHead = true
@@ -120,8 +120,8 @@ public struct HTTPParser: Sendable {
     }
 
     /// Looks for the end of the head, line by line, and reads it once it is there.
-    private mutating func findHead(_ bytes: RawSpan, _ limits: Limits) throws(HTTPRefusal) -> Bool {
-        var refusal: HTTPRefusal?
+    private mutating func findHead(_ bytes: RawSpan, _ limits: Limits) throws(HTTPRequestError) -> Bool {
+        var failure: HTTPRequestError?
         let isWhole = bytes.withUnsafeBytes { all -> Bool in
             guard let start = all.baseAddress, all.count > 0 else { return false }
             let base = start.assumingMemoryBound(to: UInt8.self)
@@ -129,12 +129,12 @@ public struct HTTPParser: Sendable {
             // Another protocol, such as TLS, is refused at once instead of after a timeout.
             let isStart = lineStart == 0 && base[0] != 13 && base[0] != 10
             if isStart, !ByteScan.isToken(base[0]) {
-                refusal = .badMethod
+                failure = .badMethod
                 return false
             }
             while let feed = ByteScan.find(10, base, scanned, end) {
                 if feed == 0 || base[feed - 1] != 13 {
-                    refusal = .bareLineEnd
+                    failure = .bareLineEnd
                     return false
                 }
                 let isEmpty = feed - 1 == lineStart
@@ -145,11 +145,11 @@ public struct HTTPParser: Sendable {
                         // Up to two empty lines before a request are ignored (RFC 9112, section 2.2).
                         continue
                     }
-                    head = HTTPHead()
-                    do throws(HTTPRefusal) {
+                    head = HTTPRequestHead()
+                    do throws(HTTPRequestError) {
                         try HeadReader.read(base, to: feed - 1, into: &head)
                     } catch {
-                        refusal = error
+                        failure = error
                         return false
                     }
                     head.end = UInt16(feed + 1)
@@ -157,10 +157,10 @@ public struct HTTPParser: Sendable {
                 }
             }
             scanned = max(scanned, end)
-            if all.count >= limits.head { refusal = .headTooLong }
+            if all.count >= limits.head { failure = .headTooLong }
             return false
         }
-        if let refusal { throw refusal }
+        if let failure { throw failure }
         return isWhole
     }
 }
@@ -168,13 +168,13 @@ public struct HTTPParser: Sendable {
 /// Reads a whole head. A separate type shows that its pointers live for one call only.
 private enum HeadReader {
     /// `end` is the offset of the empty line. Every line before it ends with CR LF (the caller has seen each).
-    static func read(_ base: ByteScan.Base, to end: Int, into head: inout HTTPHead) throws(HTTPRefusal) {
+    static func read(_ base: ByteScan.Base, to end: Int, into head: inout HTTPRequestHead) throws(HTTPRequestError) {
         var at = 0
         while at + 1 < end, base[at] == 13, base[at + 1] == 10 { at += 2 }
         guard let firstFeed = ByteScan.find(10, base, at, end) else { throw .badVersion }
         try requestLine(base, at..<firstFeed - 1, into: &head)
         at = firstFeed + 1
-        head.lines = Slice(at..<end)
+        head.lines = HeadSlice(at..<end)
         while at < end {
             let feed = ByteScan.find(10, base, at, end) ?? end
             try headerLine(base, at..<feed - 1, into: &head)
@@ -194,13 +194,13 @@ private enum HeadReader {
 
     @inline(__always)
     private static func requestLine(
-        _ base: ByteScan.Base, _ line: Range<Int>, into head: inout HTTPHead
-    ) throws(HTTPRefusal) {
+        _ base: ByteScan.Base, _ line: Range<Int>, into head: inout HTTPRequestHead
+    ) throws(HTTPRequestError) {
         var at = line.lowerBound
         while at < line.upperBound, ByteScan.isToken(base[at]) { at += 1 }
         let method = line.lowerBound..<at
         guard at < line.upperBound, base[at] == 32, !method.isEmpty, method.count <= 32 else { throw .badMethod }
-        head.methodName = Slice(method)
+        head.methodName = HeadSlice(method)
         head.method = methodNamed(base, method)
         let target = at + 1
         // From the end, so that the error for a space in the target names the target and not the version.
@@ -226,8 +226,8 @@ private enum HeadReader {
 
     @inline(__always)
     private static func version(
-        _ base: ByteScan.Base, _ range: Range<Int>, into head: inout HTTPHead
-    ) throws(HTTPRefusal) {
+        _ base: ByteScan.Base, _ range: Range<Int>, into head: inout HTTPRequestHead
+    ) throws(HTTPRequestError) {
         let start = base + range.lowerBound
         let prefix: StaticString = "HTTP/"
         guard range.count == 8, memcmp(start, prefix.utf8Start, 5) == 0, start[6] == 46, (48...57).contains(start[5]),
@@ -240,13 +240,13 @@ private enum HeadReader {
     /// Reads a path, an absolute URL (whose host is ignored in favour of `Host`), or `*`.
     @inline(__always)
     private static func target(
-        _ base: ByteScan.Base, _ range: Range<Int>, into head: inout HTTPHead
-    ) throws(HTTPRefusal) {
+        _ base: ByteScan.Base, _ range: Range<Int>, into head: inout HTTPRequestHead
+    ) throws(HTTPRequestError) {
         var start = range.lowerBound
         let end = range.upperBound
         if base[start] != 47 {
             if base[start] == 42, end - start == 1, head.method == .options {
-                head.path = Slice(range)
+                head.path = HeadSlice(range)
                 return
             }
             guard end - start > 7, ByteScan.equalsIgnoringCase(base, start..<start + 4, "http"), base[start + 4] == 58,
@@ -255,22 +255,22 @@ private enum HeadReader {
             else { throw .badTarget }
             start = slash
         }
-        var question = end
+        var queryStart = end
         var at = start
         while at < end {
             let byte = base[at]
             if byte <= 32 || byte >= 127 || byte == 35 { throw .badTarget }
-            if byte == 63, question == end { question = at }
+            if byte == 63, queryStart == end { queryStart = at }
             at += 1
         }
-        head.path = Slice(start..<question)
-        head.query = Slice(min(question + 1, end)..<end)
+        head.path = HeadSlice(start..<queryStart)
+        head.query = HeadSlice(min(queryStart + 1, end)..<end)
     }
 
     @inline(__always)
     private static func headerLine(
-        _ base: ByteScan.Base, _ line: Range<Int>, into head: inout HTTPHead
-    ) throws(HTTPRefusal) {
+        _ base: ByteScan.Base, _ line: Range<Int>, into head: inout HTTPRequestHead
+    ) throws(HTTPRequestError) {
         var at = line.lowerBound
         if base[at] == 32 || base[at] == 9 { throw .foldedHeader }
         while at < line.upperBound, ByteScan.isToken(base[at]) { at += 1 }
@@ -278,7 +278,7 @@ private enum HeadReader {
         guard !name.isEmpty, at < line.upperBound, base[at] == 58 else { throw .badHeaderName }
         let value = ByteScan.trimmed(base, at + 1..<line.upperBound)
         if ByteScan.hasControl(base, value) { throw .badHeaderValue }
-        head.nameLengths |= HTTPHead.lengthBit(name.count)
+        head.nameLengths |= HTTPRequestHead.lengthBit(name.count)
         func isNamed(_ text: StaticString) -> Bool { ByteScan.equalsIgnoringCase(base, name, text) }
         switch name.count {
         case 4 where isNamed("host"): try host(base, value, into: &head)
@@ -298,7 +298,7 @@ private enum HeadReader {
         case 12 where isNamed("content-type"):
             if head.flags.contains(.hasContentType) { throw .repeatedHeader }
             head.flags.insert(.hasContentType)
-            head.contentType = Slice(value)
+            head.contentType = HeadSlice(value)
         case 14 where isNamed("content-length"): try contentLength(base, value, into: &head)
         case 17 where isNamed("transfer-encoding"):
             // Only one coding: programs differ in how they read two.
@@ -309,15 +309,15 @@ private enum HeadReader {
         case 17 where isNamed("sec-websocket-key"):
             if head.flags.contains(.hasKey) { throw .repeatedHeader }
             head.flags.insert(.hasKey)
-            head.webSocketKey = Slice(value)
-        case 21 where isNamed("sec-websocket-version"): head.webSocketVersion = Slice(value)
+            head.webSocketKey = HeadSlice(value)
+        case 21 where isNamed("sec-websocket-version"): head.webSocketVersion = HeadSlice(value)
         default: break
         }
     }
 
     private static func host(
-        _ base: ByteScan.Base, _ value: Range<Int>, into head: inout HTTPHead
-    ) throws(HTTPRefusal) {
+        _ base: ByteScan.Base, _ value: Range<Int>, into head: inout HTTPRequestHead
+    ) throws(HTTPRequestError) {
         if head.flags.contains(.hasHost) { throw .badHost }
         for at in value {
             switch base[at] {
@@ -326,12 +326,12 @@ private enum HeadReader {
             }
         }
         head.flags.insert(.hasHost)
-        head.host = Slice(value)
+        head.host = HeadSlice(value)
     }
 
     private static func contentLength(
-        _ base: ByteScan.Base, _ value: Range<Int>, into head: inout HTTPHead
-    ) throws(HTTPRefusal) {
+        _ base: ByteScan.Base, _ value: Range<Int>, into head: inout HTTPRequestHead
+    ) throws(HTTPRequestError) {
         guard !head.flags.contains(.hasLength), !value.isEmpty, value.count <= 18 else { throw .badContentLength }
         var length = 0
         for at in value {
@@ -339,7 +339,7 @@ private enum HeadReader {
             length = length * 10 + Int(base[at] - 48)
         }
         head.flags.insert(.hasLength)
-        head.lengthDigits = Slice(value)
+        head.lengthDigits = HeadSlice(value)
         // Longer bodies exceed every limit.
         head.contentLength = UInt32(clamping: length)
     }

@@ -16,7 +16,7 @@ public protocol LinksHandler: AnyObject {
     /// `dial` has failed. `isRefused` if somebody listens there who has none of the realm's keys.
     func dialFailed(_ address: SocketAddress, realm: String, isRefused: Bool)
     /// Somebody connected, but has none of this node's keys.
-    func strangerRefused(_ remote: SocketAddress, why: String)
+    func handshakeFailed(_ remote: SocketAddress, reason: String)
     /// A whole frame came. Its bytes, without the length, are lent for the call.
     func linkFrame(_ link: TransportLinkID, _ body: RawSpan)
     /// The socket has taken the written frames, except for less than 64 KiB. Called once after each time that frames
@@ -86,7 +86,7 @@ public struct LinkCounters: Equatable, Sendable {
     /// Links that failed.
     public var errors = 0
     /// Connections of others who have none of this node's keys.
-    public var strangers = 0
+    public var failedHandshakes = 0
 
     /// All zero.
     public init() {}

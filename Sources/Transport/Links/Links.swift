@@ -3,7 +3,7 @@ import Glibc
 /// TCP connections that carry frames: four bytes of length, little-endian, then the bytes.
 ///
 /// The frames of a turn leave at its end, with one system call for each link.
-public final class Links: EventHandler, LoopPart {
+public final class Links: EventHandler, LoopObserver {
     private let loop: EventLoop
     private unowned let handler: any LinksHandler
     private let settings: LinkSettings
@@ -17,11 +17,11 @@ public final class Links: EventHandler, LoopPart {
     /// Connections in this second, by host.
     private var recent: (second: UInt64, counts: [SocketAddress: Int]) = (0, [:])
     private var dirty: [Int] = []
-    private var doomed: [Int] = []
+    private var dead: [Int] = []
     private var timed = 0
-    private let room = UnsafeMutableRawBufferPointer.allocate(byteCount: 256 << 10, alignment: 64)
-    private let plainRoom = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
-    private var tallies = LinkCounters()
+    private let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 256 << 10, alignment: 64)
+    private let plaintextBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
+    private var counts = LinkCounters()
 
     /// What the other end of a link must prove; nil if anybody may open one.
     public var security: LinkSecurity?
@@ -55,7 +55,7 @@ public final class Links: EventHandler, LoopPart {
         var keysTried = 0
         var isFull = false
         var isDirty = false
-        var isDoomed = false
+        var isDead = false
         /// Frames had to wait at the end of a turn, so the handler has to hear when they were sent.
         var owesDrained = false
         /// When to give up dialling or hanging up, in microseconds.
@@ -91,13 +91,13 @@ public final class Links: EventHandler, LoopPart {
     }
 
     deinit {
-        room.deallocate()
-        plainRoom.deallocate()
+        readBuffer.deallocate()
+        plaintextBuffer.deallocate()
     }
 
     /// What happened so far.
     public var counters: LinkCounters {
-        var now = tallies
+        var now = counts
         now.refused += listener?.errors ?? 0
         return now
     }
@@ -124,20 +124,20 @@ public final class Links: EventHandler, LoopPart {
 
     private func accept(_ descriptor: consuming FileDescriptor, _ remote: SocketAddress?) {
         guard inbound < settings.inbound, let remote, silentCount(from: remote) < settings.silent else {
-            tallies.refused += 1
+            counts.refused += 1
             return
         }
-        if security != nil, !mayShakeHands(remote) {
-            tallies.refused += 1
+        if security != nil, !admitsHandshake(remote) {
+            counts.refused += 1
             return
         }
         guard let link = add(descriptor, remote: remote, dialled: nil, phase: security == nil ? .open : .handshake)
         else {
-            tallies.refused += 1
+            counts.refused += 1
             return
         }
         inbound += 1
-        tallies.open += 1
+        counts.open += 1
         guard let security else { return handler.linkOpened(link.id, dialled: nil, key: nil) }
         handshakes += 1
         startTimer(link, milliseconds: settings.handshakeMs)
@@ -147,7 +147,7 @@ public final class Links: EventHandler, LoopPart {
 
     /// Whether somebody may begin to prove that it has a key. If too many do so at once, the oldest has to go: who has the
     /// key needs milliseconds.
-    private func mayShakeHands(_ remote: SocketAddress) -> Bool {
+    private func admitsHandshake(_ remote: SocketAddress) -> Bool {
         let second = loop.now / 1_000_000
         if recent.second != second { recent = (second, [:]) }
         let host = SocketAddress(high: remote.high, low: remote.low, port: 0)
@@ -155,9 +155,9 @@ public final class Links: EventHandler, LoopPart {
         guard remote.isLoopback || recent.counts[host]! <= settings.handshakesPerSecond else { return false }
         if handshakes >= settings.handshakes {
             let waiting = links.compactMap(\.self).filter {
-                $0.phase == .handshake && $0.dialled == nil && !$0.isDoomed
+                $0.phase == .handshake && $0.dialled == nil && !$0.isDead
             }
-            if let oldest = waiting.min(by: { $0.id < $1.id }) { doom(oldest) }
+            if let oldest = waiting.min(by: { $0.id < $1.id }) { markDead(oldest) }
         }
         return true
     }
@@ -261,19 +261,19 @@ public final class Links: EventHandler, LoopPart {
     /// Writes one frame; ignored if the link is gone or hanging up. A frame above the limit closes the link, as the peer
     /// would do.
     public func write(_ id: TransportLinkID, _ body: RawSpan) {
-        guard let link = link(id), link.phase == .open, !link.isDoomed else { return }
+        guard let link = link(id), link.phase == .open, !link.isDead else { return }
         guard body.byteCount <= settings.frameBytes else {
-            tallies.oversized += 1
-            return doom(link)
+            counts.oversized += 1
+            return markDead(link)
         }
         if link.output.count + body.byteCount > settings.unsentBytes {
-            tallies.overflowed += 1
-            return doom(link)
+            counts.overflowed += 1
+            return markDead(link)
         }
         if link.output.isEmpty { link.output.reserve(min(link.lastFlush.bytes, Self.batch.bytes)) }
         withUnsafeBytes(of: UInt32(body.byteCount).littleEndian) { link.output.append($0) }
         link.output.append(body)
-        tallies.framesOut += 1
+        counts.framesOut += 1
         link.framesOut += 1
         markDirty(link)
     }
@@ -284,7 +284,7 @@ public final class Links: EventHandler, LoopPart {
     /// Closes a link, with `flush` after sending its frames. `linkClosed` follows in both cases.
     public func hangUp(_ id: TransportLinkID, flush: Bool) {
         guard let link = link(id), link.phase == .open else { return }
-        guard flush else { return doom(link) }
+        guard flush else { return markDead(link) }
         link.phase = .hangingUp
         startTimer(link, milliseconds: settings.hangUpMs)
         markDirty(link)
@@ -308,10 +308,10 @@ public final class Links: EventHandler, LoopPart {
             links[slot] = nil
         }
         dirty = []
-        doomed = []
+        dead = []
         timed = 0
         (inbound, handshakes) = (0, 0)
-        tallies.open = 0
+        counts.open = 0
         loop.remove(self)
     }
 
@@ -319,7 +319,7 @@ public final class Links: EventHandler, LoopPart {
 
     /// The latest time of the next turn.
     public var deadline: UInt64 {
-        if !dirty.isEmpty || !doomed.isEmpty || !failedDials.isEmpty { return 0 }
+        if !dirty.isEmpty || !dead.isEmpty || !failedDials.isEmpty { return 0 }
         if timed == 0 { return .max }
         return links.reduce(.max) { min($0, $1?.deadline ?? .max) }
     }
@@ -331,19 +331,19 @@ public final class Links: EventHandler, LoopPart {
             dialled(link)
         } else {
             if readiness.contains(.write) { flush(link) }
-            if !readiness.isDisjoint(with: [.read, .failed]), !link.isDoomed { read(link) }
+            if !readiness.isDisjoint(with: [.read, .failed]), !link.isDead { read(link) }
         }
-        if link.isDoomed { destroy(link) }
+        if link.isDead { destroy(link) }
     }
 
     /// Sends the frames of this turn.
     public func endTurn(now: UInt64) {
         if timed > 0 {
-            for case let link? in links where now >= link.deadline { doom(link) }
+            for case let link? in links where now >= link.deadline { markDead(link) }
         }
         var waiting: [Int] = []
         defer { dirty += waiting }
-        for _ in 0..<8 where !dirty.isEmpty || !doomed.isEmpty || !failedDials.isEmpty {
+        for _ in 0..<8 where !dirty.isEmpty || !dead.isEmpty || !failedDials.isEmpty {
             let slots = dirty
             dirty.removeAll(keepingCapacity: true)
             for slot in slots {
@@ -356,13 +356,13 @@ public final class Links: EventHandler, LoopPart {
                 link.lastFlush = (now, link.framesOut, link.output.count)
                 if !link.isFull { flush(link) }
             }
-            let gone = doomed
-            doomed.removeAll(keepingCapacity: true)
-            for slot in gone { if let link = links[slot], link.isDoomed { destroy(link) } }
+            let gone = dead
+            dead.removeAll(keepingCapacity: true)
+            for slot in gone { if let link = links[slot], link.isDead { destroy(link) } }
             let failed = failedDials
             failedDials = []
             for (address, realm) in failed {
-                tallies.dialsFailed += 1
+                counts.dialsFailed += 1
                 handler.dialFailed(address, realm: realm, isRefused: false)
             }
         }
@@ -372,9 +372,9 @@ public final class Links: EventHandler, LoopPart {
         var code: Int32 = 0
         var length = socklen_t(MemoryLayout<Int32>.size)
         guard getsockopt(link.descriptor, SOL_SOCKET, SO_ERROR, &code, &length) == 0, code == 0 else {
-            return doom(link)
+            return markDead(link)
         }
-        tallies.open += 1
+        counts.open += 1
         link.phase = .handshake
         // After the last key comes the attempt without one. `open` refuses it unless keys are optional.
         let keys = keys(link)
@@ -382,11 +382,11 @@ public final class Links: EventHandler, LoopPart {
             startTimer(link, milliseconds: settings.dialMs)
             link.stream = security.dial(link.descriptor, with: keys[link.keysTried])
             watch(link)
-            shakeHands(link)
+            continueHandshake(link)
         } else if link.realm.isEmpty {
             open(link)
         } else {
-            doom(link)
+            markDead(link)
         }
     }
 
@@ -398,7 +398,7 @@ public final class Links: EventHandler, LoopPart {
 
     private func open(_ link: Link) {
         // The keys may have changed since the handshake began.
-        guard isAllowed(link) else { return doom(link) }
+        guard isAllowed(link) else { return markDead(link) }
         if link.phase == .handshake, link.dialled == nil { handshakes -= 1 }
         link.phase = .open
         stopTimer(link)
@@ -406,18 +406,18 @@ public final class Links: EventHandler, LoopPart {
         handler.linkOpened(link.id, dialled: link.dialled, key: link.stream?.key)
     }
 
-    private func shakeHands(_ link: Link) {
+    private func continueHandshake(_ link: Link) {
         guard let stream = link.stream else { return }
-        let progress = stream.shakeHands()
+        let progress = stream.continueHandshake()
         switch progress {
-        case .goesOn: return
+        case .inProgress: return
         case .done: open(link)
-        case .failed(let why):
+        case .failed(let reason):
             if link.dialled == nil {
-                tallies.strangers += 1
-                handler.strangerRefused(link.remote, why: why)
+                counts.failedHandshakes += 1
+                handler.handshakeFailed(link.remote, reason: reason)
             }
-            doom(link)
+            markDead(link)
         }
     }
 
@@ -428,37 +428,37 @@ public final class Links: EventHandler, LoopPart {
     }
 
     private func read(_ link: Link) {
-        switch Socket.receive(link.descriptor, into: room) {
+        switch Socket.receive(link.descriptor, into: readBuffer) {
         case .nothing: return
-        case .end: doom(link)
+        case .end: markDead(link)
         case .failed:
-            tallies.errors += 1
-            doom(link)
+            counts.errors += 1
+            markDead(link)
         case .bytes(let count):
-            tallies.bytesIn += count
+            counts.bytesIn += count
             link.bytesIn += count
-            let fresh = UnsafeRawBufferPointer(rebasing: room[..<count])
+            let fresh = UnsafeRawBufferPointer(rebasing: readBuffer[..<count])
             if link.phase == .handshake, link.stream == nil {
                 // TLS begins with 22, 3 and 1 or more. A first frame with that length would be longer than `helloBytes`.
                 let isTLS = fresh[0] == 22 && (count < 3 || fresh[1] == 3 && fresh[2] > 0)
                 if isTLS { link.stream = security?.accept(link.descriptor) } else { open(link) }
             }
             guard let stream = link.stream else { return take(link, fresh: fresh) }
-            if !stream.tls.wire.receive(fresh, during: { decrypt(link, stream) }) { doom(link) }
+            if !stream.tls.wire.receive(fresh, during: { decrypt(link, stream) }) { markDead(link) }
         }
     }
 
     private func decrypt(_ link: Link, _ stream: LinkStream) {
-        if link.phase == .handshake { shakeHands(link) }
+        if link.phase == .handshake { continueHandshake(link) }
         // A whole record fits into the room, so OpenSSL keeps nothing back that it has decrypted.
-        while link.phase != .handshake, !link.isDoomed, stream.tls.wire.waitingBytes > 0 {
-            switch stream.tls.read(into: plainRoom) {
-            case .bytes(let count): take(link, fresh: UnsafeRawBufferPointer(rebasing: plainRoom[..<count]))
+        while link.phase != .handshake, !link.isDead, stream.tls.wire.waitingBytes > 0 {
+            switch stream.tls.read(into: plaintextBuffer) {
+            case .bytes(let count): take(link, fresh: UnsafeRawBufferPointer(rebasing: plaintextBuffer[..<count]))
             case .nothing: return
-            case .end: doom(link)
+            case .end: markDead(link)
             case .failed:
-                tallies.errors += 1
-                doom(link)
+                counts.errors += 1
+                markDead(link)
             }
         }
     }
@@ -466,9 +466,9 @@ public final class Links: EventHandler, LoopPart {
     /// Takes bytes of frames. Only a frame that arrives in pieces is copied.
     private func take(_ link: Link, fresh: UnsafeRawBufferPointer) {
         var rest = fresh
-        while !rest.isEmpty, !link.isDoomed {
+        while !rest.isEmpty, !link.isDead {
             if link.input.isEmpty { rest = UnsafeRawBufferPointer(rebasing: rest[take(link, rest)...]) }
-            guard !rest.isEmpty, !link.isDoomed else { return }
+            guard !rest.isEmpty, !link.isDead else { return }
             // The length comes first, and is checked before memory is reserved for the frame.
             let begun = link.input.readable
             let length = begun.count < 4 ? 0 : Int(UInt32(littleEndian: begun.loadUnaligned(as: UInt32.self)))
@@ -483,15 +483,15 @@ public final class Links: EventHandler, LoopPart {
     /// Gives whole frames to the handler. Returns how many bytes they took.
     private func take(_ link: Link, _ bytes: UnsafeRawBufferPointer) -> Int {
         var at = 0
-        while bytes.count - at >= 4, !link.isDoomed {
+        while bytes.count - at >= 4, !link.isDead {
             let length = Int(UInt32(littleEndian: bytes.loadUnaligned(fromByteOffset: at, as: UInt32.self)))
             if length > (link.framesIn == 0 ? settings.helloBytes : settings.frameBytes) {
-                tallies.oversized += 1
-                doom(link)
+                counts.oversized += 1
+                markDead(link)
                 break
             }
             guard bytes.count - at - 4 >= length else { break }
-            tallies.framesIn += 1
+            counts.framesIn += 1
             link.framesIn += 1
             handler.linkFrame(link.id, UnsafeRawBufferPointer(rebasing: bytes[at + 4..<at + 4 + length]).bytes)
             at += 4 + length
@@ -508,7 +508,7 @@ public final class Links: EventHandler, LoopPart {
     private func waitsForMore(_ link: Link, now: UInt64) -> Bool {
         let isBusy = link.framesOut - link.lastFlush.framesOut >= 4 || link.output.count >= 1_024
         return !loop.isIdle && isBusy && link.output.count < Self.batch.bytes
-            && now < link.lastFlush.at + Self.batch.microseconds && link.phase == .open && !link.isDoomed
+            && now < link.lastFlush.at + Self.batch.microseconds && link.phase == .open && !link.isDead
     }
 
     private func markDirty(_ link: Link) {
@@ -518,12 +518,12 @@ public final class Links: EventHandler, LoopPart {
     }
 
     private func flush(_ link: Link) {
-        guard !link.isDoomed, link.phase != .dialling, !isCutOff(link) else { return }
+        guard !link.isDead, link.phase != .dialling, !isCutOff(link) else { return }
         while !link.output.isEmpty, link.phase != .handshake {
             let waiting = UnsafeRawBufferPointer(link.output.readable)
             guard let taken = send(link, waiting) else {
-                tallies.errors += 1
-                return doom(link)
+                counts.errors += 1
+                return markDead(link)
             }
             if taken > 0 { link.output.consume(taken) }
             link.owesDrained = true
@@ -555,15 +555,15 @@ public final class Links: EventHandler, LoopPart {
             taken = Socket.send(link.descriptor, bytes)
             sent = taken ?? 0
         }
-        tallies.bytesOut += sent
+        counts.bytesOut += sent
         link.bytesOut += sent
         return taken
     }
 
-    private func doom(_ link: Link) {
-        guard !link.isDoomed else { return }
-        link.isDoomed = true
-        doomed.append(slot(link.id))
+    private func markDead(_ link: Link) {
+        guard !link.isDead else { return }
+        link.isDead = true
+        dead.append(slot(link.id))
     }
 
     private func destroy(_ link: Link) {
@@ -573,18 +573,18 @@ public final class Links: EventHandler, LoopPart {
         loop.deregister(link.descriptor)
         links[at] = nil
         freeSlots.append(at)
-        if link.phase != .dialling { tallies.open -= 1 }
+        if link.phase != .dialling { counts.open -= 1 }
         if link.dialled == nil { inbound -= 1 }
         switch (link.phase, link.dialled) {
         case (.dialling, let address?):
-            tallies.dialsFailed += 1
+            counts.dialsFailed += 1
             handler.dialFailed(address, realm: link.realm, isRefused: false)
         case (.handshake, let address?):
             // The other end may have another key: this one was away during a rotation, or that one.
             let tried = link.keysTried + 1
             let isOptional = (security?.isOptional ?? false) && link.realm.isEmpty
             if tried < keys(link).count + (isOptional ? 1 : 0) { return dial(address, link.realm, keysTried: tried) }
-            tallies.dialsFailed += 1
+            counts.dialsFailed += 1
             handler.dialFailed(address, realm: link.realm, isRefused: true)
         case (.handshake, nil): handshakes -= 1
         default: handler.linkClosed(link.id)

@@ -31,7 +31,7 @@ public final class DatagramSocket: EventHandler {
     private unowned let handler: any DatagramHandler
     private let descriptor: FileDescriptor
     private let family: Int32
-    private let room = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
+    private let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
     /// The counts so far.
     public private(set) var counters = Counters()
     /// Where it listens, with the port that the system chose for port 0.
@@ -49,20 +49,20 @@ public final class DatagramSocket: EventHandler {
         self.handler = handler
         family = address.family
         let raw = socket(family, Int32(SOCK_DGRAM.rawValue) | nonBlocking, 0)
-        let failure = raw < 0 ? errno : 0
+        let socketError = raw < 0 ? errno : 0
         if raw >= 0, family == AF_INET6 {
             Socket.set(raw, Int32(IPPROTO_IPV6), IPV6_V6ONLY, address.isUnspecified ? 0 : 1)
         }
         let bound = raw < 0 ? -1 : address.withSockaddr(family: family) { bind(raw, $0, $1) }
-        let refusal = bound < 0 ? errno : 0
+        let bindError = bound < 0 ? errno : 0
         descriptor = FileDescriptor(adopting: raw)
         self.address = SocketAddress.local(of: raw) ?? address
-        if failure != 0 { throw .system(call: "socket", code: failure) }
-        if refusal != 0 { throw .cannotListen(address: "\(address)", code: refusal, option: option) }
+        if socketError != 0 { throw .system(call: "socket", code: socketError) }
+        if bindError != 0 { throw .cannotListen(address: "\(address)", code: bindError, option: option) }
         try loop.register(raw, for: .read, handler: self)
     }
 
-    deinit { room.deallocate() }
+    deinit { readBuffer.deallocate() }
 
     /// Stops receiving.
     public func close() { loop.deregister(descriptor.raw) }
@@ -113,7 +113,7 @@ public final class DatagramSocket: EventHandler {
         for _ in 0..<Self.batch {
             var count = 0
             let (sender, code) = SocketAddress.filled {
-                count = recvfrom(descriptor.raw, room.baseAddress, room.count, Int32(MSG_DONTWAIT), $0, $1)
+                count = recvfrom(descriptor.raw, readBuffer.baseAddress, readBuffer.count, Int32(MSG_DONTWAIT), $0, $1)
                 return count < 0 ? -1 : 0
             }
             if code < 0 {
@@ -124,7 +124,7 @@ public final class DatagramSocket: EventHandler {
             }
             counters.received += 1
             guard let sender, !cutOff.contains(sender) else { continue }
-            handler.datagram(UnsafeRawBufferPointer(rebasing: room[..<count]).bytes, from: sender)
+            handler.datagram(UnsafeRawBufferPointer(rebasing: readBuffer[..<count]).bytes, from: sender)
         }
     }
 }

@@ -23,7 +23,7 @@ public protocol EventHandler: AnyObject {
 }
 
 /// An object with work at the end of every turn, or at a certain time.
-public protocol LoopPart: AnyObject {
+public protocol LoopObserver: AnyObject {
     /// The latest time of the next turn, in microseconds of the loop's clock; `.max` for none.
     var deadline: UInt64 { get }
     /// All ready descriptors were served. `now` is the loop's clock in microseconds.
@@ -69,7 +69,7 @@ public final class EventLoop {
     private let clock: () -> UInt64
     private let events = UnsafeMutablePointer<epoll_event>.allocate(capacity: EventLoop.batch)
     private var entries: [Entry] = []
-    private var parts: [any LoopPart] = []
+    private var parts: [any LoopObserver] = []
     private var signals: SignalSource?
     private var isStopping = false
     private var lag = LagMeter()
@@ -156,10 +156,10 @@ public final class EventLoop {
     }
 
     /// Calls `part` at the end of every turn, after the parts that were added before.
-    public func add(_ part: any LoopPart) { parts.append(part) }
+    public func add(_ part: any LoopObserver) { parts.append(part) }
 
     /// Forgets a part.
-    public func remove(_ part: any LoopPart) { parts.removeAll { $0 === part } }
+    public func remove(_ part: any LoopObserver) { parts.removeAll { $0 === part } }
 
     /// Blocks the ordinary delivery of these signals in this thread and in threads that it starts, and reports them
     /// here.

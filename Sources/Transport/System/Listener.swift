@@ -3,16 +3,16 @@ import Glibc
 
 /// A TCP socket that accepts a limited number of connections in each turn, and pauses while the process has no
 /// descriptors left.
-final class Listener: EventHandler, LoopPart {
+final class Listener: EventHandler, LoopObserver {
     /// Connections in each turn, so that many new clients do not delay the others.
-    private static let mostAtOnce = 128
-    private static let restMicroseconds: UInt64 = 100_000
+    private static let maximumBatch = 128
+    private static let pauseMicroseconds: UInt64 = 100_000
 
     private let loop: EventLoop
     private let descriptor: FileDescriptor
     private let accepted: (consuming FileDescriptor, SocketAddress?) -> Void
     /// Connections in each turn.
-    private var batch = Listener.mostAtOnce
+    private var batch = Listener.maximumBatch
     /// Connections that the operating system refused.
     private(set) var errors = 0
     /// When the listener ends its pause; `.max` if it does not pause.
@@ -44,7 +44,7 @@ final class Listener: EventHandler, LoopPart {
     /// Listens on the socket of another listener, which has another thread. Each takes one connection in a turn, so that both get
     /// some.
     init(
-        _ loop: EventLoop, besides other: Listener,
+        _ loop: EventLoop, sharingWith other: Listener,
         accepted: @escaping (_ descriptor: consuming FileDescriptor, _ remote: SocketAddress?) -> Void
     ) throws(SocketError) {
         (self.loop, self.accepted, address) = (loop, accepted, other.address)
@@ -75,7 +75,7 @@ final class Listener: EventHandler, LoopPart {
                 // The connection stays in the queue. Without a pause, epoll would report it again at once.
                 errors += 1
                 loop.watch(descriptor.raw, for: [])
-                deadline = loop.now + Self.restMicroseconds
+                deadline = loop.now + Self.pauseMicroseconds
                 return
             default:
                 // The client has closed the connection meanwhile, for example (accept(2)).

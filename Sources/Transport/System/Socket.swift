@@ -60,9 +60,9 @@ enum Socket {
     }
 
     @inline(__always)
-    static func receive(_ descriptor: Int32, into room: UnsafeMutableRawBufferPointer) -> Received {
+    static func receive(_ descriptor: Int32, into buffer: UnsafeMutableRawBufferPointer) -> Received {
         while true {
-            let count = recv(descriptor, room.baseAddress, room.count, Int32(MSG_DONTWAIT))
+            let count = recv(descriptor, buffer.baseAddress, buffer.count, Int32(MSG_DONTWAIT))
             if count > 0 { return .bytes(count) }
             if count == 0 { return .end }
             if errno == EAGAIN { return .nothing }

@@ -38,8 +38,8 @@ public final class LinkSecurity {
         }
         library.SSL_CTX_set_psk_find_session_callback(server) { ssl, name, size, session in
             guard let stream = LinkStream.of(ssl) else { return 0 }
-            let asked = UnsafeBufferPointer(start: name, count: size)
-            stream.key = stream.security.keys.first { $0.name.utf8.elementsEqual(asked) }
+            let requested = UnsafeBufferPointer(start: name, count: size)
+            stream.key = stream.security.keys.first { $0.name.utf8.elementsEqual(requested) }
             // Without a key the handshake goes on, and fails because this end has no certificate.
             session?.pointee = stream.key.flatMap { stream.session($0) }
             return 1
@@ -111,8 +111,8 @@ final class LinkStream {
     }
 
     /// Goes on with the handshake, after bytes came.
-    func shakeHands() -> TLSStream.Progress {
-        let progress = tls.shakeHands()
+    func continueHandshake() -> TLSStream.Progress {
+        let progress = tls.continueHandshake()
         // A server that ignores the key could be anybody.
         guard progress == .done, key == nil || library.SSL_session_reused(tls.ssl) != 1 else { return progress }
         return .failed("the other end did not use the key")

@@ -52,14 +52,15 @@ public final class MessageKey: @unchecked Sendable {
         return message.withUnsafeBytes { message in
             let base = message.baseAddress!.assumingMemoryBound(to: UInt8.self)
             var (done, isGenuine) = (Int32(0), false)
-            let text = [UInt8](unsafeUninitializedCapacity: max(1, count)) { room, used in
+            let text = [UInt8](unsafeUninitializedCapacity: max(1, count)) { buffer, used in
                 let tag = UnsafeMutableRawPointer(mutating: base + headBytes + count)
                 isGenuine =
                     library.EVP_DecryptInit_ex2(opening, nil, nil, Self.nonce(counter), nil) == 1
                     && library.EVP_DecryptUpdate(opening, nil, &done, base, Int32(headBytes)) == 1
-                    && library.EVP_DecryptUpdate(opening, room.baseAddress, &done, base + headBytes, Int32(count)) == 1
+                    && library.EVP_DecryptUpdate(opening, buffer.baseAddress, &done, base + headBytes, Int32(count))
+                        == 1
                     && library.EVP_CIPHER_CTX_ctrl(opening, Self.setTag, Int32(Self.tagBytes), tag) == 1
-                    && library.EVP_DecryptFinal_ex(opening, room.baseAddress! + count, &done) == 1
+                    && library.EVP_DecryptFinal_ex(opening, buffer.baseAddress! + count, &done) == 1
                 used = isGenuine ? count : 0
             }
             if !isGenuine { library.ERR_clear_error() }

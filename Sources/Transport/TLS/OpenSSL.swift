@@ -6,17 +6,17 @@ import Glibc
 /// named at the call.
 public final class OpenSSL: Sendable {
     /// The library is not installed, or is too old.
-    public struct Missing: Error, CustomStringConvertible {
+    public struct LoadError: Error, CustomStringConvertible {
         /// What is missing, and which package has it.
         public let description: String
     }
 
     typealias Object = OpaquePointer?
     typealias Bytes = UnsafePointer<UInt8>?
-    typealias Room = UnsafeMutablePointer<UInt8>?
+    typealias MutableBytes = UnsafeMutablePointer<UInt8>?
     typealias CipherInit = @convention(c) (Object, Object, Bytes, Bytes, UnsafeRawPointer?) -> Int32
-    typealias CipherUpdate = @convention(c) (Object, Room, UnsafeMutablePointer<Int32>, Bytes, Int32) -> Int32
-    typealias CipherFinal = @convention(c) (Object, Room, UnsafeMutablePointer<Int32>) -> Int32
+    typealias CipherUpdate = @convention(c) (Object, MutableBytes, UnsafeMutablePointer<Int32>, Bytes, Int32) -> Int32
+    typealias CipherFinal = @convention(c) (Object, MutableBytes, UnsafeMutablePointer<Int32>) -> Int32
     typealias Transfer = @convention(c) (Object, UnsafeMutableRawPointer?, Int32) -> Int32
     typealias Control = @convention(c) (Object, Int32, Int, UnsafeMutableRawPointer?) -> Int
     typealias UseSession =
@@ -42,8 +42,10 @@ public final class OpenSSL: Sendable {
     let EVP_DecryptUpdate: CipherUpdate
     let EVP_DecryptFinal_ex: CipherFinal
     let HMAC:
-        @convention(c) @Sendable (Object, UnsafeRawPointer?, Int32, Bytes, Int, Room, UnsafeMutablePointer<UInt32>?) ->
-            Room
+        @convention(c) @Sendable (
+            Object, UnsafeRawPointer?, Int32, Bytes, Int, MutableBytes, UnsafeMutablePointer<UInt32>?
+        ) ->
+            MutableBytes
     let EVP_sha256: @convention(c) @Sendable () -> Object
 
     let TLS_method: @convention(c) @Sendable () -> Object
@@ -146,7 +148,8 @@ public final class OpenSSL: Sendable {
     let EVP_DigestVerify: @convention(c) @Sendable (Object, Bytes, Int, Bytes, Int) -> Int32
     let PEM_read_bio_X509:
         @convention(c) @Sendable (Object, UnsafeRawPointer?, UnsafeRawPointer?, UnsafeRawPointer?) -> Object
-    let X509_pubkey_digest: @convention(c) @Sendable (Object, Object, Room, UnsafeMutablePointer<UInt32>?) -> Int32
+    let X509_pubkey_digest:
+        @convention(c) @Sendable (Object, Object, MutableBytes, UnsafeMutablePointer<UInt32>?) -> Int32
     let SSL_CTX_get_cert_store: @convention(c) @Sendable (Object) -> Object
     let SSL_CTX_add_client_CA: @convention(c) @Sendable (Object, Object) -> Int32
     let SSL_CTX_set_session_id_context: @convention(c) @Sendable (Object, Bytes, UInt32) -> Int32
@@ -170,22 +173,22 @@ public final class OpenSSL: Sendable {
     private struct Address: Sendable { let bits: UInt }
 
     /// The library, loaded when it is first asked for.
-    public static let shared = Result { () throws(Missing) in try OpenSSL() }
+    public static let shared = Result { () throws(LoadError) in try OpenSSL() }
 
-    private init() throws(Missing) {
-        func open(_ name: String) throws(Missing) -> UnsafeMutableRawPointer {
+    private init() throws(LoadError) {
+        func open(_ name: String) throws(LoadError) -> UnsafeMutableRawPointer {
             if let found = dlopen(name, RTLD_NOW | RTLD_LOCAL) { return found }
-            throw Missing(
+            throw LoadError(
                 description:
                     "\(name) is missing, which seals what nodes send each other; install OpenSSL 3: apt-get install "
                     + "libssl3, or dnf install openssl-libs")
         }
         let libraries = [try open("libcrypto.so.3"), try open("libssl.so.3")]
-        func find<F>(_ name: String) throws(Missing) -> F {
+        func find<F>(_ name: String) throws(LoadError) -> F {
             for library in libraries {
                 if let symbol = dlsym(library, name) { return unsafeBitCast(symbol, to: F.self) }
             }
-            throw Missing(description: "this OpenSSL has no \(name); install version 3.0 or later")
+            throw LoadError(description: "this OpenSSL has no \(name); install version 3.0 or later")
         }
         ERR_get_error = try find("ERR_get_error")
         ERR_reason_error_string = try find("ERR_reason_error_string")

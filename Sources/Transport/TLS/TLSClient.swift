@@ -50,14 +50,14 @@ public final class TLSClient {
     public func receive(_ bytes: UnsafeRawBufferPointer) { _ = stream.wire.receive(bytes) }
 
     /// Goes on with the handshake. True once it is done; throws why it failed.
-    public func shakeHands() throws(TLSIdentity.Refused) -> Bool {
-        switch stream.shakeHands() {
-        case .goesOn: return false
+    public func continueHandshake() throws(TLSError) -> Bool {
+        switch stream.continueHandshake() {
+        case .inProgress: return false
         case .done: return true
         case .failed(let reason):
             let code = library.SSL_get_verify_result(stream.ssl)
-            let why = code == 0 ? reason : String(cString: library.X509_verify_cert_error_string(code))
-            throw TLSIdentity.Refused(description: why)
+            let message = code == 0 ? reason : String(cString: library.X509_verify_cert_error_string(code))
+            throw TLSError(description: message)
         }
     }
 
@@ -67,10 +67,10 @@ public final class TLSClient {
     /// Decrypts what came. The bytes, empty if there are none yet; nil at the end.
     public func read() -> [UInt8]? {
         var found: [UInt8] = []
-        var room = [UInt8](repeating: 0, count: 16 << 10)
+        var buffer = [UInt8](repeating: 0, count: 16 << 10)
         while true {
-            switch room.withUnsafeMutableBytes({ stream.read(into: $0) }) {
-            case .bytes(let count): found += room[..<count]
+            switch buffer.withUnsafeMutableBytes({ stream.read(into: $0) }) {
+            case .bytes(let count): found += buffer[..<count]
             case .nothing: return found
             case .end, .failed: return found.isEmpty ? nil : found
             }

@@ -41,24 +41,18 @@ public final class TLSIdentity: Sendable {
     }
 
     /// Reads a certificate with its chain, and its key, from PEM files. Throws the reason if they do not fit.
-    public convenience init(_ library: OpenSSL, certificate: String, key: String) throws(Refused) {
+    public convenience init(_ library: OpenSSL, certificate: String, key: String) throws(TLSError) {
         self.init(library)
         guard library.SSL_CTX_use_certificate_chain_file(context, certificate) == 1 else {
-            throw Refused(description: "\(certificate) has no certificate: \(library.takeError())")
+            throw TLSError(description: "\(certificate) has no certificate: \(library.takeError())")
         }
         // Without this, OpenSSL would ask for a password at the terminal, and the node would wait for it.
         library.SSL_CTX_set_default_passwd_cb(context) { _, _, _, _ in 0 }
         // SSL_FILETYPE_PEM. A key of another type is taken, and found wrong by the check.
         guard library.SSL_CTX_use_PrivateKey_file(context, key, 1) == 1, library.SSL_CTX_check_private_key(context) == 1
         else {
-            throw Refused(description: "\(key) has no key for \(certificate): \(library.takeError())")
+            throw TLSError(description: "\(key) has no key for \(certificate): \(library.takeError())")
         }
-    }
-
-    /// Files are not what they should be.
-    public struct Refused: Error, CustomStringConvertible {
-        /// Which file, and why.
-        public let description: String
     }
 
     deinit { library.SSL_CTX_free(context) }
@@ -73,7 +67,7 @@ public final class TLSIdentity: Sendable {
     /// Lets clients prove who they are with certificates that these authorities have signed, as PEM. Who brings none is served all the
     /// same, and who brings another one is refused.
     public func accept(clientsOf authorities: [UInt8]) {
-        self.authorities.withLock { $0 += Authority.fingerprints(library, of: authorities) }
+        self.authorities.withLock { $0 += CertificateAuthority.fingerprints(library, of: authorities) }
         let memory = library.BIO_new(library.BIO_s_mem())
         defer {
             _ = library.BIO_free(memory)
@@ -97,4 +91,10 @@ public final class TLSIdentity: Sendable {
         stream.identity = self
         return stream
     }
+}
+
+/// Files are not what they should be.
+public struct TLSError: Error, CustomStringConvertible {
+    /// Which file, and why.
+    public let description: String
 }

@@ -14,7 +14,7 @@ public struct TLSPeer: Equatable, Sendable {
 final class TLSStream {
     /// How far the handshake is.
     enum Progress: Equatable {
-        case goesOn
+        case inProgress
         case done
         case failed(String)
     }
@@ -53,11 +53,11 @@ final class TLSStream {
     deinit { library.SSL_free(ssl) }
 
     /// Goes on with the handshake, after bytes came.
-    func shakeHands() -> Progress {
+    func continueHandshake() -> Progress {
         let result = library.SSL_do_handshake(ssl)
         if result == 1 { return .done }
         let code = library.SSL_get_error(ssl, result)
-        return code == Self.wantsRead || code == Self.wantsWrite ? .goesOn : .failed(library.takeError())
+        return code == Self.wantsRead || code == Self.wantsWrite ? .inProgress : .failed(library.takeError())
     }
 
     /// Whom the other end's certificate names, if it has shown one that counts.
@@ -77,8 +77,8 @@ final class TLSStream {
     }
 
     /// Decrypts what has come.
-    func read(into room: UnsafeMutableRawBufferPointer) -> Read {
-        let count = library.SSL_read(ssl, room.baseAddress, Int32(room.count))
+    func read(into buffer: UnsafeMutableRawBufferPointer) -> Read {
+        let count = library.SSL_read(ssl, buffer.baseAddress, Int32(buffer.count))
         if count > 0 { return .bytes(Int(count)) }
         switch library.SSL_get_error(ssl, count) {
         case Self.wantsRead, Self.wantsWrite: return .nothing

@@ -6,7 +6,7 @@ import Glibc
 final class TLSWire {
     /// The most bytes that wait to be decrypted. They pile up if the other end sends and never reads, because OpenSSL has to
     /// send what the protocol asks for before it reads on.
-    private static let mostWaiting = 1 << 20
+    private static let maximumWaiting = 1 << 20
 
     private let library: OpenSSL
     private let descriptor: Int32
@@ -27,7 +27,7 @@ final class TLSWire {
     /// Lets OpenSSL read received bytes in place during `body`, and keeps a copy of the rest. Returns false, and does
     /// nothing, if too many wait already.
     func receive(_ bytes: UnsafeRawBufferPointer, during body: () -> Void = {}) -> Bool {
-        guard kept.count + bytes.count <= Self.mostWaiting else { return false }
+        guard kept.count + bytes.count <= Self.maximumWaiting else { return false }
         lent = bytes
         body()
         kept.append(exchange(&lent, with: UnsafeRawBufferPointer(start: nil, count: 0)))
@@ -35,11 +35,11 @@ final class TLSWire {
     }
 
     /// Returns how many bytes were copied; nil if none wait.
-    private func read(into room: UnsafeMutableRawBufferPointer) -> Int? {
+    private func read(into buffer: UnsafeMutableRawBufferPointer) -> Int? {
         let source = kept.isEmpty ? lent : UnsafeRawBufferPointer(kept.readable)
         guard !source.isEmpty else { return nil }
-        let count = min(room.count, source.count)
-        room.copyMemory(from: UnsafeRawBufferPointer(rebasing: source[..<count]))
+        let count = min(buffer.count, source.count)
+        buffer.copyMemory(from: UnsafeRawBufferPointer(rebasing: source[..<count]))
         if kept.isEmpty { lent = UnsafeRawBufferPointer(rebasing: lent[count...]) } else { kept.consume(count) }
         return count
     }
@@ -67,8 +67,8 @@ final class TLSWire {
         guard let library = try? OpenSSL.shared.get(), let method = library.BIO_meth_new(0x400, "wire") else {
             return nil
         }
-        _ = library.BIO_meth_set_read(method) { bio, room, count in
-            TLSWire.transfer(bio, .reading) { $0.read(into: .init(start: room, count: Int(count))) }
+        _ = library.BIO_meth_set_read(method) { bio, buffer, count in
+            TLSWire.transfer(bio, .reading) { $0.read(into: .init(start: buffer, count: Int(count))) }
         }
         _ = library.BIO_meth_set_write(method) { bio, bytes, count in
             TLSWire.transfer(bio, .writing) { $0.write(.init(start: bytes, count: Int(count))) }

@@ -9,11 +9,11 @@ public enum WebSocketHandshake {
         /// 400: the key is not 16 bytes in base64.
         case badKey
         /// 400: not a handshake at all.
-        case notAsked
+        case notUpgrade
     }
 
-    static func check(_ head: HTTPHead, _ bytes: RawSpan) -> Verdict {
-        guard head.wantsWebSocket else { return .notAsked }
+    static func check(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Verdict {
+        guard head.wantsWebSocket else { return .notUpgrade }
         guard bytes.equals(head.webSocketVersion.range, "13") else { return .wrongVersion }
         let key = head.webSocketKey.range
         guard key.count == 24, bytes.equals(key.upperBound - 2..<key.upperBound, "=="),
@@ -55,7 +55,7 @@ public enum WebSocketHandshake {
     }
 
     /// What the answer means for a client.
-    public enum Answer: Equatable, Sendable {
+    public enum Response: Equatable, Sendable {
         /// The head is not whole.
         case needMore
         /// The server agrees. Frames begin at this offset.
@@ -65,8 +65,8 @@ public enum WebSocketHandshake {
     }
 
     /// Checks the answer to a request that was sent with `key`.
-    public static func checkAnswer(_ bytes: RawSpan, key: [UInt8]) -> Answer {
-        switch HTTPAnswerHead.read(bytes) {
+    public static func checkResponse(_ bytes: RawSpan, key: [UInt8]) -> Response {
+        switch HTTPResponseHead.read(bytes) {
         case .needMore: return .needMore
         case .malformed: return .refused(status: 0, "the answer is not HTTP; is another service on this port?")
         case .head(let head):

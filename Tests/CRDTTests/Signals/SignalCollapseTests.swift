@@ -263,7 +263,7 @@ struct SignalCollapseTests {
         #expect(map.byteCount == most - 3_000 * 32)
         map.collapseAll(through: stamp(start + 6 * minute).time)
         #expect((map.count, map.scopeCount) == (0, 0))
-        #expect(map.byteCount <= SignalMap.slotsWorthKeeping * 128)
+        #expect(map.byteCount <= SignalMap.renumberThreshold * 128)
         #expect(map.inconsistency == nil)
     }
 

@@ -29,7 +29,7 @@ struct SignalTests {
             ]
         ),
         (
-            "a penalty on nothing, vanishing by penalty, and a new beginning from nothing",
+            "a penalty on nothing, removalThreshold by penalty, and a new beginning from nothing",
             [
                 SignalStep(.penalty(loss: 0.5), stamp(start)), SignalStep(.touch, stamp(start + 10)),
                 SignalStep(.penalty(loss: 0.295), stamp(start + 20)),

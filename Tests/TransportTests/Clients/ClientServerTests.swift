@@ -5,11 +5,11 @@ import Testing
 
 private func get(_ path: String, _ more: String = "") -> String { "GET \(path) HTTP/1.1\r\nHost: a\r\n\(more)\r\n" }
 
-private func body(_ answer: String) -> String {
-    answer.range(of: "\r\n\r\n").map { String(answer[$0.upperBound...]) } ?? ""
+private func body(_ response: String) -> String {
+    response.range(of: "\r\n\r\n").map { String(response[$0.upperBound...]) } ?? ""
 }
 
-private func status(_ answer: String) -> Int? { Int(answer.split(separator: " ").dropFirst().first ?? "") }
+private func status(_ response: String) -> Int? { Int(response.split(separator: " ").dropFirst().first ?? "") }
 
 extension String {
     /// Where `text` stands first.
@@ -42,13 +42,13 @@ struct ClientServerTests {
         let peer = world.connect()
         for round in 0..<3 {
             peer.send("POST /\(round) HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi")
-            let answer = world.receive(peer) { $0.hasSuffix(">") }
-            #expect(answer.hasPrefix("HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n"))
-            #expect(answer.contains("\r\nContent-Length: 7\r\n"))
-            #expect(answer.contains("\r\nX-Content-Type-Options: nosniff\r\n"))
-            #expect(answer.contains(" GMT\r\n"))
-            #expect(body(answer) == "</\(round):hi>")
-            #expect(!answer.contains("Connection:"))
+            let response = world.receive(peer) { $0.hasSuffix(">") }
+            #expect(response.hasPrefix("HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n"))
+            #expect(response.contains("\r\nContent-Length: 7\r\n"))
+            #expect(response.contains("\r\nX-Content-Type-Options: nosniff\r\n"))
+            #expect(response.contains(" GMT\r\n"))
+            #expect(body(response) == "</\(round):hi>")
+            #expect(!response.contains("Connection:"))
             _ = peer.take()
         }
         #expect(world.server.counters.accepted == 1)
@@ -60,28 +60,28 @@ struct ClientServerTests {
         let world = try ServerWorld()
         let peer = world.connect()
         peer.send((0..<50).map { get("/\($0)") }.joined())
-        let answers = world.receive(peer) { $0.hasSuffix("</49:>") }
-        let bodies = answers.split(separator: "<").dropFirst().map { $0.prefix { $0 != ">" } }
+        let responses = world.receive(peer) { $0.hasSuffix("</49:>") }
+        let bodies = responses.split(separator: "<").dropFirst().map { $0.prefix { $0 != ">" } }
         #expect(bodies.map(String.init) == (0..<50).map { "/\($0):" })
         #expect(world.handler.requests == (0..<50).map { "GET /\($0)" })
     }
 
     @Test("A request whose head is forgotten while its body arrives waits for the earlier responses")
-    func forgottenHead() throws {
+    func evictedHead() throws {
         let world = try ServerWorld()
         (world.handler.isOrdered, world.handler.holds) = (true, true)
         let peer = world.connect()
         let head = "POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n"
         peer.send(head + "11" + head + "22" + head + "3")
         world.world.turn { world.handler.held.count == 1 }
-        world.handler.answer(world.handler.held[0], "<1>")
+        world.handler.respond(world.handler.held[0], "<1>")
         world.world.turn { world.handler.held.count == 2 }
-        world.server.forgetHeads()
+        world.server.clearHeadCache()
         let before = world.server.counters.bytesIn
         peer.send("3")
         world.world.turn { world.server.counters.bytesIn > before }
         #expect(world.handler.bodies == [2, 2])
-        world.handler.answer(world.handler.held[1], "<2>")
+        world.handler.respond(world.handler.held[1], "<2>")
         world.world.turn { world.handler.held.count == 3 }
         #expect(world.handler.bodies == [2, 2, 2])
     }
@@ -100,14 +100,14 @@ struct ClientServerTests {
         for count in [4, 1] {
             let held = world.handler.held
             world.handler.held = []
-            for id in held { world.handler.answer(id, "<\(world.handler.requests.count)>") }
+            for id in held { world.handler.respond(id, "<\(world.handler.requests.count)>") }
             world.world.turn { world.handler.held.count == count }
         }
         #expect(world.handler.requests == Array(repeating: "POST /a", count: 5) + ["GET /b"])
-        world.handler.answer(world.handler.held[0], "<6>")
-        let answers = world.receiveAll(peer)
-        #expect(answers.ranges(of: "HTTP/1.1 200").count == 6)
-        #expect(answers.contains("<6>HTTP/1.1 413 "), "what is refused waits for its turn, too")
+        world.handler.respond(world.handler.held[0], "<6>")
+        let responses = world.receiveAll(peer)
+        #expect(responses.ranges(of: "HTTP/1.1 200").count == 6)
+        #expect(responses.contains("<6>HTTP/1.1 413 "), "the error response follows the earlier responses")
     }
 
     @Test(
@@ -141,13 +141,13 @@ struct ClientServerTests {
         (world.handler.isOrdered, world.handler.holds) = (true, true)
         peer.send(post(2) + post(3) + post(101))
         world.world.turn { world.handler.held.count == 2 }
-        for id in world.handler.held { world.handler.answer(id, "<ok>") }
-        let answers = world.receiveAll(peer)
-        #expect(answers.ranges(of: "<ok>").count == 2 && answers.contains("<ok>HTTP/1.1 413 "))
+        for id in world.handler.held { world.handler.respond(id, "<ok>") }
+        let responses = world.receiveAll(peer)
+        #expect(responses.ranges(of: "<ok>").count == 2 && responses.contains("<ok>HTTP/1.1 413 "))
     }
 
     @Test("Only one request is in progress at a time, however late its response is")
-    func lateAnswers() throws {
+    func lateResponses() throws {
         let world = try ServerWorld()
         world.handler.holds = true
         let peer = world.connect()
@@ -155,11 +155,11 @@ struct ClientServerTests {
         world.world.turn { !world.handler.held.isEmpty }
         world.world.settle()
         #expect(world.handler.requests == ["GET /a"])
-        world.handler.answer(world.handler.held[0], "first")
+        world.handler.respond(world.handler.held[0], "first")
         world.world.turn { world.handler.held.count == 2 }
         #expect(world.handler.requests == ["GET /a", "GET /b"])
-        world.handler.answer(world.handler.held[1], "second")
-        world.handler.answer(world.handler.held[1], "answered twice")
+        world.handler.respond(world.handler.held[1], "second")
+        world.handler.respond(world.handler.held[1], "responded twice")
         let text = world.receive(peer) { $0.hasSuffix("second") }
         #expect(text.count(of: "HTTP/1.1 200 OK") == 2)
         #expect(body(text).hasPrefix("first"))
@@ -179,7 +179,7 @@ struct ClientServerTests {
         peer = nil
         world.world.turn { !world.handler.events.isEmpty }
         #expect(world.handler.events == ["abandoned"])
-        world.handler.answer(world.handler.held[0], "too late")
+        world.handler.respond(world.handler.held[0], "too late")
         world.world.settle()
         #expect(world.server.counters.open == 0)
     }
@@ -193,9 +193,9 @@ struct ClientServerTests {
         peer.shutWriting()
         world.world.turn { world.handler.held.count == 1 }
         world.world.settle()
-        world.handler.answer(world.handler.held[0], "first")
+        world.handler.respond(world.handler.held[0], "first")
         world.world.turn { world.handler.held.count == 2 }
-        world.handler.answer(world.handler.held[1], "second")
+        world.handler.respond(world.handler.held[1], "second")
         let text = world.receiveAll(peer)
         #expect(text.count(of: "HTTP/1.1 200 OK") == 2)
         #expect(world.server.counters.open == 0)
@@ -249,8 +249,8 @@ struct ClientServerTests {
             world.world.loop.turn(waitingAtMost: 25_000)
         }
         peer.send(get("/b"))
-        let answers = world.receive(peer) { $0.hasSuffix("</b:>") }
-        #expect(body(answers).hasPrefix("</a:abcdef>HTTP/1.1 200 OK"))
+        let responses = world.receive(peer) { $0.hasSuffix("</b:>") }
+        #expect(body(responses).hasPrefix("</a:abcdef>HTTP/1.1 200 OK"))
     }
 
     @Test(
@@ -267,10 +267,10 @@ struct ClientServerTests {
         let peer = world.connect()
         // What comes behind is not read as a request.
         peer.send(text + get("/smuggled"))
-        let answer = world.receive(peer) { $0.hasSuffix("\"}") }
-        #expect(status(answer) == expected)
-        #expect(answer.contains("\r\nConnection: close\r\n"))
-        #expect(body(answer).hasPrefix("{\"code\":\"") && body(answer).contains(",\"message\":\""))
+        let response = world.receive(peer) { $0.hasSuffix("\"}") }
+        #expect(status(response) == expected)
+        #expect(response.contains("\r\nConnection: close\r\n"))
+        #expect(body(response).hasPrefix("{\"code\":\"") && body(response).contains(",\"message\":\""))
         peer.shutWriting()
         _ = world.receiveAll(peer)
         world.world.turn { world.server.counters.open == 0 }
@@ -288,8 +288,8 @@ struct ClientServerTests {
             peer.send([UInt8](repeating: 0, count: 10_000))
             world.world.settle()
         }
-        let answer = world.receive(peer) { $0.hasSuffix("\"}") }
-        #expect(status(answer) == 413)
+        let response = world.receive(peer) { $0.hasSuffix("\"}") }
+        #expect(status(response) == 413)
         #expect(!peer.wasReset)
     }
 
@@ -331,7 +331,7 @@ struct ClientServerTests {
         silent.read()
         #expect(silent.hasEnded)
         #expect(world.server.counters.open == 1)
-        world.handler.answer(world.handler.held[0], "at last")
+        world.handler.respond(world.handler.held[0], "at last")
         #expect(world.receive(patient) { $0.hasSuffix("at last") }.hasSuffix("at last"))
     }
 
@@ -352,9 +352,9 @@ struct ClientServerTests {
         }
         #expect(world.server.counters.timeouts == 0)
         world.world.pass(seconds: 1)
-        let answer = world.receiveAll(peer)
-        #expect(status(answer) == 408 && answer.contains("\r\nConnection: close\r\n"))
-        #expect(body(answer).contains("30 s behind a rate of 1 KiB/s"))
+        let response = world.receiveAll(peer)
+        #expect(status(response) == 408 && response.contains("\r\nConnection: close\r\n"))
+        #expect(body(response).contains("30 s behind a rate of 1 KiB/s"))
         world.world.pass(seconds: 2)
         #expect(world.server.counters.open == 0 && world.server.counters.timeouts == 1)
         #expect(world.handler.requests.isEmpty)
@@ -417,9 +417,9 @@ struct ClientServerTests {
         #expect(world.receiveAll(idle) == "")
         world.world.settle()
         #expect(!world.handler.events.contains("drained"))
-        world.handler.answer(world.handler.held[0], "done")
-        let answer = world.receive(busy) { $0.hasSuffix("done") }
-        #expect(answer.contains("\r\nConnection: close\r\n"))
+        world.handler.respond(world.handler.held[0], "done")
+        let response = world.receive(busy) { $0.hasSuffix("done") }
+        #expect(response.contains("\r\nConnection: close\r\n"))
         busy.shutWriting()
         idle.shutWriting()
         world.world.turn { world.handler.events.contains("drained") }
@@ -435,11 +435,13 @@ struct ClientServerTests {
         let world = try ServerWorld { ($0.connections, $0.spareConnections) = (2, 1) }
         let peers = (0..<4).map { _ in world.connect() }
         world.world.turn { world.handler.events.count == 2 }
-        #expect(world.handler.events == ["crowded", "crowded"])
+        #expect(world.handler.events == ["connectionLimitReached", "connectionLimitReached"])
         peers[2].read()
         #expect(peers[2].hasEnded || peers[2].wasReset)
         peers[3].send(get("/spare"))
-        #expect(world.receive(peers[3]) { $0.hasSuffix(">") }.contains("\r\nConnection: close\r\n"), "one answer")
+        #expect(
+            world.receive(peers[3]) { $0.hasSuffix(">") }.contains("\r\nConnection: close\r\n"),
+            "a spare connection gets one response")
         peers[0].send(get("/a"))
         #expect(world.receive(peers[0]) { $0.hasSuffix(">") }.hasSuffix("</a:>"))
     }

@@ -29,7 +29,7 @@ struct EventStreamTests {
         #expect(some.texts == ["data: 1\n\n", "data: 2\n\n"] && !some.isWhole)
         world.handler.send(id, "data: 3\n\n")
         world.server.close(id, code: 1000, reason: "")
-        world.handler.send(id, "behind the end")
+        world.handler.send(id, "after the end")
         let all = world.chunks(peer, count: 4)
         #expect(all.texts == ["data: 1\n\n", "data: 2\n\n", "data: 3\n\n"] && all.isWhole && all.rest == 0)
         _ = world.receiveAll(peer)
@@ -43,7 +43,7 @@ struct EventStreamTests {
     func abrupt() throws {
         let world = try ServerWorld()
         let (peer, id) = world.streaming()
-        world.server.tune(id, BroadcastChannel(0))
+        world.server.setChannel(id, BroadcastChannel(0))
         world.handler.broadcast(0, "one")
         world.server.close(id, code: 1012, reason: "", abruptly: true)
         world.world.turn {
@@ -65,7 +65,7 @@ struct EventStreamTests {
         let world = try ServerWorld()
         let old = world.streaming(version: "1.0")
         let new = world.streaming()
-        for member in [old, new] { world.server.tune(member.id, BroadcastChannel(0)) }
+        for member in [old, new] { world.server.setChannel(member.id, BroadcastChannel(0)) }
         world.handler.broadcast(0, "a")
         world.handler.send(old.id, "own")
         world.handler.broadcast(0, "b")
@@ -86,10 +86,10 @@ struct EventStreamTests {
         let world = try ServerWorld()
         let peer = world.connect()
         peer.send("HEAD /stream HTTP/1.1\r\nHost: a\r\n\r\nGET /next HTTP/1.1\r\nHost: a\r\n\r\n")
-        let answers = world.receive(peer) { $0.hasSuffix("</next:>") }
-        #expect(answers.contains("\r\nTransfer-Encoding: chunked\r\n"))
-        #expect(answers.split(separator: "HTTP/1.1 200 OK").count == 2)
-        #expect(!answers.contains("Connection: close"))
+        let responses = world.receive(peer) { $0.hasSuffix("</next:>") }
+        #expect(responses.contains("\r\nTransfer-Encoding: chunked\r\n"))
+        #expect(responses.split(separator: "HTTP/1.1 200 OK").count == 2)
+        #expect(!responses.contains("Connection: close"))
         #expect(world.handler.streams.isEmpty)
         #expect(world.handler.requests == ["HEAD /stream", "GET /next"])
     }
@@ -103,7 +103,7 @@ struct EventStreamTests {
         world.world.turn { !world.handler.held.isEmpty }
         let id = world.handler.held[0]
         #expect(world.server.stream(id))
-        #expect(!world.server.stream(id), "only one answer")
+        #expect(!world.server.stream(id), "a request gets only one response")
         _ = world.receive(peer) { $0.hasSuffix("\r\n\r\n") }
         _ = peer.take()
         for _ in 0..<50 {
@@ -172,10 +172,10 @@ struct EventStreamTests {
     }
 
     @Test("Every member of a channel gets every message once and in order, interleaved with its direct messages")
-    func everybody() throws {
+    func allMembers() throws {
         let world = try ServerWorld()
         let members = (0..<4).map { _ in world.streaming() }
-        for member in members { world.server.tune(member.id, BroadcastChannel(5)) }
+        for member in members { world.server.setChannel(member.id, BroadcastChannel(5)) }
         var expected: [String] = []
         for round in 0..<300 {
             let text = String(repeating: "m", count: round * 7) + "\(round)"
@@ -195,7 +195,7 @@ struct EventStreamTests {
     func trickle(size: Int) throws {
         let world = try ServerWorld()
         let member = world.streaming()
-        world.server.tune(member.id, BroadcastChannel(0))
+        world.server.setChannel(member.id, BroadcastChannel(0))
         let connection = try #require(world.server.connection(member.id))
         Socket.set(connection.descriptor, SOL_SOCKET, SO_SNDBUF, 4_096)
         let text = String(repeating: "t", count: size * 1_000)
@@ -225,7 +225,7 @@ struct OverrunTests {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
         let slow = world.streaming()
         let quick = world.streaming()
-        for member in [slow, quick] { world.server.tune(member.id, BroadcastChannel(0)) }
+        for member in [slow, quick] { world.server.setChannel(member.id, BroadcastChannel(0)) }
         world.handler.onOverrun = { [handler = world.handler] in handler.send($0, "gap") }
         let text = String(repeating: "x", count: 20_000)
         var sent = 0
@@ -259,10 +259,10 @@ struct OverrunTests {
         }
         // Another one moved the channel on before.
         let early = world.streaming()
-        world.server.tune(early.id, BroadcastChannel(0))
+        world.server.setChannel(early.id, BroadcastChannel(0))
         world.handler.broadcast(0, "before", mark: 1)
         world.world.settle()
-        world.server.tune(member.id, BroadcastChannel(0))
+        world.server.setChannel(member.id, BroadcastChannel(0))
         for round in 0..<5 {
             world.handler.broadcast(0, text, mark: 2 + UInt64(round))
             world.world.loop.turn(waitingAtMost: 0)
@@ -288,10 +288,10 @@ struct OverrunTests {
         #expect(connection.output.count < 200_000)
         #expect(world.handler.events == ["overran nil"])
         #expect(world.server.counters.slowSubscribers == 1)
-        let told = world.frames(peer, count: sent * 2).filter { $0 != .text("") }
-        #expect(told.dropLast().enumerated().allSatisfy { $1 == .text(text + "\($0)") })
-        #expect(told.last == .close(1013, "too slow"))
-        #expect(!told.contains(.text("dropped")))
+        let frameEvents = world.frames(peer, count: sent * 2).filter { $0 != .text("") }
+        #expect(frameEvents.dropLast().enumerated().allSatisfy { $1 == .text(text + "\($0)") })
+        #expect(frameEvents.last == .close(1013, "too slow"))
+        #expect(!frameEvents.contains(.text("dropped")))
     }
 
     @Test("The handler is notified once, when everything has been sent")
@@ -304,7 +304,7 @@ struct OverrunTests {
         world.world.settle()
         #expect(world.handler.events == ["emptied"])
 
-        world.server.tune(member.id, BroadcastChannel(0))
+        world.server.setChannel(member.id, BroadcastChannel(0))
         let connection = try #require(world.server.connection(member.id))
         let text = String(repeating: "n", count: 50_000)
         var count = 0

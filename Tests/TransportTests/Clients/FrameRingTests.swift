@@ -45,8 +45,8 @@ struct FrameRingTests {
     @Test("The ring grows with its contents, and shrinks when it is empty")
     func sizes() {
         var ring = FrameRing(smallest: 64)
-        equal(ring.hasRoom(forMessage: 62), true)
-        equal(ring.hasRoom(forMessage: 63), false)
+        equal(ring.hasCapacity(forMessage: 62), true)
+        equal(ring.hasCapacity(forMessage: 63), false)
         let text = String(repeating: "x", count: 1_000)
         let bytes = ring.add("first") + ring.add(text)
         equal(ring.capacity, 1_024)

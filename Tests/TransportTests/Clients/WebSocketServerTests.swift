@@ -18,13 +18,13 @@ struct WebSocketServerTests {
             peer.read()
             return peer.received.suffix(2) == [1, 2]
         }
-        let answer = WebSocketHandshake.Answer.accepted(consumed: peer.received.count - 7 - 4)
+        let response = WebSocketHandshake.Response.accepted(consumed: peer.received.count - 7 - 4)
         #expect(
             peer.received.withUnsafeBytes {
-                WebSocketHandshake.checkAnswer($0.bytes, key: Array("dGhlIHNhbXBsZSBub25jZQ==".utf8))
-            } == answer)
+                WebSocketHandshake.checkResponse($0.bytes, key: Array("dGhlIHNhbXBsZSBub25jZQ==".utf8))
+            } == response)
         peer.drop(peer.received.count - 11)
-        #expect(told(by: peer.received) == [.text("early"), .binary([1, 2])])
+        #expect(frameEvents(by: peer.received) == [.text("early"), .binary([1, 2])])
     }
 
     @Test("A ping is answered with its own payload, between the messages of the turn")
@@ -52,18 +52,18 @@ struct WebSocketServerTests {
     @Test("The server's close waits a limited time for the client's, and accepts no more messages")
     func serverCloses() throws {
         let world = try ServerWorld()
-        let (polite, first) = world.upgraded()
-        let (rude, second) = world.upgraded()
+        let (responsive, first) = world.upgraded()
+        let (unresponsive, second) = world.upgraded()
         world.server.close(first, code: 1008, reason: "no key")
         world.server.close(second, code: 1008, reason: "no key")
         world.handler.send(first, "after the close")
-        #expect(world.frames(polite, count: 1) == [.close(1008, "no key")])
-        polite.send(frame(0x81, "not heard") + frame(0x88, [3, 240]))
-        #expect(world.receiveAll(polite).utf8.count > 0)
+        #expect(world.frames(responsive, count: 1) == [.close(1008, "no key")])
+        responsive.send(frame(0x81, "ignored") + frame(0x88, [3, 240]))
+        #expect(world.receiveAll(responsive).utf8.count > 0)
         world.world.turn { world.server.counters.open == 1 }
         world.world.pass(seconds: 6)
-        rude.read()
-        #expect(rude.hasEnded)
+        unresponsive.read()
+        #expect(unresponsive.hasEnded)
         #expect(world.handler.events == ["closed 1008", "closed 1008"])
     }
 
@@ -76,7 +76,7 @@ struct WebSocketServerTests {
     func violations(bytes: [UInt8], code: UInt16) throws {
         let world = try ServerWorld()
         let (peer, _) = world.upgraded()
-        peer.send(frame(0x81, "fine") + bytes + frame(0x81, "not heard"))
+        peer.send(frame(0x81, "fine") + bytes + frame(0x81, "ignored"))
         guard case .close(code, let reason) = world.frames(peer, count: 1).first else {
             Issue.record("no close frame with \(code)")
             return
@@ -113,9 +113,9 @@ struct WebSocketServerTests {
         world.server.drain()
         peer.send(
             "Connection: Upgrade\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n")
-        let answer = world.receiveAll(peer)
-        #expect(answer.hasPrefix("HTTP/1.1 503 "))
-        #expect(answer.contains("\r\nConnection: close\r\n"))
+        let response = world.receiveAll(peer)
+        #expect(response.hasPrefix("HTTP/1.1 503 "))
+        #expect(response.contains("\r\nConnection: close\r\n"))
     }
 
     @Test("A quiet client is pinged, and closed when it does not answer")
@@ -147,14 +147,14 @@ struct WebSocketServerTests {
 @Suite("Fan-out over sockets")
 struct FanoutTests {
     @Test("Every member of a channel gets every message once and in order; other clients get nothing")
-    func everybody() throws {
+    func allMembers() throws {
         let world = try ServerWorld()
         let members = (0..<5).map { _ in world.upgraded() }
         let other = world.upgraded()
         let elsewhere = world.upgraded()
-        for member in members { world.server.tune(member.id, BroadcastChannel(0)) }
-        world.server.tune(elsewhere.id, BroadcastChannel(3))
-        var expected: [Told] = []
+        for member in members { world.server.setChannel(member.id, BroadcastChannel(0)) }
+        world.server.setChannel(elsewhere.id, BroadcastChannel(3))
+        var expected: [FrameEvent] = []
         for round in 0..<300 {
             let text = String(repeating: "m", count: round) + "\(round)"
             world.handler.broadcast(0, text)
@@ -172,7 +172,7 @@ struct FanoutTests {
     func oneSend() throws {
         let world = try ServerWorld()
         let members = (0..<3).map { _ in world.upgraded() }
-        for member in members { world.server.tune(member.id, BroadcastChannel(0)) }
+        for member in members { world.server.setChannel(member.id, BroadcastChannel(0)) }
         for round in 0..<100 { world.handler.broadcast(0, "\(round)") }
         #expect(world.server.counters.deliveries == 0)
         world.world.loop.turn(waitingAtMost: 0)
@@ -186,12 +186,12 @@ struct FanoutTests {
     func floodInOneTurn() throws {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
         let members = (0..<2).map { _ in world.upgraded() }
-        for member in members { world.server.tune(member.id, BroadcastChannel(0)) }
+        for member in members { world.server.setChannel(member.id, BroadcastChannel(0)) }
         world.handler.send(members[0].id, "own")
         let text = String(repeating: "f", count: 10_000)
         for round in 0..<100 { world.handler.broadcast(0, text + "\(round)") }
         #expect(world.server.counters.slowSubscribers == 0)
-        let expected = (0..<100).map { Told.text(text + "\($0)") }
+        let expected = (0..<100).map { FrameEvent.text(text + "\($0)") }
         #expect(world.frames(members[0].peer, count: 101) == [.text("own")] + expected)
         #expect(world.frames(members[1].peer, count: 100) == expected)
         #expect(world.server.channels[0]?.ring.capacity == 64 << 10)
@@ -201,7 +201,7 @@ struct FanoutTests {
     func cutOff() throws {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
         let slow = world.upgraded()
-        world.server.tune(slow.id, BroadcastChannel(0))
+        world.server.setChannel(slow.id, BroadcastChannel(0))
         let text = String(repeating: "x", count: 50_000)
         var sent = 0
         while world.server.counters.slowSubscribers == 0, sent < 1_000 {
@@ -209,7 +209,7 @@ struct FanoutTests {
             sent += 1
         }
         #expect(world.server.counters.slowSubscribers == 1)
-        world.server.tune(slow.id, BroadcastChannel(1))
+        world.server.setChannel(slow.id, BroadcastChannel(1))
         world.handler.broadcast(1, "too late")
         world.handler.send(slow.id, "too late")
         #expect(world.handler.events.isEmpty)
@@ -223,7 +223,7 @@ struct FanoutTests {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
         let slow = world.upgraded()
         let quick = world.upgraded()
-        for member in [slow, quick] { world.server.tune(member.id, BroadcastChannel(0)) }
+        for member in [slow, quick] { world.server.setChannel(member.id, BroadcastChannel(0)) }
         let text = String(repeating: "x", count: 50_000)
         var sent = 0
         // The sockets' own buffers take some megabytes first.
@@ -257,7 +257,7 @@ struct FanoutTests {
     func pause() throws {
         let world = try ServerWorld()
         let member = world.upgraded()
-        world.server.tune(member.id, BroadcastChannel(0))
+        world.server.setChannel(member.id, BroadcastChannel(0))
         let text = String(repeating: "y", count: 30_000)
         var expected: [String] = []
         let connection = try #require(world.server.connection(member.id))
@@ -290,18 +290,18 @@ struct FanoutTests {
     }
 
     @Test("A change of channel loses no message of the old one and keeps the order")
-    func retune() throws {
+    func changeChannel() throws {
         let world = try ServerWorld()
         let member = world.upgraded()
         let witness = world.upgraded()
-        world.server.tune(member.id, BroadcastChannel(0))
-        world.server.tune(witness.id, BroadcastChannel(1))
+        world.server.setChannel(member.id, BroadcastChannel(0))
+        world.server.setChannel(witness.id, BroadcastChannel(1))
         world.handler.broadcast(0, "a")
         world.handler.broadcast(1, "not for it")
-        world.server.tune(member.id, BroadcastChannel(1))
-        world.handler.broadcast(0, "nobody hears this")
+        world.server.setChannel(member.id, BroadcastChannel(1))
+        world.handler.broadcast(0, "no subscribers")
         world.handler.broadcast(1, "b")
-        world.server.tune(member.id, nil)
+        world.server.setChannel(member.id, nil)
         world.handler.broadcast(1, "c")
         world.handler.send(member.id, "d")
         #expect(world.frames(member.peer, count: 3) == [.text("a"), .text("b"), .text("d")])
@@ -309,20 +309,20 @@ struct FanoutTests {
     }
 
     @Test("A change of channel in the middle of a frame keeps the order, even if the new channel floods")
-    func retuneBlocked() throws {
+    func changeChannelWhileBlocked() throws {
         let world = try ServerWorld()
         let member = world.upgraded()
-        world.server.tune(member.id, BroadcastChannel(0))
+        world.server.setChannel(member.id, BroadcastChannel(0))
         let connection = try #require(world.server.connection(member.id))
         let text = String(repeating: "z", count: 90_000)
-        var expected: [Told] = []
+        var expected: [FrameEvent] = []
         while !connection.isFull, expected.count < 1_000 {
             world.handler.broadcast(0, text + "\(expected.count)")
             expected.append(.text(text + "\(expected.count)"))
             world.world.loop.turn(waitingAtMost: 0)
         }
         world.handler.broadcast(0, "last of the old")
-        world.server.tune(member.id, BroadcastChannel(1))
+        world.server.setChannel(member.id, BroadcastChannel(1))
         expected.append(.text("last of the old"))
         for round in 0..<30 {
             world.handler.broadcast(1, text + "new \(round)")
@@ -338,11 +338,11 @@ struct FanoutTests {
     func closeChannel() throws {
         let world = try ServerWorld()
         let members = (0..<3).map { _ in world.upgraded() }
-        for member in members { world.server.tune(member.id, BroadcastChannel(2)) }
+        for member in members { world.server.setChannel(member.id, BroadcastChannel(2)) }
         world.handler.broadcast(2, "one")
         world.server.closeChannel(BroadcastChannel(2))
         world.handler.broadcast(2, "nobody")
-        world.server.tune(members[1].id, BroadcastChannel(2))
+        world.server.setChannel(members[1].id, BroadcastChannel(2))
         world.handler.broadcast(2, "two")
         #expect(world.frames(members[1].peer, count: 2) == [.text("one"), .text("two")])
         #expect(world.frames(members[0].peer, count: 1) == [.text("one")])
@@ -353,8 +353,8 @@ struct FanoutTests {
     func leaving() throws {
         let world = try ServerWorld()
         var members = (0..<6).map { _ in world.upgraded() }
-        for member in members { world.server.tune(member.id, BroadcastChannel(0)) }
-        var expected: [Told] = []
+        for member in members { world.server.setChannel(member.id, BroadcastChannel(0)) }
+        var expected: [FrameEvent] = []
         for gone in [2, 4, 0, 1] {
             members.remove(at: min(gone, members.count - 1))
             world.handler.broadcast(0, "without \(gone)")

@@ -16,7 +16,7 @@ struct ParsedRequest: Equatable, CustomStringConvertible {
 
 enum ParseResult: Equatable {
     case requests([ParsedRequest], left: Int)
-    case refused(HTTPRefusal, after: Int)
+    case refused(HTTPRequestError, after: Int)
 }
 
 /// Feeds `pieces` as a connection would: what was not consumed is passed again with what came behind.
@@ -31,7 +31,7 @@ func parse(_ pieces: [[UInt8]], limits: HTTPParser.Limits = .init()) -> ParseRes
             let step = bytes.withUnsafeBytes { parser.read($0.bytes, limits: limits) }
             switch step {
             case .needMore(let drop): waiting.removeSubrange(drop)
-            case .refused(let why): return .refused(why, after: found.count)
+            case .refused(let reason): return .refused(reason, after: found.count)
             case .request(let consumed):
                 let head = parser.head
                 let (isChunked, range, decoded) = (parser.isChunked, parser.bodyRange, parser.decoded)
@@ -107,7 +107,7 @@ struct HTTPParserTests {
         #expect(parse([Array(head.utf8), Array(many.utf8)]) == .requests([], left: head.utf8.count))
     }
 
-    static let refusals: [(String, HTTPRefusal)] = [
+    static let refusals: [(String, HTTPRequestError)] = [
         ("GET / HTTP/1.1\nHost: a\r\n\r\n", .bareLineEnd),
         ("GET / HTTP/1.1\r\nHost: a\n\r\n", .bareLineEnd),
         ("GET / HTTP/1.1\r\nHost: a\r\n\n", .bareLineEnd),
@@ -171,13 +171,13 @@ struct HTTPParserTests {
     ]
 
     @Test("An ambiguous request is refused with the appropriate status", arguments: refusals)
-    func refusal(text: String, why: HTTPRefusal) {
-        #expect(parse(text) == .refused(why, after: 0))
-        #expect(parse(Array(text.utf8).map { [$0] }) == .refused(why, after: 0))
-        #expect(parse(plain + text) == .refused(why, after: 1))
+    func refusal(text: String, reason: HTTPRequestError) {
+        #expect(parse(text) == .refused(reason, after: 0))
+        #expect(parse(Array(text.utf8).map { [$0] }) == .refused(reason, after: 0))
+        #expect(parse(plain + text) == .refused(reason, after: 1))
     }
 
-    static let badChunks: [(String, HTTPRefusal)] = [
+    static let badChunks: [(String, HTTPRequestError)] = [
         ("x\r\n", .badChunk), ("\r\n", .badChunk), ("-1\r\n", .badChunk), ("1 2\r\n", .badChunk),
         ("0x1\r\na", .badChunk),
         ("1\nx", .bareLineEnd), ("1\r\nxy\r\n", .badChunk), ("1\r\nx\n\n", .badChunk), ("2\r\nxy0\r\n", .badChunk),
@@ -192,10 +192,10 @@ struct HTTPParserTests {
     ]
 
     @Test("A malformed chunk is refused", arguments: badChunks)
-    func badChunk(text: String, why: HTTPRefusal) {
+    func badChunk(text: String, reason: HTTPRequestError) {
         let head = "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
-        #expect(parse(head + text) == .refused(why, after: 0))
-        #expect(parse(Array((head + text).utf8).map { [$0] }) == .refused(why, after: 0))
+        #expect(parse(head + text) == .refused(reason, after: 0))
+        #expect(parse(Array((head + text).utf8).map { [$0] }) == .refused(reason, after: 0))
     }
 
     @Test("A body may reach its limit but not exceed it, chunked or not")
@@ -214,12 +214,12 @@ struct HTTPParserTests {
     func longBody() {
         var limits = HTTPParser.Limits(head: 1_024, body: 4)
         limits.longBodies = [(Array("/long".utf8), 8)]
-        for (path, most) in [("/long", 8), ("/", 4), ("/longer", 4)] {
+        for (path, limit) in [("/long", 8), ("/", 4), ("/longer", 4)] {
             let head = "POST \(path) HTTP/1.1\r\nHost: a\r\n"
-            for count in [most, most + 1] {
+            for count in [limit, limit + 1] {
                 let body = String(repeating: "1", count: count)
                 let whole = ParseResult.requests([ParsedRequest(method: "POST", path: path, body: body)], left: 0)
-                let expected = count == most ? whole : .refused(.bodyTooLong, after: 0)
+                let expected = count == limit ? whole : .refused(.bodyTooLong, after: 0)
                 #expect(parse(head + "Content-Length: \(count)\r\n\r\n\(body)", limits: limits) == expected)
                 let chunks = "Transfer-Encoding: chunked\r\n\r\n\(count)\r\n\(body)\r\n0\r\n\r\n"
                 #expect(parse(head + chunks, limits: limits) == expected)
@@ -311,13 +311,14 @@ struct HTTPParserTests {
     }
 
     @Test(
-        "Every refusal has a status of the right kind and a text that fits into JSON", arguments: HTTPRefusal.allCases)
-    func texts(why: HTTPRefusal) {
-        #expect((400..<600).contains(why.status))
-        let text = "\(why.message)"
+        "Every refusal has a status of the right kind and a text that fits into JSON",
+        arguments: HTTPRequestError.allCases)
+    func texts(reason: HTTPRequestError) {
+        #expect((400..<600).contains(reason.status))
+        let text = "\(reason.message)"
         #expect(text.utf8.count > 20)
         #expect(text.utf8.allSatisfy { $0 >= 32 && $0 < 127 && $0 != 34 && $0 != 92 })
-        #expect(AnswerHead.reason(why.status).utf8CodeUnitCount > 0)
+        #expect(ResponseHeadWriter.reason(reason.status).utf8CodeUnitCount > 0)
     }
 
     @Test("Token bytes are classified as in RFC 9110")

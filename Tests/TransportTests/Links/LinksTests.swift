@@ -10,7 +10,7 @@ final class LinkRecorder: LinksHandler {
     /// Dials that failed for want of a common key.
     var refused: [SocketAddress] = []
     /// Others who had none of this end's keys.
-    var strangers: [String] = []
+    var handshakeFailures: [String] = []
     var frames: [String] = []
     var drained: [TransportLinkID] = []
     var closed: [TransportLinkID] = []
@@ -22,7 +22,7 @@ final class LinkRecorder: LinksHandler {
     func dialFailed(_ address: SocketAddress, realm: String, isRefused: Bool) {
         if isRefused { refused.append(address) } else { failed.append(address) }
     }
-    func strangerRefused(_ remote: SocketAddress, why: String) { strangers.append(why) }
+    func handshakeFailed(_ remote: SocketAddress, reason: String) { handshakeFailures.append(reason) }
     func linkFrame(_ link: TransportLinkID, _ body: RawSpan) {
         lengths.append(body.byteCount)
         if body.byteCount < 100 { frames.append(body.text(0..<body.byteCount)) }
@@ -81,7 +81,7 @@ struct LinksTests {
     }
 
     @Test("Until a link has sent its first frame, stricter limits apply to frame length and to the number of links")
-    func strangers() throws {
+    func handshakeFailures() throws {
         let pair = try Pair()
         pair.connect()
         let id = pair.a.opened[0].id
@@ -201,11 +201,11 @@ struct LinksTests {
         pair.world.turn { !pair.a.failed.isEmpty }
         #expect(pair.a.failed == [silent])
         listen(listener, 0)
-        var crowd: [Peer] = []
+        var backlog: [Peer] = []
         for _ in 0..<4 {
             let raw = socket(AF_INET, Int32(SOCK_STREAM.rawValue) | nonBlocking, 0)
             _ = silent.withSockaddr(family: AF_INET) { connect(raw, $0, $1) }
-            crowd.append(Peer(adopting: raw))
+            backlog.append(Peer(adopting: raw))
         }
         pair.a.links.dial(silent)
         pair.world.settle()
@@ -265,9 +265,9 @@ struct LinksTests {
 }
 
 private final class DatagramRecorder: DatagramHandler {
-    var heard: [(text: String, sender: SocketAddress)] = []
+    var datagrams: [(text: String, sender: SocketAddress)] = []
     func datagram(_ bytes: RawSpan, from sender: SocketAddress) {
-        heard.append((bytes.text(0..<bytes.byteCount), sender))
+        datagrams.append((bytes.text(0..<bytes.byteCount), sender))
     }
 }
 
@@ -289,12 +289,12 @@ struct DatagramTests {
         }
         for round in 0..<10 { send(a, "ping \(round)", to: b.address) }
         send(a, "", to: b.address)
-        world.turn { second.heard.count == 11 }
-        #expect(second.heard.map(\.text) == (0..<10).map { "ping \($0)" } + [""])
-        #expect(second.heard.allSatisfy { $0.sender == a.address })
-        send(b, String(repeating: "x", count: 1_400), to: second.heard[0].sender)
-        world.turn { first.heard.count == 1 }
-        #expect(first.heard.first?.text.utf8.count == 1_400)
+        world.turn { second.datagrams.count == 11 }
+        #expect(second.datagrams.map(\.text) == (0..<10).map { "ping \($0)" } + [""])
+        #expect(second.datagrams.allSatisfy { $0.sender == a.address })
+        send(b, String(repeating: "x", count: 1_400), to: second.datagrams[0].sender)
+        world.turn { first.datagrams.count == 1 }
+        #expect(first.datagrams.first?.text.utf8.count == 1_400)
         #expect(a.counters.sent == 11)
         #expect(b.counters.received == 11)
     }
@@ -308,8 +308,8 @@ struct DatagramTests {
         [UInt8](repeating: 0, count: 70_000).withUnsafeBytes { socket.send($0.bytes, to: socket.address) }
         #expect(socket.counters.errors == 1)
         [UInt8]("ok".utf8).withUnsafeBytes { socket.send($0.bytes, to: socket.address) }
-        world.turn { !recorder.heard.isEmpty }
-        #expect(recorder.heard.map(\.text) == ["ok"])
+        world.turn { !recorder.datagrams.isEmpty }
+        #expect(recorder.datagrams.map(\.text) == ["ok"])
         let error = #expect(throws: SocketError.self) {
             try DatagramSocket(world.loop, on: socket.address, handler: recorder)
         }

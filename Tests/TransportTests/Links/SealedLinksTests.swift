@@ -67,15 +67,15 @@ struct SealedLinksTests {
     }
 
     @Test("Without a common key there is no link: another key, another secret under its name, or none")
-    func strangers() throws {
+    func handshakeFailures() throws {
         let twin = LinkKey(name: key(1).name, secret: key(2).secret)
         for (mine, theirs) in [([key(2)], [key(1)]), ([twin], [key(1)])] {
             let pair = try SealedPair(mine, theirs)
             pair.dial()
             #expect(pair.a.refused == [pair.address])
             #expect(pair.a.opened.isEmpty && pair.b.opened.isEmpty)
-            #expect(!pair.b.strangers.isEmpty)
-            #expect(pair.b.links.counters.strangers > 0)
+            #expect(!pair.b.handshakeFailures.isEmpty)
+            #expect(pair.b.links.counters.failedHandshakes > 0)
         }
         let open = try SealedPair([], [key(1)])
         open.dial()

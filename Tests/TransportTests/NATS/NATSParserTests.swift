@@ -64,5 +64,5 @@ struct NATSParserTests {
             ("PUB a 1048577\r\n", "Maximum Payload Violation"),
             (String(repeating: "a", count: 5_000), "Maximum Control Line Exceeded"),
         ])
-    func refused(text: String, why: String) { #expect(read(text) == [why]) }
+    func refused(text: String, reason: String) { #expect(read(text) == [reason]) }
 }

@@ -69,30 +69,30 @@ final class Peer {
 
     /// Reads what is there.
     func read(atMost limit: Int = .max) {
-        var room = [UInt8](repeating: 0, count: min(limit, 1 << 16))
+        var buffer = [UInt8](repeating: 0, count: min(limit, 1 << 16))
         var left = limit
         while left > 0 {
-            let count = recv(descriptor, &room, min(room.count, left), 0)
+            let count = recv(descriptor, &buffer, min(buffer.count, left), 0)
             if count <= 0 {
                 if count == 0 { hasEnded = true } else if errno != EAGAIN { wasReset = true }
                 return
             }
-            received += room[..<count]
+            received += buffer[..<count]
             left -= count
         }
     }
 
-    private var teller = Teller(.client, limit: 64 << 20)
+    private var decoder = FrameDecoder(.client, limit: 64 << 20)
     private var fed = 0
     /// The frames among what came.
-    var told: [Told] { teller.told }
+    var frameEvents: [FrameEvent] { decoder.frameEvents }
     /// Whether a close frame came.
-    var isOver: Bool { teller.isOver }
+    var isOver: Bool { decoder.isOver }
 
     /// Reads what is there, as frames.
     func readFrames() {
         read()
-        teller.feed(received[fed...])
+        decoder.feed(received[fed...])
         fed = received.count
     }
 
@@ -101,7 +101,7 @@ final class Peer {
         defer {
             received = []
             fed = 0
-            teller.forget()
+            decoder.forget()
         }
         return String(decoding: received, as: UTF8.self)
     }
@@ -126,10 +126,10 @@ final class RecordingHandler: ClientHandler {
     var bodies: [Int] = []
     var isEcho = false
 
-    func request(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
+    func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) {
         let path = bytes.text(head.path.range)
         requests.append(bytes.text(head.methodName.range) + " " + path)
-        if isOrdered { _ = server.answersInOrder(connection, head, label: 0, isLocal: true) }
+        if isOrdered { _ = server.allowPipelining(connection, head, label: 0, isLocal: true) }
         bodies.append(body.byteCount)
         if path == "/ws" {
             if server.upgrade(connection, head, bytes) { sockets.append(connection) }
@@ -139,19 +139,19 @@ final class RecordingHandler: ClientHandler {
             held.append(connection)
         } else if path == "/large" {
             [UInt8](repeating: 120, count: 3 << 20).withUnsafeBytes {
-                server.answer(connection, status: 200, contentType: "text/plain", body: $0.bytes)
+                server.respond(connection, status: 200, contentType: "text/plain", body: $0.bytes)
             }
         } else if path == "/none" {
-            server.answer(connection, status: 204, contentType: nil, body: RawSpan())
+            server.respond(connection, status: 204, contentType: nil, body: RawSpan())
         } else {
-            body.withUnsafeBytes { answer(connection, "<" + path + ":" + String(decoding: $0, as: UTF8.self) + ">") }
+            body.withUnsafeBytes { respond(connection, "<" + path + ":" + String(decoding: $0, as: UTF8.self) + ">") }
         }
     }
 
-    func answer(_ connection: ConnectionID, _ text: String) {
+    func respond(_ connection: ConnectionID, _ text: String) {
         var text = text
         text.withUTF8 {
-            server.answer(connection, status: 200, contentType: "text/plain", body: UnsafeRawBufferPointer($0).bytes)
+            server.respond(connection, status: 200, contentType: "text/plain", body: UnsafeRawBufferPointer($0).bytes)
         }
     }
 
@@ -185,8 +185,8 @@ final class RecordingHandler: ClientHandler {
     func emptied(_ connection: ConnectionID) { events.append("emptied") }
     func closed(_ connection: ConnectionID, code: UInt16) { events.append("closed \(code)") }
     func drained() { events.append("drained") }
-    func crowded() { events.append("crowded") }
-    func mistaken(_ remote: SocketAddress) { events.append("mistaken") }
+    func connectionLimitReached() { events.append("connectionLimitReached") }
+    func receivedPeerFrame(_ remote: SocketAddress) { events.append("receivedPeerFrame") }
 }
 
 /// A server in a world of its own.
@@ -224,7 +224,7 @@ final class ServerWorld {
             peer.read()
             return peer.hasEnded || peer.wasReset
         }
-        #expect(peer.hasEnded, "the connection ends in good order")
+        #expect(peer.hasEnded, "the connection is closed without a reset")
         return peer.take()
     }
 
@@ -234,9 +234,9 @@ final class ServerWorld {
         peer.send(
             "GET /ws HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
                 + "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n")
-        let answer = receive(peer) { $0.hasSuffix("\r\n\r\n") }
-        #expect(answer.hasPrefix("HTTP/1.1 101 "))
-        #expect(answer.contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"))
+        let response = receive(peer) { $0.hasSuffix("\r\n\r\n") }
+        #expect(response.hasPrefix("HTTP/1.1 101 "))
+        #expect(response.contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"))
         _ = peer.take()
         return (peer, handler.sockets[count])
     }
@@ -246,8 +246,8 @@ final class ServerWorld {
         let peer = connect()
         let count = handler.streams.count
         peer.send("GET /stream HTTP/\(version)\r\nHost: a\r\n\r\n")
-        let answer = receive(peer) { $0.hasSuffix("\r\n\r\n") }
-        #expect(answer.hasPrefix("HTTP/1.1 200 OK\r\nContent-Type: text/event-stream; charset=utf-8\r\n"))
+        let response = receive(peer) { $0.hasSuffix("\r\n\r\n") }
+        #expect(response.hasPrefix("HTTP/1.1 200 OK\r\nContent-Type: text/event-stream; charset=utf-8\r\n"))
         _ = peer.take()
         return (peer, handler.streams[count])
     }
@@ -265,12 +265,12 @@ final class ServerWorld {
     }
 
     /// Turns until `peer` has been told so many things, and returns them.
-    func frames(_ peer: Peer, count: Int) -> [Told] {
+    func frames(_ peer: Peer, count: Int) -> [FrameEvent] {
         world.turn {
             peer.readFrames()
-            return peer.told.count >= count || peer.hasEnded || peer.isOver
+            return peer.frameEvents.count >= count || peer.hasEnded || peer.isOver
         }
-        return peer.told
+        return peer.frameEvents
     }
 }
 
@@ -287,7 +287,7 @@ struct Chunks {
         var at = 0
         while !isWhole, let lineEnd = bytes[at...].firstIndex(of: 13) {
             guard let size = Int(String(decoding: bytes[at..<lineEnd], as: UTF8.self), radix: 16) else {
-                Issue.record("\(String(decoding: bytes[at..<lineEnd], as: UTF8.self)) is no size of a chunk")
+                Issue.record("\(String(decoding: bytes[at..<lineEnd], as: UTF8.self)) is not a chunk size")
                 break
             }
             let end = lineEnd + 2 + size
@@ -305,4 +305,4 @@ struct Chunks {
 }
 
 /// What a client makes of all that a server sent.
-func told(by bytes: [UInt8]) -> [Told] { receive([bytes], .client, limit: 64 << 20) }
+func frameEvents(by bytes: [UInt8]) -> [FrameEvent] { receive([bytes], .client, limit: 64 << 20) }

@@ -3,7 +3,7 @@ import Testing
 
 @testable import Transport
 
-private final class Part: LoopPart {
+private final class Observer: LoopObserver {
     var deadline = UInt64.max
     var ends: [UInt64] = []
     func endTurn(now: UInt64) {
@@ -44,7 +44,7 @@ struct EventLoopTests {
         world.loop.onTurnEnd = { _ in log.append("end") }
         world.loop.deadline = world.clock.now
         world.loop.onDeadline = { _ in log.append("deadline") }
-        let part = Part()
+        let part = Observer()
         world.loop.add(part)
         world.loop.turn(waitingAtMost: 0)
         #expect(log == ["ready 0", "ready 1", "ready 2", "deadline", "end"])
@@ -87,7 +87,7 @@ struct EventLoopTests {
     func deadlines() throws {
         // A real clock, since it is the wait of the system call that is tried; nothing is measured.
         let loop = try EventLoop()
-        let part = Part()
+        let part = Observer()
         loop.add(part)
         part.deadline = loop.now + 2_000
         while part.deadline != .max { loop.turn() }

@@ -3,7 +3,7 @@ import Testing
 @testable import Transport
 
 /// What a receiver told, with the bytes that ranges pointed to.
-enum Told: Equatable, CustomStringConvertible {
+enum FrameEvent: Equatable, CustomStringConvertible {
     case text(String)
     case binary([UInt8])
     case ping(String)
@@ -24,53 +24,53 @@ enum Told: Equatable, CustomStringConvertible {
 }
 
 /// Tells what a receiver makes of bytes as they come.
-struct Teller {
+struct FrameDecoder {
     private var receiver: WebSocketReceiver
     private var waiting: [UInt8] = []
-    private(set) var told: [Told] = []
+    private(set) var frameEvents: [FrameEvent] = []
     private(set) var isOver = false
 
     init(_ role: WebSocketReceiver.Role, limit: Int = 1 << 20) { receiver = WebSocketReceiver(role, limit: limit) }
 
-    mutating func forget() { told = [] }
+    mutating func forget() { frameEvents = [] }
 
     mutating func feed(_ piece: ArraySlice<UInt8>) {
         if isOver { return }
         waiting += piece
         var used = 0
-        var (receiver, told, isOver) = (receiver, told, isOver)
-        self.told = []
+        var (receiver, frameEvents, isOver) = (receiver, frameEvents, isOver)
+        self.frameEvents = []
         waiting.withUnsafeMutableBytes { raw in
             var span = raw.mutableBytes
             func text(_ range: Range<Int>) -> String { String(decoding: raw[range], as: UTF8.self) }
             while !isOver {
                 switch receiver.read(&span, at: &used) {
                 case .needMore: return
-                case .message(.text, let range): told.append(.text(text(range)))
-                case .message(.binary, let range): told.append(.binary(Array(raw[range])))
-                case .assembled(.text): told.append(.text(String(decoding: receiver.assembly, as: UTF8.self)))
-                case .assembled(.binary): told.append(.binary(receiver.assembly))
-                case .ping(let range): told.append(.ping(text(range)))
-                case .pong(let range): told.append(.pong(text(range)))
+                case .message(.text, let range): frameEvents.append(.text(text(range)))
+                case .message(.binary, let range): frameEvents.append(.binary(Array(raw[range])))
+                case .assembled(.text): frameEvents.append(.text(String(decoding: receiver.assembly, as: UTF8.self)))
+                case .assembled(.binary): frameEvents.append(.binary(receiver.assembly))
+                case .ping(let range): frameEvents.append(.ping(text(range)))
+                case .pong(let range): frameEvents.append(.pong(text(range)))
                 case .close(let code, let range):
-                    told.append(.close(code, text(range)))
+                    frameEvents.append(.close(code, text(range)))
                     isOver = true
                 case .failed(let code, _):
-                    told.append(.failed(code))
+                    frameEvents.append(.failed(code))
                     isOver = true
                 }
             }
         }
-        (self.receiver, self.told, self.isOver) = (receiver, told, isOver)
+        (self.receiver, self.frameEvents, self.isOver) = (receiver, frameEvents, isOver)
         waiting.removeFirst(used)
     }
 }
 
 /// Feeds `pieces` as a connection would, until the conversation ends.
-func receive(_ pieces: [[UInt8]], _ role: WebSocketReceiver.Role = .server, limit: Int = 1 << 20) -> [Told] {
-    var teller = Teller(role, limit: limit)
-    for piece in pieces { teller.feed(piece[...]) }
-    return teller.told
+func receive(_ pieces: [[UInt8]], _ role: WebSocketReceiver.Role = .server, limit: Int = 1 << 20) -> [FrameEvent] {
+    var decoder = FrameDecoder(role, limit: limit)
+    for piece in pieces { decoder.feed(piece[...]) }
+    return decoder.frameEvents
 }
 
 /// One frame of a client, masked, with every bit to choose.
@@ -113,7 +113,7 @@ struct WebSocketFrameTests {
             frame(0x81, "a") + frame(0x01, "fr") + frame(0x89, "p") + frame(0x00, "") + frame(0x8a, "q")
             + frame(0x80, "ag") + frame(0x82, [0, 255]) + frame(0x81, text) + frame(0x81, "")
             + frame(0x88, [3, 232, 98])
-        let expected: [Told] = [
+        let expected: [FrameEvent] = [
             .text("a"), .ping("p"), .pong("q"), .text("frag"), .binary([0, 255]), .text(text), .text(""),
             .close(1000, "b"),
         ]
@@ -178,8 +178,8 @@ struct WebSocketFrameTests {
     func closeCodes() {
         let valid = Set([UInt16](1000...1003) + [UInt16](1007...1014) + [UInt16](3000...4999))
         for code in UInt16.min...UInt16.max {
-            let told = receive([frame(0x88, [UInt8(code >> 8), UInt8(code & 255)])])
-            #expect(told == (valid.contains(code) ? [.close(code, "")] : [.failed(1002)]))
+            let frameEvents = receive([frame(0x88, [UInt8(code >> 8), UInt8(code & 255)])])
+            #expect(frameEvents == (valid.contains(code) ? [.close(code, "")] : [.failed(1002)]))
         }
         #expect(receive([frame(0x88, "")]) == [.close(nil, "")])
     }
@@ -300,19 +300,19 @@ struct HandshakeTests {
         #expect(verdict(request(key: "dGhlIHNhbXBsZSBub25jZQ")) == .badKey)
         #expect(verdict(request(key: "dGhlIHNhbXBsZSBub25j!Q==")) == .badKey)
         #expect(verdict(request(key: "dGhlIHNhbXBsZSBub25jZSBsb25nZXI=")) == .badKey)
-        #expect(verdict(request(upgrade: "h2c")) == .notAsked)
-        #expect(verdict(request(connection: "keep-alive")) == .notAsked)
-        #expect(verdict(request("POST /ws HTTP/1.1")) == .notAsked)
-        #expect(verdict(request("GET /ws HTTP/1.0")) == .notAsked)
+        #expect(verdict(request(upgrade: "h2c")) == .notUpgrade)
+        #expect(verdict(request(connection: "keep-alive")) == .notUpgrade)
+        #expect(verdict(request("POST /ws HTTP/1.1")) == .notUpgrade)
+        #expect(verdict(request("GET /ws HTTP/1.0")) == .notUpgrade)
     }
 
-    private func check(_ answer: String, key: [UInt8]) -> WebSocketHandshake.Answer {
-        var answer = answer
-        return answer.withUTF8 { WebSocketHandshake.checkAnswer(UnsafeRawBufferPointer($0).bytes, key: key) }
+    private func check(_ response: String, key: [UInt8]) -> WebSocketHandshake.Response {
+        var response = response
+        return response.withUTF8 { WebSocketHandshake.checkResponse(UnsafeRawBufferPointer($0).bytes, key: key) }
     }
 
     @Test("A client validates the response, wherever it is split")
-    func answers() {
+    func responses() {
         let key = Array("dGhlIHNhbXBsZSBub25jZQ==".utf8)
         let good =
             "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nsec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"
@@ -320,8 +320,8 @@ struct HandshakeTests {
         for cut in 0..<good.utf8.count {
             #expect(check(String(decoding: good.utf8.prefix(cut), as: UTF8.self), key: key) == .needMore)
         }
-        func status(_ answer: WebSocketHandshake.Answer) -> Int? {
-            if case .refused(let status, _) = answer { status } else { nil }
+        func status(_ response: WebSocketHandshake.Response) -> Int? {
+            if case .refused(let status, _) = response { status } else { nil }
         }
         #expect(status(check(good, key: Array("AAAAAAAAAAAAAAAAAAAAAA==".utf8))) == 101)
         #expect(status(check("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n", key: key)) == 404)

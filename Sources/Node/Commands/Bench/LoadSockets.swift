@@ -17,7 +17,7 @@ final class LoadSockets: EventHandler {
         for index in 0..<count {
             let node = nodes[index % nodes.count]
             let socket = try ClientSocket(to: node, milliseconds: 5_000)
-            let (received, start) = try WebSocketClient.shakeHands(socket, node, path(index))
+            let (received, start) = try WebSocketClient.handshake(socket, node, path(index))
             connections.append(
                 try LoadConnection(socket, index: index, input: Array(received[start...]), loop: loop, handler: self))
             receivers.append(WebSocketReceiver(.client))

@@ -144,7 +144,7 @@ final class Publishers: EventHandler {
 
     private func takeAnswer(_ bytes: UnsafeRawBufferPointer) -> Answer? {
         guard !bytes.isEmpty else { return nil }
-        switch HTTPAnswerHead.read(bytes.bytes) {
+        switch HTTPResponseHead.read(bytes.bytes) {
         case .needMore: return nil
         case .malformed:
             return Answer(byteCount: bytes.count, complaint: "the answer is not HTTP")

@@ -5,11 +5,11 @@ import Transport
 package enum ClusterAuthority {
     /// `key` is in the format that `hypha key new` prints.
     package static func make(_ library: OpenSSL, key: String, constraints: NameConstraints = NameConstraints())
-        -> Authority
+        -> CertificateAuthority
     {
         func derive(_ purpose: String) -> [UInt8] { library.derive(Array(key.utf8), for: purpose) }
         let name = derive("hypha certificate authority name").prefix(4).hex
-        return Authority(
+        return CertificateAuthority(
             library, secret: derive("hypha certificate authority 1"), cluster: name, constraints: constraints)
     }
 }

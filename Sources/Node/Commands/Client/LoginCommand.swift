@@ -79,7 +79,8 @@ struct LoginCommand: Command {
         var client = HTTPClient(node, token: "")
         client.trust = .unverified
         let answer = try client.ask("GET", "/authority.pem")
-        guard answer.status == 200, let found = Authority.find(library, fingerprint: wanted, in: answer.body) else {
+        guard answer.status == 200, let found = CertificateAuthority.find(library, fingerprint: wanted, in: answer.body)
+        else {
             throw Problem(
                 "\(node) is no node of the cluster that made this token, or it runs version 0.1.0, whose authority has no "
                     + "name constraints; check the address and the token")

@@ -9,7 +9,7 @@ package enum OperatorToken {
     /// Derives the token from a key in the format that `hypha key new` prints.
     package static func make(from key: String) throws(Problem) -> String {
         let library: OpenSSL
-        do throws(OpenSSL.Missing) { library = try OpenSSL.shared.get() } catch { throw Problem(error.description) }
+        do throws(OpenSSL.LoadError) { library = try OpenSSL.shared.get() } catch { throw Problem(error.description) }
         return prefix + library.derive(Array(key.utf8), for: "hypha operator token 1").hex
     }
 }

@@ -124,7 +124,9 @@ public enum JSONText {
         out.append(atMost: value.range.count) { $0.append(compact: value, bytes) }
     }
 
-    @usableFromInline static func removeSpace(_ value: JSONScanner.Value, _ bytes: RawSpan, into out: inout ByteRoom) {
+    @usableFromInline static func removeSpace(
+        _ value: JSONScanner.Value, _ bytes: RawSpan, into out: inout ByteAppender
+    ) {
         var scanner = JSONScanner(value.range)
         var start = scanner.at
         while scanner.at < value.range.upperBound {
@@ -242,7 +244,7 @@ extension [UInt8] {
     }
 }
 
-extension ByteRoom {
+extension ByteAppender {
     /// Appends a whole number: at most 20 bytes.
     @inlinable public mutating func append(json number: UInt64) {
         var (digits, bound) = (1, UInt64(10))

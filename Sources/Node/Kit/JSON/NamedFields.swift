@@ -132,7 +132,7 @@ extension [UInt8] {
     }
 }
 
-extension ByteRoom {
+extension ByteAppender {
     /// Appends unknown fields. They take no more space than in their source object.
     package mutating func append(extras: [(key: JSONScanner.Value, value: JSONScanner.Value)], _ bytes: RawSpan) {
         for (key, value) in extras {

@@ -47,7 +47,7 @@ package struct UUID: Hashable, Comparable {
     /// Appends the 36 characters, in lower case.
     package func write(into out: inout [UInt8]) { out.append(atMost: 36) { write(into: &$0) } }
 
-    package func write(into out: inout ByteRoom) {
+    package func write(into out: inout ByteAppender) {
         out.append(exactly: 36) { room in
             JSONText.write(hex: high >> 32, digits: 8, to: room)
             let middle = (JSONText.hexText(UInt32(truncatingIfNeeded: high)), JSONText.hexText(UInt32(low >> 32)))

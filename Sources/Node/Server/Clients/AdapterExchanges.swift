@@ -9,7 +9,7 @@ import Transport
 /// results back.
 ///
 /// From the router onwards, an adapter's request takes the same path as one from a socket.
-final class AdapterExchanges: LoopPart {
+final class AdapterExchanges: LoopObserver {
     private final class Running {
         /// Identifies the exchange: the connection of an HTTP request, or a number of its own.
         let connection: ConnectionID
@@ -115,7 +115,7 @@ final class AdapterExchanges: LoopPart {
             return side.nats.respond(
                 ExchangeStep.Publication(subject: subject, payload: refusal.encoded()), to: client)
         }
-        let new = Running(side.server.makeNumber(), Claim(exchange.agent.map { Name($0) }, credential), asking)
+        let new = Running(side.server.makeConnectionID(), Claim(exchange.agent.map { Name($0) }, credential), asking)
         new.inbox = (client, subject)
         running[new.connection] = new
         asking.exchanges += 1
@@ -182,7 +182,7 @@ final class AdapterExchanges: LoopPart {
         exchange.answers = Array(repeating: nil, count: requests.count)
         hasAsked = true
         // Assign all ids first: the core may respond at once, and the first response must not look like the last.
-        let ids = requests.map { _ in RequestID(side.server.makeNumber().rawValue) }
+        let ids = requests.map { _ in RequestID(side.server.makeConnectionID().rawValue) }
         exchange.open = Set(ids)
         for (index, id) in ids.enumerated() { asked[id] = (exchange, index) }
         for (request, id) in zip(requests, ids) {
@@ -345,7 +345,7 @@ final class AdapterExchanges: LoopPart {
                 }
                 return pauses.append((loop.now + UInt64(milliseconds) * 1_000, exchange))
             case .beside(let other, let then):
-                let new = Running(side.server.makeNumber(), exchange.claim, exchange.client)
+                let new = Running(side.server.makeConnectionID(), exchange.claim, exchange.client)
                 new.inbox = exchange.inbox.map { ($0.client, "") }
                 running[new.connection] = new
                 exchange.client.exchanges += 1

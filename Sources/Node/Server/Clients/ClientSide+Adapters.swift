@@ -7,7 +7,7 @@ import Transport
 /// Requests for protocol adapters.
 extension ClientSide {
     func call(
-        of route: ExchangeRoute, _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan,
+        of route: ExchangeRoute, _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan,
         _ claim: Claim
     ) -> AdapterCall {
         var call = AdapterCall()
@@ -26,7 +26,7 @@ extension ClientSide {
     }
 
     /// The base URL that the client used to reach this node.
-    func base(of connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan) -> String {
+    func base(of connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> String {
         "\(server.isSecured(connection) ? "https" : "http")://\(bytes.text(head.host.range))"
     }
 

@@ -10,7 +10,7 @@ import Transport
 /// responses.
 ///
 /// It belongs to one event loop: that of the node, or that of an I/O thread (`ClientThreads`).
-final class ClientSide: ClientHandler, Clients, LoopPart {
+final class ClientSide: ClientHandler, Clients, LoopObserver {
     /// The properties of the node that it needs.
     struct Surroundings: Sendable {
         /// Serves `/ws/echo`, too.
@@ -66,7 +66,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         exchanges = AdapterExchanges(loop, router, self)
         nats = NATSClients(self)
         server = ClientServer(loop, handler: self, settings: settings)
-        server.onAnswers = { [unowned self] label, status, since, count in
+        server.onResponses = { [unowned self] label, status, since, count in
             http.answered(Int(label), status: status, since: since, turn: loop.now, count: count)
         }
     }
@@ -86,13 +86,13 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     /// Clears the cached request heads. Later posts are routed and checked again, each after the responses to earlier
     /// ones.
     private func routeAgain() {
-        posts.forgetHeads()
-        server.forgetHeads()
+        posts.clearHeadCache()
+        server.clearHeadCache()
     }
 
     /// The credential of a request. Throws if it is invalid, or if its host has sent too many invalid ones.
     private func proof(
-        _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool
+        _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool
     ) throws(Refusal) -> Credential {
         try check(connection) { () throws(Refusal) in
             try credentials.read(head, bytes, query: key, isStream: isStream)
@@ -151,20 +151,20 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
 
     /// Records the end of a loop turn that took `took` microseconds.
     func turnEnded(took: UInt64) {
-        server.reportAnswers()
+        server.reportResponses()
         http.turnEnded(now: loop.now &+ took, took: took)
     }
 
     var metrics: ClientMetrics {
-        server.reportAnswers()
+        server.reportResponses()
         return ClientMetrics(counters: server.counters, http: http)
     }
 
     // MARK: - In
 
-    func request(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
+    func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) {
         if let (label, isLocal) = posts.head(head.serial),
-            server.answersInOrder(connection, head, label: label, isLocal: isLocal)
+            server.allowPipelining(connection, head, label: label, isLocal: isLocal)
         {
             if !posts.fits(head.serial, bodyBytes: body.byteCount) { passPosts() }
             posts.add(RequestID(connection.rawValue), head: head.serial, body)
@@ -185,7 +185,9 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
 
     func passedWaitingRequests() { passPosts() }
 
-    @inline(never) private func route(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
+    @inline(never) private func route(
+        _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan
+    ) {
         do throws(Refusal) {
             let cause = try gate.admit(
                 head, bytes, isOverLoopback: { server.isOverLoopback(connection) }, members: members)
@@ -245,7 +247,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     }
 
     private func serve(
-        _ route: ServerRoute, _ request: Request, _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan
+        _ route: ServerRoute, _ request: Request, _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan
     ) throws(Refusal) {
         let document: Document
         switch route {
@@ -300,13 +302,13 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     private static let crowded = Refusal(
         .unavailable, "this node has as many connections as it may; close some, or connect to another node")
 
-    func crowded() {
+    func connectionLimitReached() {
         complain(
             "all connections are taken that \(node.descriptors) open files allow; raise that limit (ulimit -n, or LimitNOFILE= of "
                 + "the service), or spread the clients over more nodes")
     }
 
-    func mistaken(_ remote: SocketAddress) {
+    func receivedPeerFrame(_ remote: SocketAddress) {
         complain(
             "a peer from \(remote) connects to the port for clients; its --join must name the one for peers, "
                 + "\(node.gossip)")
@@ -323,7 +325,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         _ connection: ConnectionID, _ status: UInt16, _ contentType: StaticString?, _ lines: HTTPHeaderLines,
         _ body: [UInt8]
     ) {
-        server.answer(
+        server.respond(
             connection, status: status, contentType: contentType, headers: lines.bytes.span.bytes,
             body: body.span.bytes)
     }
@@ -428,7 +430,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
             // 1006 stands for a lost connection, and no close frame may contain it (RFC 6455, section 7.4.1).
             server.close(ConnectionID(session.rawValue), code: code, reason: reason, abruptly: code == 1_006)
         case .tune(let session, let channel):
-            server.tune(ConnectionID(session.rawValue), channel.map { BroadcastChannel($0.rawValue) })
+            server.setChannel(ConnectionID(session.rawValue), channel.map { BroadcastChannel($0.rawValue) })
         case .broadcast(let channel, let range, let mark):
             server.broadcast(BroadcastChannel(channel.rawValue), bytes.extracting(range), mark: mark)
         case .closeChannel(let channel): server.closeChannel(BroadcastChannel(channel.rawValue))
@@ -459,7 +461,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
             lines.add("Location", location)
         }
         let headers = lines.bytes
-        server.answer(
+        server.respond(
             connection, status: reply.status, contentType: body.isEmpty ? nil : reply.content.type,
             header: "Hypha-Clock", value: bytes.extracting(tokens.clock), headers: headers.span.bytes,
             body: bytes.extracting(body))

@@ -11,7 +11,7 @@ import Transport
 /// Inputs and effects are passed in batches, so that busy threads rarely wake each other. The batches are small, and
 /// the core takes only some in each turn: if all requests moved together, the core and the threads would alternate
 /// instead of running in parallel. Order is preserved for each client.
-final class ClientThreads: Clients, LoopPart {
+final class ClientThreads: Clients, LoopObserver {
     /// While a thread has more bytes to send than this, the core waits for it.
     private static let mostUnsentBytes = 64 << 20
 
@@ -211,7 +211,7 @@ struct ClientInputs: Sendable {
 }
 
 /// One I/O thread: a loop that serves clients and passes their inputs to the node's loop.
-private final class ClientThread: LoopPart {
+private final class ClientThread: LoopObserver {
     /// While the core has more bytes of inputs to read than this, the thread takes no more from clients.
     private static let mostUnreadBytes = 16 << 20
     /// Once this many posts have arrived, they go to the core without waiting for the end of the turn.

@@ -14,7 +14,7 @@ struct PlainPosts {
         let claim: Claim
     }
 
-    /// Indexed by the lowest two bits of `HTTPHead.serial`; a serial of 0 marks an empty slot.
+    /// Indexed by the lowest two bits of `HTTPRequestHead.serial`; a serial of 0 marks an empty slot.
     private var heads: InlineArray<4, (serial: UInt64, label: UInt8, isLocal: Bool)> = .init(repeating: (0, 0, false))
     /// Separate from `heads`, which are read for every post and need no reference counting.
     private var known: InlineArray<4, Known?> = .init(repeating: nil)
@@ -32,7 +32,7 @@ struct PlainPosts {
     }
 
     /// Later requests are routed again. Posts that were collected stay.
-    mutating func forgetHeads() { heads = .init(repeating: (0, 0, false)) }
+    mutating func clearHeadCache() { heads = .init(repeating: (0, 0, false)) }
 
     /// The label and origin of a head that is remembered; nil for others.
     func head(_ serial: UInt64) -> (label: UInt8, isLocal: Bool)? {

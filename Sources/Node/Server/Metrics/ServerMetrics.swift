@@ -40,7 +40,8 @@ struct ServerMetrics: Sendable {
         out.counter("link_oversized_total", "Links closed for a frame above the limit.", links.oversized)
         out.counter("link_overflowed_total", "Links closed because too much waited to be sent.", links.overflowed)
         out.counter("link_errors_total", "Links that failed.", links.errors)
-        out.counter("link_strangers_total", "Connections of others that have no key of the cluster.", links.strangers)
+        out.counter(
+            "link_strangers_total", "Connections of others that have no key of the cluster.", links.failedHandshakes)
         writePeers(cluster, into: &out)
         out.counter("datagrams_unsent_total", "Datagrams that the system had no room for.", datagrams.dropped)
         out.counter("datagram_errors_total", "Datagrams that the system refused to send or receive.", datagrams.errors)

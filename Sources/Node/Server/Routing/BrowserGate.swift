@@ -36,7 +36,7 @@ struct BrowserGate {
 
     /// Refuses a request that a page of a foreign site has caused, as far as the headers show.
     mutating func admit(
-        _ head: HTTPHead, _ bytes: RawSpan, isOverLoopback: () -> Bool, members: [String]
+        _ head: HTTPRequestHead, _ bytes: RawSpan, isOverLoopback: () -> Bool, members: [String]
     ) throws(Refusal) -> Cause {
         let host = head.host.range
         if !host.isEmpty, !bytes.extracting(host).isEqual(to: accepted) {
@@ -73,7 +73,7 @@ struct BrowserGate {
     }
 
     /// Refuses cross-site loads that carry no `Origin`, such as images and frames. Following a link is allowed.
-    private func cause(_ head: HTTPHead, _ bytes: RawSpan) throws(Refusal) -> Cause {
+    private func cause(_ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal) -> Cause {
         func value(_ name: StaticString) -> String? { head.header(name, in: bytes).map { bytes.text($0) } }
         guard let site = value("sec-fetch-site") else {
             // Browsers send `Origin` with all other methods.

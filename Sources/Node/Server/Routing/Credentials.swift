@@ -29,7 +29,7 @@ struct Credentials {
     ///
     /// `isStream` means that the request opens a stream, for which a web page cannot send headers.
     mutating func read(
-        _ head: HTTPHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool = false
+        _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool = false
     ) throws(Refusal) -> Credential? {
         let found = try find(head, bytes, query: key, isStream: isStream)
         guard let header = head.header("hypha-tenant", in: bytes) else { return found }
@@ -46,7 +46,7 @@ struct Credentials {
     }
 
     private mutating func find(
-        _ head: HTTPHead, _ bytes: RawSpan, query key: String?, isStream: Bool
+        _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String?, isStream: Bool
     ) throws(Refusal) -> Credential? {
         if let header = head.header("authorization", in: bytes) {
             let text = bytes.extracting(header).array
@@ -127,7 +127,7 @@ struct Credentials {
     }
 
     private static func digest(_ secret: String) throws(Refusal) -> [UInt8] {
-        do throws(OpenSSL.Missing) {
+        do throws(OpenSSL.LoadError) {
             return try OpenSSL.shared.get().mac(Array("hypha token 1".utf8), Array(secret.utf8))
         } catch {
             throw Refusal(.unavailable, error.description)

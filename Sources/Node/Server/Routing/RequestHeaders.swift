@@ -5,7 +5,7 @@ import Kit
 import Transport
 
 /// Parses the request headers that a node uses.
-extension HTTPHead {
+extension HTTPRequestHead {
     /// How many nodes must have a write before the response is sent: the query parameter `ack`, or else the header
     /// `Hypha-Ack`. A client may send the header with reads, too, where it has no effect.
     func ackLevel(_ bytes: RawSpan) throws(Refusal) -> AckLevel {

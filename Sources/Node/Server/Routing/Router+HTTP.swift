@@ -32,7 +32,7 @@ extension Router {
     typealias Destination = (request: Request, endpoint: Endpoint, agent: Name?)
 
     /// Routes a request, and checks the parts of HTTP that the core does not see.
-    func route(_ head: HTTPHead, _ bytes: RawSpan) throws(Refusal) -> Destination {
+    func route(_ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal) -> Destination {
         var isCoded = false
         head.eachListItem(of: "content-encoding", in: bytes) {
             isCoded = isCoded || bytes.text($0).lowercased() != "identity"

@@ -78,7 +78,7 @@ extension Engine {
     ) throws(NodeError) -> HybridTimestamp {
         // During a snapshot merge, fields can arrive before their document's creation. A removal would delete them on
         // all nodes.
-        if !isCatchingUp, documents.hasLeftovers(document) { try put(document, [.remove], &reaction) }
+        if !isCatchingUp, documents.hasOrphanedFields(document) { try put(document, [.remove], &reaction) }
         return try put(document, [.create] + changes, &reaction)
     }
 

@@ -181,7 +181,7 @@ extension Engine {
         }
     }
 
-    private static func beginResult(_ status: UInt16, _ out: inout ByteRoom) {
+    private static func beginResult(_ status: UInt16, _ out: inout ByteAppender) {
         if out.count > 1 { out.append(UInt8(ascii: ",")) }
         out.append(constant: "{\"status\":")
         if status == 201 { out.append(constant: "201") } else { out.append(json: UInt64(status)) }

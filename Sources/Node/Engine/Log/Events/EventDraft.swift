@@ -24,7 +24,7 @@ extension [UInt8] {
     /// all fields of the request and an empty list of parents.
     @inline(__always) mutating func appendEvent(
         _ view: inout EventView, from request: RawSpan, _ accepted: borrowing Acceptance,
-        _ members: (inout ByteRoom, inout EventView) -> Void
+        _ members: (inout ByteAppender, inout EventView) -> Void
     ) {
         let noParents: StaticString = ",\"parent_ids\":[]"
         let size = EventView.contentStart + request.byteCount + noParents.utf8CodeUnitCount + accepted.maximumBytes
@@ -84,7 +84,7 @@ package struct Acceptance {
     }
 
     /// Also returns the range of the `signals` array, which is empty for kinds without signals.
-    @inline(__always) fileprivate func finish(_ kind: EventKind, into out: inout ByteRoom) -> Range<Int> {
+    @inline(__always) fileprivate func finish(_ kind: EventKind, into out: inout ByteAppender) -> Range<Int> {
         out.append(copying: opening.text.span.bytes)
         out.append(json: sequence)
         out.append(constant: ",\"stamp\":\"")

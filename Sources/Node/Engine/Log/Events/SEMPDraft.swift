@@ -132,7 +132,8 @@ struct SEMPDraft: EventDraft {
         return view
     }
 
-    @inline(never) private static func append(parents: JSONScanner.Value, _ bytes: RawSpan, to out: inout ByteRoom) {
+    @inline(never) private static func append(parents: JSONScanner.Value, _ bytes: RawSpan, to out: inout ByteAppender)
+    {
         let start = out.count
         JSONScanner.eachString(in: parents.range, bytes) { parent in
             out.append(constant: out.count == start ? "\"" : ",\"")
@@ -142,7 +143,7 @@ struct SEMPDraft: EventDraft {
     }
 
     /// Scans the event again. Few events have unknown fields, and storing them in the draft would slow down all others.
-    @inline(never) private static func appendExtras(_ bytes: RawSpan, to out: inout ByteRoom) {
+    @inline(never) private static func appendExtras(_ bytes: RawSpan, to out: inout ByteAppender) {
         if let fields = try? SEMPFields(bytes) { out.append(extras: fields.extras, bytes) }
     }
 }

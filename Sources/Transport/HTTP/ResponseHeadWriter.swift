@@ -40,9 +40,9 @@ public struct HTTPHeaderLines: Sendable {
 }
 
 /// Writes the head of answers (RFC 9112, section 4; RFC 9110, section 6.6.1 for the date).
-struct AnswerHead {
+struct ResponseHeadWriter {
     /// What happens to the connection after the answer. Clients of HTTP/1.0 have to be told if it stays open.
-    enum Keeping { case keep, keepOld, close }
+    enum Persistence { case keep, keepHTTP10, close }
 
     /// How the client finds the end of the body.
     enum Length {
@@ -60,7 +60,7 @@ struct AnswerHead {
 
     @inline(__always) mutating func append(
         to out: inout ByteBuffer, status: UInt16, contentType: StaticString?, header: StaticString = "",
-        value: borrowing RawSpan = RawSpan(), headers: borrowing RawSpan, length: Length, keeping: Keeping,
+        value: borrowing RawSpan = RawSpan(), headers: borrowing RawSpan, length: Length, persistence: Persistence,
         second: UInt32, also more: StaticString = "", origin: [UInt8] = []
     ) {
         let wanted = (status, contentType?.utf8Start, second)
@@ -87,9 +87,9 @@ struct AnswerHead {
             out.append("\r\n")
         }
         if !headers.isEmpty { out.append(headers) }
-        switch keeping {
+        switch persistence {
         case .keep: break
-        case .keepOld: out.append("Connection: keep-alive\r\n")
+        case .keepHTTP10: out.append("Connection: keep-alive\r\n")
         case .close: out.append("Connection: close\r\n")
         }
         out.append("\r\n")

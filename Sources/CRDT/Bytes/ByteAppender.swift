@@ -1,6 +1,6 @@
 /// Reserved memory at the end of an array of bytes. Appending to an array checks its owner and its capacity each time; appending
 /// here costs one comparison. Writing more than was reserved stops the process.
-public struct ByteRoom: ~Copyable {
+public struct ByteAppender: ~Copyable {
     /// Where the array begins.
     @usableFromInline let base: UnsafeMutableRawPointer
     @usableFromInline let limit: Int
@@ -62,14 +62,14 @@ public struct ByteRoom: ~Copyable {
 
 extension [UInt8] {
     /// Reserves room for `limit` bytes, at least one, and appends what `fill` writes there.
-    @inlinable @inline(__always) public mutating func append(atMost limit: Int, _ fill: (inout ByteRoom) -> Void) {
+    @inlinable @inline(__always) public mutating func append(atMost limit: Int, _ fill: (inout ByteAppender) -> Void) {
         let start = count
         append(addingCapacity: limit) { out in
             out.withUnsafeMutableBufferPointer { free, used in
                 let next = UnsafeMutableRawPointer(free.baseAddress.unsafelyUnwrapped + used)
-                var room = ByteRoom(base: next - start, end: start, limit: start &+ limit)
-                fill(&room)
-                used &+= room.count &- start
+                var buffer = ByteAppender(base: next - start, end: start, limit: start &+ limit)
+                fill(&buffer)
+                used &+= buffer.count &- start
             }
         }
     }

@@ -4,17 +4,17 @@ import Glibc
 /// need not be read, only compared.
 ///
 /// The pointers are safe: only this value has the memory, slots are numbers below 4, and each text stays within its `slotBytes`.
-struct HeadMemory: ~Copyable {
+struct HeadCache: ~Copyable {
     /// Longer heads are read each time.
     private static var slotBytes: Int { 2_048 }
 
     /// A serial of 0 marks a free slot. Not an inline array, which would be copied whole for every request.
-    private let heads = UnsafeMutablePointer<HTTPHead>.allocate(capacity: 4)
+    private let heads = UnsafeMutablePointer<HTTPRequestHead>.allocate(capacity: 4)
     private let texts = UnsafeMutableRawPointer.allocate(byteCount: 4 * slotBytes, alignment: 16)
     /// Too wide to wrap around: a handler takes equal numbers for equal heads, and so for the same caller.
     private var serial: UInt64 = 0
 
-    init() { heads.initialize(repeating: HTTPHead(), count: 4) }
+    init() { heads.initialize(repeating: HTTPRequestHead(), count: 4) }
 
     deinit {
         heads.deallocate()
@@ -22,7 +22,7 @@ struct HeadMemory: ~Copyable {
     }
 
     /// The head with which the bytes begin, if it is one of these.
-    func head(of bytes: RawSpan) -> HTTPHead? {
+    func head(of bytes: RawSpan) -> HTTPRequestHead? {
         // The newest first.
         for age in 0..<UInt64(4) {
             let slot = Int((serial &- age) & 3)
@@ -57,10 +57,10 @@ struct HeadMemory: ~Copyable {
     func contains(_ serial: UInt64) -> Bool { serial != 0 && heads[Int(serial & 3)].serial == serial }
 
     /// Forgets all heads. Their serial numbers are not used again.
-    mutating func removeAll() { heads.update(repeating: HTTPHead(), count: 4) }
+    mutating func removeAll() { heads.update(repeating: HTTPRequestHead(), count: 4) }
 
     /// Remembers a head that was read from the start of these bytes, in place of the oldest one.
-    mutating func note(_ head: HTTPHead, _ bytes: RawSpan) {
+    mutating func note(_ head: HTTPRequestHead, _ bytes: RawSpan) {
         // What these say depends on the length.
         guard !head.flags.contains(.hasExpectation), head.lengthDigits.range.count < 9, head.end <= Self.slotBytes
         else {

@@ -1,6 +1,6 @@
 /// The head of an answer, for clients: status, length and headers (RFC 9112, sections 4 and 6). Offsets point into
 /// the bytes it was read from.
-public struct HTTPAnswerHead: Equatable, Sendable {
+public struct HTTPResponseHead: Equatable, Sendable {
     /// The status code.
     public let status: Int
     /// Where the head ends and the body begins.
@@ -18,7 +18,7 @@ public struct HTTPAnswerHead: Equatable, Sendable {
         /// The head is not whole.
         case needMore
         /// A whole head.
-        case head(HTTPAnswerHead)
+        case head(HTTPResponseHead)
         /// This is not an answer of HTTP/1.x.
         case malformed
     }
@@ -68,7 +68,7 @@ public struct HTTPAnswerHead: Equatable, Sendable {
         }
         if status == 204 || status == 304 || status < 200 { length = 0 }
         return .head(
-            HTTPAnswerHead(
+            HTTPResponseHead(
                 status: status, end: end, contentLength: isChunked ? nil : length, isChunked: isChunked,
                 closes: closes, lines: first + 1..<end))
     }

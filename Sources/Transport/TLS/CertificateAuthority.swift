@@ -2,7 +2,7 @@ import Glibc
 
 /// Who signs the certificates of a cluster's nodes. It is made of the cluster's secret, so every node has the same one, and nobody
 /// keeps a file or types a command of OpenSSL.
-public struct Authority {
+public struct CertificateAuthority {
     /// How long a certificate of a node counts.
     static let lifetimeSeconds = 90 * 86_400
     private static let unlimitedSeconds = 36_500 * 86_400

@@ -2,7 +2,7 @@ import Glibc
 
 /// TLS in front of a server for plain connections. What a client sends is decrypted and goes to the server through a pair of local
 /// sockets, and answers come back the same way. So the server need not know of it, and plain connections cost nothing.
-final class TLSFront: EventHandler, LoopPart {
+final class TLSProxy: EventHandler, LoopObserver {
     /// The most clients that have not finished their handshakes. Another one takes the place of the oldest of the host that has
     /// most of them.
     private static let maximumHandshakes = 256
@@ -50,7 +50,7 @@ final class TLSFront: EventHandler, LoopPart {
     private var freeSlots: [Int] = []
     /// Clients whose handshakes are under way, the oldest first.
     private var handshakes: [Int] = []
-    private let room = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
+    private let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
     private let plain = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
 
     /// `adopt` gives the server its end of a connection; false if the server takes no more.
@@ -63,14 +63,14 @@ final class TLSFront: EventHandler, LoopPart {
     }
 
     deinit {
-        room.deallocate()
+        readBuffer.deallocate()
         plain.deallocate()
     }
 
     /// The open files here, besides those of the server, and those that clients will need after their handshakes.
     var descriptors: Int { 2 * (clients.count - freeSlots.count) + handshakes.count }
 
-    private func makeRoom() {
+    private func evictHandshake() {
         let waiting = handshakes.compactMap { clients[$0] }
         let hosts = Dictionary(grouping: waiting, by: \.host)
         if let oldest = hosts.values.max(by: { $0.count < $1.count })?.first { destroy(oldest) }
@@ -78,7 +78,7 @@ final class TLSFront: EventHandler, LoopPart {
 
     /// Takes a client that has just connected.
     func accept(_ descriptor: consuming FileDescriptor, from remote: SocketAddress?) {
-        if handshakes.count >= Self.maximumHandshakes { makeRoom() }
+        if handshakes.count >= Self.maximumHandshakes { evictHandshake() }
         Socket.setNoDelay(descriptor.raw)
         let slot = freeSlots.popLast() ?? clients.count
         if slot == clients.count { clients.append(nil) }
@@ -130,18 +130,18 @@ final class TLSFront: EventHandler, LoopPart {
     private func outerReady(_ client: Client, _ readiness: Readiness) {
         if readiness.contains(.write) { sendOut(client) }
         guard !readiness.isDisjoint(with: [.read, .failed]), clients[client.slot] === client else { return }
-        switch Socket.receive(client.outer, into: room) {
+        switch Socket.receive(client.outer, into: readBuffer) {
         case .nothing: return
         case .failed: return destroy(client)
         case .end:
             client.clientHasEnded = true
             if client.inner < 0 || client.serverHasEnded { return destroy(client) }
         case .bytes(let count):
-            guard client.tls.wire.receive(UnsafeRawBufferPointer(rebasing: room[..<count])) else {
+            guard client.tls.wire.receive(UnsafeRawBufferPointer(rebasing: readBuffer[..<count])) else {
                 return destroy(client)
             }
         }
-        if client.inner < 0 { shakeHands(client) }
+        if client.inner < 0 { continueHandshake(client) }
         if client.inner >= 0 { sendIn(client) }
     }
 
@@ -160,9 +160,9 @@ final class TLSFront: EventHandler, LoopPart {
         deadline = min(deadline, client.deadline)
     }
 
-    private func shakeHands(_ client: Client) {
-        switch client.tls.shakeHands() {
-        case .goesOn: return
+    private func continueHandshake(_ client: Client) {
+        switch client.tls.continueHandshake() {
+        case .inProgress: return
         case .failed: return destroy(client)
         case .done: break
         }

@@ -1,5 +1,5 @@
 /// A range in the head of a request, in four bytes, since every connection keeps a head.
-public struct Slice: Equatable, Sendable {
+public struct HeadSlice: Equatable, Sendable {
     var start: UInt16 = 0
     var length: UInt16 = 0
 
@@ -32,30 +32,30 @@ public enum HTTPMethod: UInt8, Sendable {
     case delete
     /// `OPTIONS`.
     case options
-    /// Any other token; see `HTTPHead.methodName`.
+    /// Any other token; see `HTTPRequestHead.methodName`.
     case other
 }
 
 /// The head of one request, as ranges in the bytes that are passed beside it (RFC 9112, sections 3 and 5).
-public struct HTTPHead: Sendable {
+public struct HTTPRequestHead: Sendable {
     /// The method.
     public internal(set) var method = HTTPMethod.other
     /// The method as it was written.
-    public internal(set) var methodName = Slice()
+    public internal(set) var methodName = HeadSlice()
     /// The path without the query, still percent-encoded; begins with `/`, or is `*`.
-    public internal(set) var path = Slice()
+    public internal(set) var path = HeadSlice()
     /// The part behind `?`, still percent-encoded; empty if there is none.
-    public internal(set) var query = Slice()
+    public internal(set) var query = HeadSlice()
     /// The value of `Content-Type`.
-    public internal(set) var contentType = Slice()
+    public internal(set) var contentType = HeadSlice()
     /// The value of `Host`.
-    public internal(set) var host = Slice()
+    public internal(set) var host = HeadSlice()
     /// All header lines, for `header(_:in:)`.
-    public internal(set) var lines = Slice()
+    public internal(set) var lines = HeadSlice()
     /// The value of `Sec-WebSocket-Key`.
-    var webSocketKey = Slice()
+    var webSocketKey = HeadSlice()
     /// The value of `Sec-WebSocket-Version`.
-    var webSocketVersion = Slice()
+    var webSocketVersion = HeadSlice()
     /// Where the head ends: the body, if it is not chunked, begins here.
     var end: UInt16 = 0
     /// Length of a body that is not chunked.
@@ -63,7 +63,7 @@ public struct HTTPHead: Sendable {
     /// Heads with the same number above 0 are equal but for the length of the body.
     public internal(set) var serial: UInt64 = 0
     /// The digits of that length; empty if the head does not say it.
-    var lengthDigits = Slice()
+    var lengthDigits = HeadSlice()
     /// The lengths of all header names, one bit for each (31 for longer ones). Most missing headers are found out by
     /// this, without a search.
     var nameLengths: UInt32 = 0
@@ -163,7 +163,7 @@ public struct HTTPHead: Sendable {
 }
 
 /// Why a request is refused and its connection closed.
-public enum HTTPRefusal: Error, Equatable, Sendable, CaseIterable {
+public enum HTTPRequestError: Error, Equatable, Sendable, CaseIterable {
     /// A line does not end with CR LF, or a CR stands alone.
     case bareLineEnd
     /// The method is not a token.
