@@ -13,7 +13,7 @@ import requests
 import yaml
 
 from cluster import LOOPBACK, ROOT, clean_environment, free_ports, hypha_binary, poll
-from test_readme import commands
+from pages import commands
 
 MONITORING = ROOT / "Packaging" / "monitoring"
 
