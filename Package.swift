@@ -87,6 +87,9 @@ let package = Package(
     products: [
         .executable(name: "hypha", targets: ["Server"]),
         .executable(name: "simulate", targets: ["Simulate"]),
+        .library(name: "CRDT", targets: ["CRDT"]),
+        .library(name: "Gossip", targets: ["Gossip"]),
+        .library(name: "Transport", targets: ["Transport"]),
     ],
     targets: features + [
         .target(name: "CRDT", swiftSettings: strict + [optimised]),

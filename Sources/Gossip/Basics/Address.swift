@@ -25,13 +25,13 @@ public struct Address: Hashable, Comparable, Sendable, CustomStringConvertible {
     public var ipv4: UInt32? { high == 0 && low >> 32 == 0xffff ? UInt32(truncatingIfNeeded: low) : nil }
 
     /// The group of all nodes in the network that have this port: an address for organisations (RFC 2365, section 6.2).
-    public static func everybody(port: UInt16) -> Address { Address(ipv4: 0xefff_4850, port: port) }
+    package static func everybody(port: UInt16) -> Address { Address(ipv4: 0xefff_4850, port: port) }
 
     /// Whether the address is a group of hosts (RFC 5771).
-    public var isGroup: Bool { ipv4.map { $0 >> 28 == 14 } ?? false }
+    package var isGroup: Bool { ipv4.map { $0 >> 28 == 14 } ?? false }
 
     /// Whether the address is that of one host: neither 0.0.0.0 nor `::` nor a group, and the port is not 0.
-    public var isSpecific: Bool { port != 0 && !isGroup && (high != 0 || (low != 0 && low != 0xffff_0000_0000)) }
+    package var isSpecific: Bool { port != 0 && !isGroup && (high != 0 || (low != 0 && low != 0xffff_0000_0000)) }
 
     /// By address, then by port.
     public static func < (a: Self, b: Self) -> Bool { (a.high, a.low, a.port) < (b.high, b.low, b.port) }
@@ -58,14 +58,14 @@ public struct Address: Hashable, Comparable, Sendable, CustomStringConvertible {
     }
 
     /// Appends 18 bytes: the address and the port.
-    public func encode(into out: inout [UInt8]) {
+    package func encode(into out: inout [UInt8]) {
         out.append(littleEndian: high)
         out.append(littleEndian: low)
         out.append(littleEndian: port)
     }
 
     /// Reads what `encode` wrote.
-    public init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+    package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         self.init(high: try cursor.u64(bytes), low: try cursor.u64(bytes), port: try cursor.u16(bytes))
     }
 }

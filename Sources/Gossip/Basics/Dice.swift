@@ -2,17 +2,17 @@
 ///
 /// xoshiro256** (Blackman, Vigna: "Scrambled Linear Pseudorandom Number Generators", ACM TOMS 2021), with its state
 /// filled by SplitMix64 as the authors advise. Not for secrets.
-public struct Dice: RandomNumberGenerator, Sendable {
+package struct Dice: RandomNumberGenerator, Sendable {
     private var s0: UInt64
     private var s1: UInt64
     private var s2: UInt64
     private var s3: UInt64
 
     /// A generator with 64 bits of seed.
-    public init(seed: UInt64) { self.init(seed: (seed, 0, 0, 0)) }
+    package init(seed: UInt64) { self.init(seed: (seed, 0, 0, 0)) }
 
     /// A generator with 256 bits of seed, for ids that must not collide between machines.
-    public init(seed: (UInt64, UInt64, UInt64, UInt64)) {
+    package init(seed: (UInt64, UInt64, UInt64, UInt64)) {
         var mix: UInt64 = 0
         func split(_ word: UInt64) -> UInt64 {
             mix = mix &+ 0x9e37_79b9_7f4a_7c15 ^ word
@@ -28,7 +28,7 @@ public struct Dice: RandomNumberGenerator, Sendable {
     }
 
     /// The next 64 random bits.
-    public mutating func next() -> UInt64 {
+    package mutating func next() -> UInt64 {
         let product = s1 &* 5
         let result = (product << 7 | product >> 57) &* 9
         let t = s1 << 17
@@ -42,5 +42,5 @@ public struct Dice: RandomNumberGenerator, Sendable {
     }
 
     /// A random number below `bound`, which must be above zero.
-    public mutating func below(_ bound: UInt64) -> UInt64 { next(upperBound: bound) }
+    package mutating func below(_ bound: UInt64) -> UInt64 { next(upperBound: bound) }
 }

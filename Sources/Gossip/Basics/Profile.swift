@@ -22,12 +22,12 @@ public struct Profile: Equatable, Sendable {
     /// The time between two announcements to seeds and dead members.
     public var announceIntervalMs: UInt64
     /// The time between two dials of a peer. The peer with the higher id also waits this long before its first dial.
-    public var dialIntervalMs: UInt64
+    package var dialIntervalMs: UInt64
     /// The time between two links or datagrams to an address that this node only heard of: as long as nobody has answered
     /// there, it may belong to a stranger.
-    public var visitIntervalMs: UInt64 { dialIntervalMs * 15 }
+    package var visitIntervalMs: UInt64 { dialIntervalMs * 15 }
     /// The time that two nodes' vectors may differ before they are compared.
-    public var repairDelayMs: UInt64
+    package var repairDelayMs: UInt64
 
     /// For machines in one network.
     public static let lan = Profile(

@@ -5,7 +5,7 @@ import CRDT
 /// Every datagram, rumor and handshake states a range. Two peers use the highest version that both speak. A node writes
 /// to an unknown peer in its own lowest version. So a cluster can be upgraded node by node, as long as neighbouring
 /// releases overlap.
-public typealias Versions = ClosedRange<UInt8>
+package typealias Versions = ClosedRange<UInt8>
 
 extension ClosedRange<UInt8> {
     /// The version for two peers: the highest that both speak; nil if there is none.

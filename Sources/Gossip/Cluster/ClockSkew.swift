@@ -1,18 +1,18 @@
 import CRDT
 
 /// Two clocks that differ by more than the cluster allows.
-public struct ClockSkew: Sendable, CustomStringConvertible {
+package struct ClockSkew: Sendable, CustomStringConvertible {
     /// The linked peer whose clock differs from that of this node.
-    public let peer: ReplicaID
+    package let peer: ReplicaID
     /// The peer's name.
-    public let name: String
+    package let name: String
     /// How far the peer's clock is ahead, in milliseconds; negative if this node's is.
-    public let aheadMs: Int64
+    package let aheadMs: Int64
     /// How far it may be (`Replication.Settings.maxSkewMs`).
     let allowedMs: UInt64
 
     /// What is wrong, what follows from it, and what to do.
-    public var description: String {
+    package var description: String {
         let (ahead, behind) =
             aheadMs > 0 ? ("\(name)'s clock", "this machine's") : ("this machine's clock", "\(name)'s")
         return
@@ -29,7 +29,7 @@ public struct ClockSkew: Sendable, CustomStringConvertible {
 
 extension Cluster {
     /// The linked peers whose clocks differ too much from that of this node.
-    public var skews: [ClockSkew] {
+    package var skews: [ClockSkew] {
         clock.skewedPeers.map { peer, aheadMs in
             ClockSkew(
                 peer: peer, name: membership.member(peer)?.name ?? "\(peer)", aheadMs: aheadMs, allowedMs: maxSkewMs)

@@ -4,21 +4,21 @@ import CRDT
 /// of the wall clock by this node's lead (`Leads`), which is zero unless some writer's clock was far ahead.
 extension Cluster {
     /// The stamp time at which signals are read, in milliseconds. It is never before a stamp that this node has applied.
-    public func stampMs(_ now: Instant) -> UInt64 { hybrid.milliseconds(physicalMilliseconds: stampClockMs(now)) }
+    package func stampMs(_ now: Instant) -> UInt64 { hybrid.milliseconds(physicalMilliseconds: stampClockMs(now)) }
 
     /// The wall time, in milliseconds since the Unix epoch. It may run up to `--max-skew` ahead of the wall clock, so that
     /// a write is not dated before one that it follows.
-    public func nowMs(_ now: Instant) -> UInt64 { stampMs(now) - replication.log.leadMs }
+    package func nowMs(_ now: Instant) -> UInt64 { stampMs(now) - replication.log.leadMs }
 
     /// How far the stamp clock runs ahead of the wall clock, in milliseconds.
-    public var leadMs: UInt64 { replication.log.leadMs }
+    package var leadMs: UInt64 { replication.log.leadMs }
 
     /// Whether this node may delete data for its age: peers have confirmed its wall clock, or it has none.
-    public var trustsClock: Bool { clock.isFarAhead.map { !$0 } ?? (roster.members.count <= 1) }
+    package var trustsClock: Bool { clock.isFarAhead.map { !$0 } ?? (roster.members.count <= 1) }
 
     /// Returns the stamp for the next entry of this node. First writes the entries that must precede it, so the caller
     /// has to read on in `log` afterwards.
-    public mutating func nextStamp(now: Instant) -> HybridTimestamp {
+    package mutating func nextStamp(now: Instant) -> HybridTimestamp {
         let clockMs = stampClockMs(now)
         if owesWriterEntry { writePreamble(clockMs: clockMs) }
         return HybridTimestamp(time: hybrid.next(physicalMilliseconds: clockMs), replica: replication.log.me)
@@ -40,7 +40,7 @@ extension Cluster {
 
     /// Makes all later stamps of this node higher than a packed time. If that is more than `--max-skew` ahead of the
     /// stamp clock, the lead grows, so that stamps jump once and then continue at real speed.
-    public mutating func observe(_ time: UInt64, now: Instant) {
+    package mutating func observe(_ time: UInt64, now: Instant) {
         hybrid.observe(time)
         let (lastMs, clockMs) = (hybrid.last >> 16, stampClockMs(now))
         if lastMs > clockMs + maxSkewMs { setLead(leadMs + lastMs - clockMs) }
@@ -62,16 +62,16 @@ extension Cluster {
 }
 
 /// A lower bound for a node's own stamps: all it writes from now on is stamped later than `time`.
-public struct StampFloor: Sendable {
+package struct StampFloor: Sendable {
     /// A packed time.
-    public let time: UInt64
+    package let time: UInt64
     /// The stamp clock, in milliseconds.
-    public let clockMs: UInt64
+    package let clockMs: UInt64
 
     /// The bound from the highest packed time that the node has given out or seen, and its stamp clock. The node may
     /// set its clock back by a few skews if its peers agree that it is wrong. A clock that is wrong by more is ahead of
     /// the peers' clocks, and they limit the bound to their own (`believable`).
-    public init(last: UInt64, clockMs: UInt64, maxSkewMs: UInt64) {
+    package init(last: UInt64, clockMs: UInt64, maxSkewMs: UInt64) {
         self.clockMs = clockMs
         time = max(last, (clockMs - min(clockMs, 4 * maxSkewMs)) << 16)
     }

@@ -4,7 +4,7 @@ import CRDT
 /// members have read.
 extension Cluster {
     /// Sends a frame about the state of the engine.
-    public mutating func sendState(
+    package mutating func sendState(
         _ type: Frame.FrameType, on link: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8],
         _ body: (inout [UInt8]) -> Void
     ) {
@@ -14,11 +14,11 @@ extension Cluster {
     }
 
     /// How much `send` has given to a peer that may not have left yet, in bytes. What bears a loss is better left out when that is much.
-    public func unsentBytes(to peer: ReplicaID) -> Int { mesh.link(to: peer).flatMap { sentBytes[$0] } ?? 0 }
+    package func unsentBytes(to peer: ReplicaID) -> Int { mesh.link(to: peer).flatMap { sentBytes[$0] } ?? 0 }
 
     /// Sends a frame of the engine to a peer. Returns false if there is no link to it. In a large cluster, the frame waits for a
     /// link. It is lost if the link closes.
-    public mutating func send(
+    package mutating func send(
         _ type: Frame.FrameType, to peer: ReplicaID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8],
         _ body: (inout [UInt8]) -> Void
     ) -> Bool {
@@ -43,12 +43,12 @@ extension Cluster {
     }
 
     /// How far the peer that gets a snapshot over a link had read, with all retired logs.
-    public func snapshotBase(_ link: LinkID) -> VersionVector? {
+    package func snapshotBase(_ link: LinkID) -> VersionVector? {
         replication.index(of: link).flatMap { replication.links[$0].phase.snapshotBase }
     }
 
     /// Ends a snapshot after its last chunk. `heads` are those of the moment at which the state was frozen.
-    public mutating func finishSnapshot(
+    package mutating func finishSnapshot(
         _ link: LinkID, _ heads: Heads, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         replication.finishSnapshot(link, heads, into: &replicationEffects, &out)
@@ -57,7 +57,7 @@ extension Cluster {
     }
 
     /// Accepts a snapshot that begins to arrive over a link. Returns false if another one is arriving or being merged.
-    public mutating func acceptSnapshot(on link: LinkID, now: Instant) -> Bool {
+    package mutating func acceptSnapshot(on link: LinkID, now: Instant) -> Bool {
         guard replication.isReading, !replication.isMerging, !replication.incoming.isSnapshot else {
             return false
         }
@@ -66,17 +66,17 @@ extension Cluster {
     }
 
     /// Asks a peer for its whole state at a time, although the logs may be equal.
-    public mutating func requestState(on link: LinkID, at due: Instant, into effects: inout [Effect]) {
+    package mutating func requestState(on link: LinkID, at due: Instant, into effects: inout [Effect]) {
         guard let i = replication.index(of: link), replication.links[i].stateDue == nil else { return }
         replication.links[i].stateDue = due
         schedule(into: &effects)
     }
 
     /// Lets entries of peers wait, because the caller changes the state in several steps.
-    public mutating func beginMerge() { replication.isMerging = true }
+    package mutating func beginMerge() { replication.isMerging = true }
 
     /// Ends a merge, and applies the entries that have waited for it.
-    public mutating func endMerge(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+    package mutating func endMerge(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         replication.endMerge(stampFloor(now), now: now, into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
         schedule(into: &effects)
@@ -85,7 +85,7 @@ extension Cluster {
     /// Asks linked peers to report as soon as they have read these entries: all peers, or only durable ones. Their
     /// answers are in `replication.readers` and `replication.heads`, which change when `replication.reportCount` does.
     /// `copies`: how many nodes are waited for, this one included. In a large cluster, this node links up with as many.
-    public mutating func ask(
+    package mutating func ask(
         for wanted: VersionVector, durableOnly: Bool, copies: Int, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
@@ -96,7 +96,7 @@ extension Cluster {
 
     /// Returns whether all linked peers have reported their vectors at `since` or later. Polls those that have not, so call
     /// it again after later inputs.
-    public mutating func poll(since: Instant, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) -> Bool
+    package mutating func poll(since: Instant, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) -> Bool
     {
         let isCurrent = replication.poll(
             since: since, clock: stampFloor(now), now: now, into: &replicationEffects, &out)
@@ -105,25 +105,25 @@ extension Cluster {
     }
 
     /// Ends all requests made with `ask`.
-    public mutating func stopAsking() { replication.stopAsking() }
+    package mutating func stopAsking() { replication.stopAsking() }
 
     /// Whether `collectable` leaves out a member of the roster, because it has been away for long. Collect only to
     /// stay within memory then.
-    public var awaitsAbsent: Bool { replication.stability.hasAbsent }
+    package var awaitsAbsent: Bool { replication.stability.hasAbsent }
 
     /// A time on the stamp clock, in milliseconds. Every member of the roster has read all entries stamped before it, and
     /// this node has read what the members wrote without knowing them. In a large cluster it advances only after writes.
-    public var settledMs: UInt64 { max(replication.stability.settledTime, replication.survey.settledForRoster) >> 16 }
+    package var settledMs: UInt64 { max(replication.stability.settledTime, replication.survey.settledForRoster) >> 16 }
 
     /// Returns the latest packed time up to which every known member has read everything; nil if it has not changed.
     /// The caller may then collect tombstones and operations up to that time.
-    public mutating func collectable(_ purpose: Replication.Purpose, now: Instant) -> UInt64? {
+    package mutating func collectable(_ purpose: Replication.Purpose, now: Instant) -> UInt64? {
         replication.collectable(purpose, clockMs: stampFloor(now).clockMs)
     }
 
     /// Remembers number and stamp of an entry that the sender of a snapshot no longer holds. Returns false for an entry
     /// of this node's own log, which a peer cannot know better.
-    public mutating func remember(_ replica: ReplicaID, sequence: UInt64, time: UInt64) throws(DecodeError) -> Bool {
+    package mutating func remember(_ replica: ReplicaID, sequence: UInt64, time: UInt64) throws(DecodeError) -> Bool {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
         let slot = try replication.slot(ofPeers: replica)
         guard slot != log.mine else { return false }

@@ -6,7 +6,7 @@ extension Cluster {
     ///
     /// Tests and the simulator call it after every input. It visits each member, link and log a few times, with at most a
     /// lookup each, and reads only the oldest and the newest record of a log. It allocates one set.
-    public func checkInvariants() {
+    package func checkInvariants() {
         membership.checkInvariants()
         mesh.checkInvariants()
         replication.checkInvariants()

@@ -37,7 +37,7 @@ extension Cluster {
 
     /// Lets a new node begin as a member of a large cluster that has formed already. For simulations of more nodes than could each
     /// have a directory of their own. The directory must list this node, and more members than the limit of the mesh.
-    public mutating func assume(_ directory: MemberDirectory, now: Instant) {
+    package mutating func assume(_ directory: MemberDirectory, now: Instant) {
         membership.assume(directory, now: now)
         mesh.setFull(false, now: now)
         replication.setRelaying(true)
@@ -144,7 +144,7 @@ extension Cluster {
     }
 
     /// Sends what has waited for links. Call it when the engine has introduced this node to new peers.
-    public mutating func sendWaiting(into effects: inout [Effect], _ out: inout [UInt8]) {
+    package mutating func sendWaiting(into effects: inout [Effect], _ out: inout [UInt8]) {
         guard outbox.bytes > 0 else { return }
         for peer in outbox.peers {
             guard let link = mesh.link(to: peer) else { continue }
@@ -199,16 +199,16 @@ extension Cluster {
     }
 
     /// The number of neighbours; 0 in a full mesh.
-    public var neighbourCount: Int { mesh.isFull ? 0 : mesh.linkIDs.count(where: mesh.isBetweenNeighbours) }
+    package var neighbourCount: Int { mesh.isFull ? 0 : mesh.linkIDs.count(where: mesh.isBetweenNeighbours) }
     /// Bytes of frames for members without a link.
-    public var unlinkedBytes: Int { outbox.bytes }
+    package var unlinkedBytes: Int { outbox.bytes }
     /// Bytes of all notices, and how many were too much to keep.
-    public var noticeCounts: (bytes: Int, refused: Int) { (notices.bytes, notices.refused) }
+    package var noticeCounts: (bytes: Int, refused: Int) { (notices.bytes, notices.refused) }
 
     // MARK: - Notices
 
     /// Tells all members a change of this node, or with `isWhole` everything. `bodies` are frames of this type.
-    public mutating func announce(
+    package mutating func announce(
         _ type: Frame.FrameType, _ bodies: [[UInt8]], isWhole: Bool, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
@@ -225,12 +225,12 @@ extension Cluster {
     }
 
     /// Whether the next announcement should tell everything.
-    public func isWholeDue(_ type: Frame.FrameType) -> Bool {
+    package func isWholeDue(_ type: Frame.FrameType) -> Bool {
         notices.isWholeDue(Notices.Key(origin: membership.me.replica, type: type.rawValue))
     }
 
     /// Tells a peer everything about this node, when `Effect.linked` has named it. Members that come later learn it from others.
-    public mutating func introduce(
+    package mutating func introduce(
         _ type: Frame.FrameType, to peer: ReplicaID, into effects: inout [Effect], _ out: inout [UInt8],
         _ state: () -> [[UInt8]]
     ) {

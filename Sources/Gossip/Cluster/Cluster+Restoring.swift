@@ -3,7 +3,7 @@ import CRDT
 /// Appends entries that come from a snapshot or from the disk, and changes this node's log or id.
 extension Cluster {
     /// The result of `restore` for one entry.
-    public enum Restored: Equatable, Sendable {
+    package enum Restored: Equatable, Sendable {
         /// The entry is in the log at this position.
         case at(Int)
         /// The entry was read before.
@@ -13,7 +13,7 @@ extension Cluster {
     }
 
     /// How `restore` treats missing entries.
-    public enum Gaps: Sendable {
+    package enum Gaps: Sendable {
         /// An entry that lacks one is blocked.
         case block
         /// They count as read from now on (`closeGap`).
@@ -22,16 +22,16 @@ extension Cluster {
 
     /// Takes over the context of a snapshot whose state was merged. Its history may follow with `restore`; call
     /// `settleHistory` after that. Throws if the snapshot names too many logs.
-    public mutating func cover(_ heads: Heads, now: Instant) throws(DecodeError) {
+    package mutating func cover(_ heads: Heads, now: Instant) throws(DecodeError) {
         for log in heads.logs { observe(log.tip.time, now: now) }
         try replication.cover(heads)
     }
 
     /// Counts all history as read. Appends placeholders for the entries that are missing.
-    public mutating func settleHistory() { replication.settleHistory() }
+    package mutating func settleHistory() { replication.settleHistory() }
 
     /// Appends an entry with its bytes unchanged. Throws if it is malformed.
-    public mutating func restore(
+    package mutating func restore(
         _ replica: ReplicaID, _ sequence: UInt64, _ entry: RawSpan, gaps: Gaps, now: Instant
     ) throws(DecodeError) -> Restored {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
@@ -58,21 +58,21 @@ extension Cluster {
     }
 
     /// Applies the retention. Call it only when all appended entries were read.
-    public mutating func makeRoom() { replication.log.makeRoom() }
+    package mutating func makeRoom() { replication.log.makeRoom() }
 
     /// Marks a log as forked, as an earlier start has found it to be.
-    public mutating func restoreFork(of replica: ReplicaID) {
+    package mutating func restoreFork(of replica: ReplicaID) {
         if let slot = log.knownSlot(of: replica) { replication.log.markForked(slot) }
     }
 
     /// Whether this node is linked to every known member.
-    public var isLinkedToAll: Bool {
+    package var isLinkedToAll: Bool {
         membership.others.known.allSatisfy { peer in replication.links.contains { $0.peer == peer } }
     }
 
     /// In a large cluster, opens links to all present members. It waits until this node has its neighbours, which
     /// usually makes the call unnecessary.
-    public mutating func linkToAll(now: Instant) {
+    package mutating func linkToAll(now: Instant) {
         let count = membership.presentCount
         guard !mesh.isFull, replication.links.count >= min(count - 1, Mesh.choices(members: count)) else { return }
         let sought = mesh.sought
@@ -82,23 +82,23 @@ extension Cluster {
     }
 
     /// Whether this node has learnt the roster from a peer, and can read from every member of it.
-    public var reachesRoster: Bool {
+    package var reachesRoster: Bool {
         guard !replication.links.isEmpty, !membership.me.isPending || !tableSenders.isEmpty else { return false }
         return roster.members.allSatisfy { $0.replica == replication.node || mesh.link(to: $0.replica) != nil }
     }
 
     /// Sets whether this node reads entries of peers. It must not while the disk takes none.
-    public mutating func setReading(_ isReading: Bool) { replication.isReading = isReading }
+    package mutating func setReading(_ isReading: Bool) { replication.isReading = isReading }
 
     /// Lets this node write a new log, which begins with its first write. The old one becomes a log like any other.
-    public mutating func beginLog(_ replica: ReplicaID) {
+    package mutating func beginLog(_ replica: ReplicaID) {
         replication.beginLog(replica)
         setLead(leadMs)
     }
 
     /// Takes part under a new identity. Forgets all members but `settings.remembered`, and all links. Returns the links
     /// that the caller must close.
-    public mutating func assume(_ settings: Settings, now: Instant, dice: Dice) -> [LinkID] {
+    package mutating func assume(_ settings: Settings, now: Instant, dice: Dice) -> [LinkID] {
         let links = mesh.linkIDs
         for link in replication.links.map(\.id) {
             var effects: [Replication.Effect] = []

@@ -5,9 +5,9 @@ import CRDT
 /// `Membership` knows which members are alive, `Mesh` keeps a link to each of them, `Replication` moves the logs over
 /// the links. The engine writes its entries with `write`. After each call it reads new entries of all nodes from
 /// `log`, from the previous `log.end` on.
-public struct Cluster: Sendable {
+package struct Cluster: Sendable {
     /// Something that happened. Bytes that belong to an input are passed beside it.
-    public enum Input: Sendable {
+    package enum Input: Sendable {
         /// The time asked for by `Effect.wake` has come.
         case tick
         /// A datagram has arrived.
@@ -38,7 +38,7 @@ public struct Cluster: Sendable {
 
     /// Something the caller has to do or to know. Ranges point into the byte buffer passed along, unless they are said
     /// to point into the input's bytes.
-    public enum Effect: Sendable {
+    package enum Effect: Sendable {
         /// Send one datagram.
         case datagram(to: Address, Range<Int>)
         /// Open a TCP connection.
@@ -93,30 +93,30 @@ public struct Cluster: Sendable {
     }
 
     /// What a cluster needs to start.
-    public struct Settings: Sendable {
+    package struct Settings: Sendable {
         /// This node.
-        public var me: Member
+        package var me: Member
         /// The cluster's name.
-        public var name: String
+        package var name: String
         /// Addresses at which this node looks for other members.
-        public var seeds: [Address]
+        package var seeds: [Address]
         /// Timing of the gossip layer.
-        public var profile: Profile
+        package var profile: Profile
         /// Retention of the logs, clock skew, and the ages at which data is collected.
-        public var replication: Replication.Settings
+        package var replication: Replication.Settings
         /// Bounds on the memory about other members.
-        public var limits: Membership.Limits
+        package var limits: Membership.Limits
         /// The roster of an earlier start.
-        public var remembered: [Member] = []
+        package var remembered: [Member] = []
         /// The cluster's keys; nil for a cluster without.
-        public var secrets: Secrets?
+        package var secrets: Secrets?
         /// While this node is alone, it asks by multicast who is there.
-        public var searchesNetwork = false
+        package var searchesNetwork = false
         /// The most members that are all linked to each other. In larger clusters, each node has a few neighbours (`Mesh.Purpose`).
-        public var meshLimit = 128
+        package var meshLimit = 128
 
         /// Settings from their parts.
-        public init(
+        package init(
             me: Member, name: String, seeds: [Address], profile: Profile, replication: Replication.Settings = .init(),
             limits: Membership.Limits = .init()
         ) {
@@ -133,31 +133,31 @@ public struct Cluster: Sendable {
     private static let longPauseMs: UInt64 = 30_000
 
     /// The members and their states.
-    public internal(set) var membership: Membership
+    package internal(set) var membership: Membership
     /// The links to peers.
-    public internal(set) var mesh: Mesh
+    package internal(set) var mesh: Mesh
     /// The logs, and what each peer has read of them.
-    public internal(set) var replication: Replication
+    package internal(set) var replication: Replication
     /// The cluster's keys; nil without.
-    public internal(set) var secrets: Secrets?
+    package internal(set) var secrets: Secrets?
     var holders = KeyHolders()
     /// Whether the cluster has keys. Comparing `secrets` with nil would copy them.
-    public let hasKeys: Bool
+    package let hasKeys: Bool
     /// Seals datagrams; nil without keys.
-    public internal(set) var seal: DatagramSeal?
+    package internal(set) var seal: DatagramSeal?
     /// Whether peers have dropped every key of this node. It is stored, because every write asks.
-    public internal(set) var isLockedOut = false
+    package internal(set) var isLockedOut = false
     /// The wall clock.
-    public private(set) var clock: DisciplinedClock
+    package private(set) var clock: DisciplinedClock
     /// The hybrid clock that gives out stamps.
-    public internal(set) var hybrid = HybridClock()
+    package internal(set) var hybrid = HybridClock()
     /// The digest of the logs as they are on the disk. Datagrams carry this one, because they do not wait for the disk.
     /// Nil for a node in memory.
-    public var syncedDigest: UInt64?
+    package var syncedDigest: UInt64?
     /// The same for `rosterHash`.
-    public var syncedRoster: UInt64?
+    package var syncedRoster: UInt64?
     /// Rises whenever the table of members changes, so that the caller knows when to store it.
-    public internal(set) var memberChanges = 0
+    package internal(set) var memberChanges = 0
     /// The last `rosterHash`, and `memberChanges` at that time.
     var hashedRoster: (changes: Int, hash: UInt64)?
     var rollCall = RollCall()
@@ -166,13 +166,13 @@ public struct Cluster: Sendable {
     /// The members that this pending node has met before there was any voter.
     var cofounders: Set<ReplicaID> = []
     /// The nodes that an operator has removed from the roster. The caller replicates them.
-    public var removed: Set<ReplicaID> = [] {
+    package var removed: Set<ReplicaID> = [] {
         didSet { if removed != oldValue { memberChanges += 1 } }
     }
     /// Frames ignored because this build does not know their type.
-    public private(set) var unknownFrames = 0
+    package private(set) var unknownFrames = 0
     /// Frames refused before they reached replication, because they were damaged or out of turn. Each closed its link.
-    public private(set) var badFrames = 0
+    package private(set) var badFrames = 0
 
     let meshLimit: Int
     /// Until then, this node counts on more members than it knows, because a peer does.
@@ -201,7 +201,7 @@ public struct Cluster: Sendable {
     private var skewComplaints = Complaints<ReplicaID>()
 
     /// A node that starts now and knows nobody but the seeds and the remembered members.
-    public init(_ settings: Settings, wallMs: UInt64, now: Instant, dice: Dice) {
+    package init(_ settings: Settings, wallMs: UInt64, now: Instant, dice: Dice) {
         (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, dice: dice)
         replication = Replication(
             log: ReplicatedLog(me: settings.me.replica, retention: settings.replication.retention),
@@ -235,14 +235,14 @@ public struct Cluster: Sendable {
     }
 
     /// The logs of all nodes, in the order in which this node applied them.
-    public var log: ReplicatedLog {
+    package var log: ReplicatedLog {
         @inline(__always) _read { yield replication.log }
     }
 
     /// Writes an entry of this node's log under a stamp from `nextStamp`, and sends it to every linked peer. Within a
     /// request it is sent when the request ends. `by` names the writer, in at most 255 bytes. Returns the entry's
     /// position.
-    public mutating func write(
+    package mutating func write(
         _ kind: EntryKind, time: UInt64, body: RawSpan, by: String = "", now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) -> Int {
@@ -258,17 +258,17 @@ public struct Cluster: Sendable {
 
     /// The most bytes of entries in one request. Peers may apply a larger request in parts, because it does not fit
     /// into a frame (`Frame.maximumBytes`).
-    public static let maximumRequestBytes = 12 << 20
+    package static let maximumRequestBytes = 12 << 20
 
     /// Begins a request: every peer applies all entries written until `endRequest`, or none of them. Requests can be
     /// nested; the outermost one counts. Until it ends, call `handle` for nothing but closed links.
-    public mutating func beginRequest() { replication.beginRequest() }
+    package mutating func beginRequest() { replication.beginRequest() }
 
     /// Whether a request is open that has written something.
-    public var hasWrittenInRequest: Bool { replication.hasWrittenInRequest }
+    package var hasWrittenInRequest: Bool { replication.hasWrittenInRequest }
 
     /// Ends a request, and sends its entries in one frame.
-    public mutating func endRequest(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+    package mutating func endRequest(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard replication.endRequest(now: now, into: &replicationEffects, &out) else { return }
         flushReplication(now: now, into: &effects, &out)
         schedule(into: &effects)
@@ -276,20 +276,20 @@ public struct Cluster: Sendable {
 
     /// Begins a burst: several requests whose entries share frames. Each request stays all or nothing by itself. Applies the
     /// retention first, so the oldest entries may be gone afterwards.
-    public mutating func beginBurst() {
+    package mutating func beginBurst() {
         replication.log.makeRoom()
         replication.beginBurst()
     }
 
     /// Ends a burst, and sends its entries.
-    public mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+    package mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         replication.endBurst(now: now, into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
         schedule(into: &effects)
     }
 
     /// Handles one input. `bytes` belong to the input; effects and the bytes that they point to are appended.
-    public mutating func handle(
+    package mutating func handle(
         _ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         if let lastInput, now.milliseconds(since: lastInput) > Self.longPauseMs { effects.append(.resumed) }

@@ -32,7 +32,7 @@ struct RollCall: Sendable {
 
 extension Cluster {
     /// A hash of the ids on the roster.
-    public mutating func rosterHash() -> UInt64 {
+    package mutating func rosterHash() -> UInt64 {
         if let hashedRoster, hashedRoster.changes == memberChanges { return hashedRoster.hash }
         let hash = roster.members.reduce(0) { $0 &+ XXH64.avalanche($1.replica.rawValue) }
         hashedRoster = (memberChanges, hash)

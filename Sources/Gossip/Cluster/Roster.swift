@@ -7,30 +7,30 @@ import CRDT
 ///
 /// A new node is *pending*: it votes only after a majority of the voters has recorded it. Otherwise two new nodes beside
 /// a node that is cut off would be a second majority.
-public struct Roster: Sendable {
+package struct Roster: Sendable {
     /// The members, in no particular order. This node is among them unless it was removed.
-    public let members: [Member]
+    package let members: [Member]
 
     /// A roster of these members.
-    public init(_ members: [Member]) { self.members = members }
+    package init(_ members: [Member]) { self.members = members }
 
     /// Whether a node is a member.
-    public func contains(_ node: ReplicaID) -> Bool { members.contains { $0.replica == node } }
+    package func contains(_ node: ReplicaID) -> Bool { members.contains { $0.replica == node } }
 
     /// The members that vote, or will once they are not pending: those with a disk, or all if none has one.
-    public var electorate: [Member] { Self.electorate(of: members) }
+    package var electorate: [Member] { Self.electorate(of: members) }
 
     private static func electorate(of members: [Member]) -> [Member] {
         members.contains(where: \.isDurable) ? members.filter(\.isDurable) : members
     }
 
     /// The members that vote now. While all members are pending, they found the cluster together.
-    public var voters: [Member] { members.allSatisfy(\.isPending) ? electorate : electorate.filter { !$0.isPending } }
+    package var voters: [Member] { members.allSatisfy(\.isPending) ? electorate : electorate.filter { !$0.isPending } }
 
     /// Counts the votes on one side of a partition, and the votes that a majority needs.
     ///
     /// A pending member that this side does not reach may have become a voter on the other side, so it raises `needed`.
-    public func votes(where isReachable: (Member) -> Bool) -> (reachable: Int, needed: Int) {
+    package func votes(where isReachable: (Member) -> Bool) -> (reachable: Int, needed: Int) {
         let voters = voters
         let unsure = voters.contains(where: \.isPending) ? 0 : electorate.count { $0.isPending && !isReachable($0) }
         return (voters.count(where: isReachable), (voters.count + unsure) / 2 + 1)
@@ -40,7 +40,7 @@ public struct Roster: Sendable {
     ///
     /// Pending members hold copies too, but they must not make up for voters that this side lacks. So they count only once
     /// the holders have a majority of the votes.
-    public func countedCopies(at holders: [ReplicaID]) -> [ReplicaID] {
+    package func countedCopies(at holders: [ReplicaID]) -> [ReplicaID] {
         let all = Set(holders)
         let (reachable, needed) = votes { all.contains($0.replica) }
         guard reachable < needed else { return holders }
@@ -52,7 +52,7 @@ public struct Roster: Sendable {
     ///
     /// Pending nodes found a cluster only if `mayFound`: they have looked for long enough to have met an existing one.
     /// `cofounders` are the members that the node has met before there was any voter.
-    public func admits(mayFound: Bool, cofounders: Set<ReplicaID> = [], where isReachable: (Member) -> Bool) -> Bool {
+    package func admits(mayFound: Bool, cofounders: Set<ReplicaID> = [], where isReachable: (Member) -> Bool) -> Bool {
         // The first node with a disk is admitted by nodes without one.
         let admitted = Self.electorate(of: members.filter { !$0.isPending })
         let isFounding = admitted.allSatisfy { cofounders.contains($0.replica) }
@@ -105,7 +105,7 @@ extension Membership {
     }
 
     /// The members that have been gone for too long to be in the table, ordered by replica.
-    public var absentMembers: [Member] { absent.values.sorted { $0.replica < $1.replica } }
+    package var absentMembers: [Member] { absent.values.sorted { $0.replica < $1.replica } }
 
     /// The number of members that are away, whether known or forgotten.
     var awayCount: Int {
@@ -124,7 +124,7 @@ extension Membership {
 
 extension Cluster {
     /// The roster as this node knows it.
-    public var roster: Roster {
+    package var roster: Roster {
         Roster(
             (membership.members + membership.absentMembers).filter { member in
                 guard removed.isEmpty || !removed.contains(member.replica) else { return false }
@@ -163,7 +163,7 @@ extension Cluster {
 
     /// Whether a majority of the voters knows this node, so that it need not be pending. Only members count that have
     /// sent their table or answered the `RollCall`. A member that gossip calls alive may have been cut off a moment ago.
-    public func isAdmitted(mayFound: Bool) -> Bool {
+    package func isAdmitted(mayFound: Bool) -> Bool {
         guard !tableSenders.isEmpty else { return false }
         return roster.admits(mayFound: mayFound, cofounders: cofounders) { member in
             member.replica == membership.me.replica || member.state == .alive && hasRecordedMe(member)

@@ -6,20 +6,20 @@ import CRDT
 /// rotation needs no coordinator, and a member that was away comes back with its old key and is told the others.
 extension Cluster {
     /// What a node knows of the cluster's keys when it starts.
-    public struct Secrets: Sendable {
+    package struct Secrets: Sendable {
         /// All keys.
-        public var ring: KeyRing
+        package var ring: KeyRing
         /// The key for what this node begins.
-        public var sealing: ClusterKey.ID
+        package var sealing: ClusterKey.ID
         /// Peers without a key are accepted, too.
-        public var isOptional = false
+        package var isOptional = false
         /// They follow from those of another cluster, from which each node computes them. So no peer is told one.
-        public var isDerived = false
+        package var isDerived = false
         /// For datagrams.
-        public let cipher: any DatagramCipher
+        package let cipher: any DatagramCipher
 
         /// Secrets from their parts. The ring must have the key.
-        public init(_ ring: KeyRing, sealing: ClusterKey.ID, cipher: any DatagramCipher) {
+        package init(_ ring: KeyRing, sealing: ClusterKey.ID, cipher: any DatagramCipher) {
             (self.ring, self.sealing, self.cipher) = (ring, sealing, cipher)
             self.ring.prepareContents(cipher)
         }
@@ -39,7 +39,7 @@ extension Cluster {
     }
 
     /// The keys in use, the newest first, each with the linked peers that have it. Empty without keys.
-    public var keys: [(key: ClusterKey, holders: [ReplicaID])] {
+    package var keys: [(key: ClusterKey, holders: [ReplicaID])] {
         (secrets?.ring.live ?? []).map { key in
             (key, holders.keys.filter { $0.value.contains(key.id) }.keys.sorted())
         }
@@ -47,7 +47,7 @@ extension Cluster {
 
     /// Adds a key, and seals with it as soon as all linked peers have it. With `evicting`, the other keys end at once, and that
     /// member is told nothing: it is out.
-    public mutating func rotate(
+    package mutating func rotate(
         to key: ClusterKey, evicting member: ReplicaID? = nil, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
@@ -61,7 +61,7 @@ extension Cluster {
     }
 
     /// Ends the use of a key.
-    public mutating func drop(
+    package mutating func drop(
         _ key: ClusterKey.ID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         guard var ring = secrets?.ring else { return }
@@ -70,12 +70,12 @@ extension Cluster {
     }
 
     /// The keys have changed from which those here are derived.
-    public mutating func follow(_ ring: KeyRing, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+    package mutating func follow(_ ring: KeyRing, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         learn(ring, now: now, into: &effects, &out)
     }
 
     /// Accepts peers without a key, too, or no longer.
-    public mutating func setKeyOptional(_ isOptional: Bool, into effects: inout [Effect]) {
+    package mutating func setKeyOptional(_ isOptional: Bool, into effects: inout [Effect]) {
         guard let secrets, secrets.isOptional != isOptional else { return }
         self.secrets?.isOptional = isOptional
         if let secrets = self.secrets { effects.append(.keys(secrets)) }

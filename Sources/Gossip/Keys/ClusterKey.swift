@@ -1,24 +1,24 @@
 import CRDT
 
 /// A secret that all nodes of a cluster share. Whoever has it can do everything in the cluster.
-public struct ClusterKey: Equatable, Sendable {
+package struct ClusterKey: Equatable, Sendable {
     /// Names a key without telling its secret.
-    public struct ID: Hashable, Comparable, Sendable, CustomStringConvertible {
+    package struct ID: Hashable, Comparable, Sendable, CustomStringConvertible {
         /// The number, chosen at random.
-        public let rawValue: UInt32
+        package let rawValue: UInt32
         /// Wraps a number.
-        public init(_ rawValue: UInt32) { self.rawValue = rawValue }
+        package init(_ rawValue: UInt32) { self.rawValue = rawValue }
         /// By number.
-        public static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
+        package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 
         /// Eight hexadecimal digits.
-        public var description: String {
+        package var description: String {
             let digits = String(rawValue, radix: 16)
             return String(repeating: "0", count: 8 - digits.count) + digits
         }
 
         /// Reads what `description` wrote.
-        public init?(_ text: String) {
+        package init?(_ text: String) {
             guard text.utf8.count == 8, let number = UInt32(text, radix: 16), !text.hasPrefix("+") else { return nil }
             rawValue = number
         }
@@ -28,37 +28,37 @@ public struct ClusterKey: Equatable, Sendable {
     private static let prefix = "hyk1_"
 
     /// The name of the key.
-    public let id: ID
+    package let id: ID
     /// 32 random bytes; empty once the key is dropped.
-    public internal(set) var secret: [UInt8]
+    package internal(set) var secret: [UInt8]
     /// Seals what only some may read, on the nodes' disks. It outlives the key, so that old messages stay readable. 32 bytes; empty
     /// until it is computed from the secret.
-    public internal(set) var content: [UInt8] = []
+    package internal(set) var content: [UInt8] = []
     /// When the key was made, in milliseconds since the Unix epoch; 0 if that is not known here.
-    public internal(set) var createdMs: UInt64
+    package internal(set) var createdMs: UInt64
 
     /// Whether nobody may use the key any more.
-    public var isDropped: Bool { secret.isEmpty }
+    package var isDropped: Bool { secret.isEmpty }
 
     init(id: ID, secret: [UInt8], createdMs: UInt64) {
         (self.id, self.secret, self.createdMs) = (id, secret, createdMs)
     }
 
     /// A new key from 36 random bytes.
-    public init(random: [UInt8], createdMs: UInt64) {
+    package init(random: [UInt8], createdMs: UInt64) {
         precondition(random.count == 4 + Self.secretBytes, "a key is made of 36 bytes")
         let id = random[..<4].reduce(0) { $0 << 8 | UInt32($1) }
         self.init(id: ID(id), secret: Array(random[4...]), createdMs: createdMs)
     }
 
     /// The key as people copy it: `hyk1_` and 48 characters.
-    public var text: String {
+    package var text: String {
         let id = (0..<4).map { UInt8(truncatingIfNeeded: self.id.rawValue >> (24 - 8 * $0)) }
         return Self.prefix + Base64URL.encode(id + secret)
     }
 
     /// Reads what `text` wrote; nil for anything else.
-    public init?(_ text: String, createdMs: UInt64 = 0) {
+    package init?(_ text: String, createdMs: UInt64 = 0) {
         guard text.hasPrefix(Self.prefix),
             let bytes = try? Base64URL.decode(Array(text.utf8.dropFirst(Self.prefix.utf8.count)).span.bytes),
             bytes.count == 4 + Self.secretBytes
@@ -68,22 +68,22 @@ public struct ClusterKey: Equatable, Sendable {
 }
 
 /// The keys that a node knows. Two rings merge to the same one in either order, so nodes that exchange theirs agree.
-public struct KeyRing: Equatable, Sendable {
+package struct KeyRing: Equatable, Sendable {
     /// The most keys that are in use at once.
-    public static let limit = 8
+    package static let limit = 8
     /// The most keys known, dropped ones included. Of those, the oldest are forgotten.
     private static let mostKnown = 64
 
     /// All keys, by id.
-    public private(set) var keys: [ClusterKey] = []
+    package private(set) var keys: [ClusterKey] = []
     /// Members that were thrown out: they are told no key. The latest 64.
-    public private(set) var evicted: [ReplicaID] = []
+    package private(set) var evicted: [ReplicaID] = []
 
     /// A ring of these keys.
-    public init(_ keys: [ClusterKey] = []) { for key in keys { add(key) } }
+    package init(_ keys: [ClusterKey] = []) { for key in keys { add(key) } }
 
     /// The keys in use, the newest first.
-    public var live: [ClusterKey] {
+    package var live: [ClusterKey] {
         keys.filter { !$0.isDropped }.sorted { ($1.createdMs, $1.id) < ($0.createdMs, $0.id) }
     }
 
@@ -91,10 +91,10 @@ public struct KeyRing: Equatable, Sendable {
     var ordered: [ClusterKey] { live + keys.filter(\.isDropped) }
 
     /// The key with this id.
-    public subscript(id: ClusterKey.ID) -> ClusterKey? { keys.first { $0.id == id } }
+    package subscript(id: ClusterKey.ID) -> ClusterKey? { keys.first { $0.id == id } }
 
     /// Adds a key. A dropped one stays dropped.
-    public mutating func add(_ key: ClusterKey) {
+    package mutating func add(_ key: ClusterKey) {
         guard let at = keys.firstIndex(where: { $0.id >= key.id }) else { return keys.append(key) }
         guard keys[at].id == key.id else { return keys.insert(key, at: at) }
         keys[at].createdMs = max(keys[at].createdMs, key.createdMs)
@@ -103,7 +103,7 @@ public struct KeyRing: Equatable, Sendable {
     }
 
     /// Adds a key that nobody may use any more.
-    public mutating func addDropped(_ id: ClusterKey.ID, content: [UInt8], createdMs: UInt64) {
+    package mutating func addDropped(_ id: ClusterKey.ID, content: [UInt8], createdMs: UInt64) {
         var key = ClusterKey(id: id, secret: [], createdMs: createdMs)
         key.content = content
         add(key)
@@ -119,12 +119,12 @@ public struct KeyRing: Equatable, Sendable {
     }
 
     /// Ends the use of a key, everywhere and for ever.
-    public mutating func drop(_ id: ClusterKey.ID) {
+    package mutating func drop(_ id: ClusterKey.ID) {
         if let at = keys.firstIndex(where: { $0.id == id }) { keys[at].secret = [] }
     }
 
     /// Tells a member no key any more.
-    public mutating func evict(_ member: ReplicaID) {
+    package mutating func evict(_ member: ReplicaID) {
         guard !evicted.contains(member) else { return }
         evicted.append(member)
         evicted.sort()
@@ -133,7 +133,7 @@ public struct KeyRing: Equatable, Sendable {
 
     /// Adds what another ring knows. Returns whether anything was new.
     @discardableResult
-    public mutating func merge(_ other: KeyRing) -> Bool {
+    package mutating func merge(_ other: KeyRing) -> Bool {
         let before = self
         for key in other.keys { add(key) }
         for member in other.evicted { evict(member) }
@@ -148,7 +148,7 @@ public struct KeyRing: Equatable, Sendable {
 
     /// The keys of a cluster that belongs to this one: each secret is computed from one here, so that who has the one ring has the
     /// other, and the other does not tell this one.
-    public func deriving(_ derive: ([UInt8]) -> [UInt8]) -> KeyRing {
+    package func deriving(_ derive: ([UInt8]) -> [UInt8]) -> KeyRing {
         var derived = self
         for at in keys.indices {
             if !keys[at].isDropped { derived.keys[at].secret = derive(keys[at].secret) }

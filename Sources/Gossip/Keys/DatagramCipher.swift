@@ -1,5 +1,5 @@
 /// The ciphers that `DatagramSeal` needs. The shell has them from OpenSSL; simulations use a toy.
-public protocol DatagramCipher: Sendable {
+package protocol DatagramCipher: Sendable {
     /// Random bytes that nobody can guess.
     func random(_ count: Int) -> [UInt8]
     /// The key under which the sender with this salt seals, derived from the secret of a cluster key.
@@ -9,7 +9,7 @@ public protocol DatagramCipher: Sendable {
 }
 
 /// Seals the datagrams of one sender, or opens them.
-public protocol SenderKey: Sendable {
+package protocol SenderKey: Sendable {
     /// Encrypts the bytes from `start + DatagramSeal.headBytes` to the end in place, authenticates them and the head, and appends
     /// 16 bytes. Each counter is used once.
     func seal(_ bytes: inout [UInt8], from start: Int, counter: UInt64)
@@ -19,17 +19,17 @@ public protocol SenderKey: Sendable {
 
 /// Twelve random bytes that each start of a node draws anew, so that no two starts ever seal under the same key: not even
 /// if they run from copies of one data directory.
-public struct DatagramSalt: Hashable, Comparable, Sendable {
+package struct DatagramSalt: Hashable, Comparable, Sendable {
     /// The first eight bytes, little-endian.
-    public let first: UInt64
+    package let first: UInt64
     /// The last four bytes, little-endian.
-    public let last: UInt32
+    package let last: UInt32
 
     /// A salt from its parts.
-    public init(first: UInt64, last: UInt32) { (self.first, self.last) = (first, last) }
+    package init(first: UInt64, last: UInt32) { (self.first, self.last) = (first, last) }
 
     /// By bytes.
-    public static func < (a: Self, b: Self) -> Bool { (a.first, a.last) < (b.first, b.last) }
+    package static func < (a: Self, b: Self) -> Bool { (a.first, a.last) < (b.first, b.last) }
 }
 
 /// Tells a sender's datagrams from recordings. A counter is the sender's monotonic time in microseconds, so it shows both

@@ -22,22 +22,22 @@ import CRDT
 /// A node that was away during an eviction has only dropped keys, so no link can tell it. Its datagrams are answered with
 /// a *refusal*: 0x6b, the bytes 1 to 21 of the datagram, and 16 bytes of a MAC over these under `ClusterKey.content`,
 /// which outlives the key.
-public struct DatagramSeal: Sendable {
+package struct DatagramSeal: Sendable {
     /// Counts since the start.
-    public struct Counters: Equatable, Sendable {
+    package struct Counters: Equatable, Sendable {
         /// Datagrams under a key that is not here, or changed.
-        public var refused = 0
+        package var refused = 0
         /// Datagrams that came a second time, or too late.
-        public var replayed = 0
+        package var replayed = 0
         /// Senders with an unknown salt or a late datagram that were asked to prove themselves.
-        public var challenged = 0
+        package var challenged = 0
         /// Datagrams with unknown salts that were not looked at, because too many came.
-        public var skipped = 0
+        package var skipped = 0
         /// Datagrams without a seal.
-        public var open = 0
+        package var open = 0
 
         /// All zero.
-        public init() {}
+        package init() {}
     }
 
     /// What came.
@@ -53,9 +53,9 @@ public struct DatagramSeal: Sendable {
     }
 
     /// The bytes that a seal adds.
-    public static let overhead = headBytes + 16
+    package static let overhead = headBytes + 16
     /// The bytes before the text.
-    public static let headBytes = 22
+    package static let headBytes = 22
     /// The most senders known. Of more, the one that was silent for longest has to prove itself again.
     static let mostSenders = 4_096
     /// Datagrams with unknown salts that are looked at in one second: each costs a new key, which takes microseconds.
@@ -70,9 +70,9 @@ public struct DatagramSeal: Sendable {
     }
 
     /// What links tell peers.
-    public private(set) var salt: DatagramSalt
+    package private(set) var salt: DatagramSalt
     /// The counts so far.
-    public internal(set) var counters = Counters()
+    package internal(set) var counters = Counters()
 
     private let cipher: any DatagramCipher
     private var keys: [ClusterKey] = []
@@ -103,7 +103,7 @@ public struct DatagramSeal: Sendable {
     }
 
     /// Whether peers have dropped every key of this node.
-    public var isLockedOut: Bool { !refusedKeys.isEmpty && keys.allSatisfy { refusedKeys.contains($0.id) } }
+    package var isLockedOut: Bool { !refusedKeys.isEmpty && keys.allSatisfy { refusedKeys.contains($0.id) } }
 
     private static func newSalt(_ cipher: any DatagramCipher) -> DatagramSalt {
         while true {

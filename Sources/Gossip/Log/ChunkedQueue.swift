@@ -2,7 +2,7 @@
 ///
 /// Elements lie in chunks of 4,096, so growing copies no old elements, and dropping returns memory. The functions are
 /// inlinable because each event reads and appends records several times.
-public struct ChunkedQueue<Element: BitwiseCopyable & Sendable>: Sendable {
+@usableFromInline package struct ChunkedQueue<Element: BitwiseCopyable & Sendable>: Sendable {
     @inlinable static var shift: Int { 12 }
     @inlinable static var mask: Int { 1 << shift - 1 }
     /// The full chunks, and the one that is being filled. That one stands apart because most reads and all appends go there.
@@ -14,21 +14,21 @@ public struct ChunkedQueue<Element: BitwiseCopyable & Sendable>: Sendable {
     @usableFromInline var next: Int
 
     /// An empty queue whose first element will have the number `start`.
-    @inlinable public init(start: Int = 0) {
+    @inlinable package init(start: Int = 0) {
         base = start
         first = start
         next = start
     }
 
     /// The number of the oldest element.
-    @inlinable public var start: Int { first }
+    @inlinable package var start: Int { first }
     /// One past the number of the newest element.
-    @inlinable public var end: Int { next }
+    @inlinable package var end: Int { next }
     /// The number of elements.
-    @inlinable public var count: Int { next - first }
+    @inlinable package var count: Int { next - first }
 
     /// The element with this number, which must be from `start` on and below `end`.
-    @inlinable public subscript(index: Int) -> Element {
+    @inlinable package subscript(index: Int) -> Element {
         get {
             precondition(index >= first && index < next, "no such element in the queue")
             let (chunk, at) = ((index &- base) >> Self.shift, (index &- base) & Self.mask)
@@ -42,7 +42,7 @@ public struct ChunkedQueue<Element: BitwiseCopyable & Sendable>: Sendable {
     }
 
     /// Adds an element and returns its number.
-    @discardableResult @inlinable public mutating func append(_ element: Element) -> Int {
+    @discardableResult @inlinable package mutating func append(_ element: Element) -> Int {
         tail.append(element)
         if tail.count > Self.mask { beginChunk() }
         next &+= 1
@@ -57,7 +57,7 @@ public struct ChunkedQueue<Element: BitwiseCopyable & Sendable>: Sendable {
     }
 
     /// Drops all elements before `index`.
-    @inlinable public mutating func drop(before index: Int) {
+    @inlinable package mutating func drop(before index: Int) {
         first = min(max(first, index), next)
         let whole = (first - base) >> Self.shift
         guard whole > 0 else { return }

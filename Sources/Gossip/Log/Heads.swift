@@ -7,7 +7,7 @@ import CRDT
 /// |---|---|
 /// | logs | a varint count; for each its id, its node's id, a varint of the last number, the packed time and the running hash there, a varint of the floor and the running hash just before it, and a varint count of leads, each a packed time and a varint of milliseconds |
 /// | retirements | a varint count; for each the id and a varint that name the entry, then its body |
-public struct Heads: Sendable {
+package struct Heads: Sendable {
     struct Log: Sendable {
         let replica: ReplicaID
         let node: ReplicaID
@@ -22,11 +22,11 @@ public struct Heads: Sendable {
     var retirements: [Retirement] = []
 
     /// The writes that the state includes.
-    public var context: CausalContext { CausalContext(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.time }) }
+    package var context: CausalContext { CausalContext(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.time }) }
 
     /// The context without the logs that either state shows to be forked. The other state may hold another branch of
     /// such a log, whose writes this state has never applied although their stamps are lower.
-    public func context(forJoinWith other: Heads) -> CausalContext {
+    package func context(forJoinWith other: Heads) -> CausalContext {
         let theirs: [ReplicaID: ReplicatedLog.Tip] = other.logs.reduce(into: [:]) { $0[$1.replica] = $1.tip }
         let intact = logs.filter { theirs[$0.replica]?.joined($0.tip).hash != RunningHash.forked }
         return CausalContext(intact.reduce(into: [:]) { $0[$1.replica] = $1.tip.time })
@@ -35,7 +35,7 @@ public struct Heads: Sendable {
     init() {}
 
     /// Reads what `encode` wrote. Throws if it is malformed.
-    public init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+    package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         func time(_ cursor: inout ByteCursor) throws(DecodeError) -> UInt64 {
             let time = try cursor.u64(bytes)
             guard time < HybridTimestamp.endOfTime else { throw .badValue(field: "time") }
@@ -63,7 +63,7 @@ public struct Heads: Sendable {
     }
 
     /// Appends the encoding.
-    public func encode(into out: inout [UInt8]) {
+    package func encode(into out: inout [UInt8]) {
         out.append(varint: UInt64(logs.count))
         for log in logs {
             out.append(replica: log.replica)

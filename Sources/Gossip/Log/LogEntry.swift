@@ -8,22 +8,22 @@ import CRDT
 /// | all others | the engine, which declares its own in an extension |
 ///
 /// Entries of kinds that this build does not know are stored and forwarded like all others.
-public struct EntryKind: RawRepresentable, Hashable, Sendable {
+package struct EntryKind: RawRepresentable, Hashable, Sendable {
     /// The number on the wire and on the disk.
-    public let rawValue: UInt8
+    package let rawValue: UInt8
     /// Wraps a number.
-    public init(rawValue: UInt8) { self.rawValue = rawValue }
+    package init(rawValue: UInt8) { self.rawValue = rawValue }
 
     /// Says that a log has ended (`Retirement`). Clients never see these entries.
-    public static let retirement = EntryKind(rawValue: 7)
+    package static let retirement = EntryKind(rawValue: 7)
     /// Asks all members how far they have read (`Survey`). Clients never see these entries.
-    public static let survey = EntryKind(rawValue: 9)
+    package static let survey = EntryKind(rawValue: 9)
     /// Names the node that writes a log, and its lead from here on: 8 bytes of the node's id, and a varint of
     /// milliseconds. A log without one has no lead, and its id is that of its node. Clients never see these entries.
-    public static let writer = EntryKind(rawValue: 10)
+    package static let writer = EntryKind(rawValue: 10)
     /// A placeholder without a body for an entry that a disk has lost and no peer has. It keeps the log contiguous, so
     /// the entries on both sides of a hole stay readable. It travels only in snapshots.
-    public static let lost = EntryKind(rawValue: 11)
+    package static let lost = EntryKind(rawValue: 11)
 }
 
 /// The fixed part of one log entry. The body lies behind it in the same bytes.
@@ -37,37 +37,37 @@ public struct EntryKind: RawRepresentable, Hashable, Sendable {
 /// | body | the rest | its meaning depends on the kind |
 ///
 /// The log, the disk and the wire hold the same bytes, and the running hash covers them.
-public struct LogEntry: Sendable {
+package struct LogEntry: Sendable {
     /// The most bytes of a body: 1 MiB from a client, and 384 KiB that the node adds to an event (most of it up to 256
     /// patterns of 1 KiB).
-    public static let maximumBodyBytes = (1 << 20) + (384 << 10)
+    package static let maximumBodyBytes = (1 << 20) + (384 << 10)
     /// The most bytes of `by`.
-    public static let maximumByBytes = 255
+    package static let maximumByBytes = 255
     /// The most bytes of one entry: a body, `by`, and a dependency on every log that a vector may name.
-    public static let maximumBytes = maximumBodyBytes + maximumByBytes + 18 + maximumDependencies * 18
+    package static let maximumBytes = maximumBodyBytes + maximumByBytes + 18 + maximumDependencies * 18
     /// The most dependencies of one entry.
-    public static let maximumDependencies = VersionVector.maximumEntries
+    package static let maximumDependencies = VersionVector.maximumEntries
 
     private static let joinsBit: UInt8 = 0x80
     private static let byBit: UInt8 = 0x40
 
     /// What the body means.
-    public let kind: EntryKind
+    package let kind: EntryKind
     /// Whether the entry belongs to the same request as the one before it in its log. Nodes apply both or neither.
-    public let joinsPrevious: Bool
+    package let joinsPrevious: Bool
     /// The stamp's packed time.
-    public let time: UInt64
+    package let time: UInt64
     /// The range of the dependencies, without their count.
-    public let dependencies: Range<Int>
+    package let dependencies: Range<Int>
     /// The number of dependencies.
-    public let dependencyCount: Int
+    package let dependencyCount: Int
     /// The range of the writer's name, in UTF-8; empty if the entry has none.
-    public let by: Range<Int>
+    package let by: Range<Int>
     /// The range of the body.
-    public let body: Range<Int>
+    package let body: Range<Int>
 
     /// Reads the fixed part of the entry that is all of `bytes`. Throws if it is malformed.
-    public init(_ bytes: RawSpan) throws(DecodeError) {
+    package init(_ bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         let first = try cursor.u8(bytes)
         kind = EntryKind(rawValue: first & ~(Self.joinsBit | Self.byBit))
@@ -86,7 +86,7 @@ public struct LogEntry: Sendable {
     }
 
     /// The entries that this one depends on, as far as they are new since the previous entry of its log.
-    public func dependencies(in bytes: RawSpan) -> [VersionVector.Entry] {
+    package func dependencies(in bytes: RawSpan) -> [VersionVector.Entry] {
         var cursor = ByteCursor(dependencies)
         var found: [VersionVector.Entry] = []
         while let replica = try? cursor.replica(bytes), let sequence = try? cursor.varint(bytes) {

@@ -28,28 +28,28 @@ extension ReplicatedLog {
     // MARK: - Nodes
 
     /// The node that wrote a log.
-    public func node(of log: ReplicaID) -> ReplicaID { nodes.isEmpty ? log : nodes[log] ?? log }
+    package func node(of log: ReplicaID) -> ReplicaID { nodes.isEmpty ? log : nodes[log] ?? log }
 
     /// The logs of a node that vectors name.
-    public func namedLogs(of node: ReplicaID) -> [ReplicaID] {
+    package func namedLogs(of node: ReplicaID) -> [ReplicaID] {
         vector.entries.map(\.replica).filter { self.node(of: $0) == node }
     }
 
     /// All logs of a node, in no particular order.
-    public func allLogs(of node: ReplicaID) -> [ReplicaID] { [node] + nodes.filter { $0.value == node }.keys }
+    package func allLogs(of node: ReplicaID) -> [ReplicaID] { [node] + nodes.filter { $0.value == node }.keys }
 
     /// Whether a node has written something, and all its logs are retired.
-    public func hasEnded(node: ReplicaID) -> Bool {
+    package func hasEnded(node: ReplicaID) -> Bool {
         (retirements.last(of: node) > 0 || nodes.values.contains(node)) && namedLogs(of: node).isEmpty
     }
 
     /// Whether a log was ever retired.
-    public func isRetired(_ log: ReplicaID) -> Bool { retirements.logCount > 0 && retirements.last(of: log) > 0 }
+    package func isRetired(_ log: ReplicaID) -> Bool { retirements.logCount > 0 && retirements.last(of: log) > 0 }
 
     /// Whether a log has ended, and none of its entries is held or remembered any more.
-    public func isFreed(_ log: ReplicaID) -> Bool { ended[log] != nil }
+    package func isFreed(_ log: ReplicaID) -> Bool { ended[log] != nil }
     /// Whether that is true of any log.
-    public var hasFreedLogs: Bool { !ended.isEmpty }
+    package var hasFreedLogs: Bool { !ended.isEmpty }
 
     /// Applies the body of an `EntryKind.writer`.
     mutating func noteWriter(_ body: RawSpan, of log: ReplicaID, from time: UInt64) throws(DecodeError) {
@@ -74,7 +74,7 @@ extension ReplicatedLog {
     }
 
     /// The context of the present state, with the floors of the logs.
-    public var heads: Heads {
+    package var heads: Heads {
         var found = ended.mapValues { (tip: $0, floor: $0.sequence + 1, hash: $0.hash) }
         for slot in logs.indices where logs[slot].head > 0 {
             found[logs[slot].replica] = (tip(of: slot), floor(of: slot), logs[slot].floorHash)
@@ -91,10 +91,10 @@ extension ReplicatedLog {
     }
 
     /// Whether the state includes entries that were not appended yet.
-    public var lacksHistory: Bool { covered.contains { head(of: $0.key) < $0.value.sequence } }
+    package var lacksHistory: Bool { covered.contains { head(of: $0.key) < $0.value.sequence } }
 
     /// Whether the effects of an entry came with a snapshot.
-    public func isHistory(_ replica: ReplicaID, _ sequence: UInt64) -> Bool {
+    package func isHistory(_ replica: ReplicaID, _ sequence: UInt64) -> Bool {
         !covered.isEmpty && sequence <= covered[replica]?.sequence ?? 0
     }
 

@@ -3,7 +3,7 @@ import CRDT
 /// What readers of the logs, such as subscribers, have seen of them.
 extension ReplicatedLog {
     /// The vector of this node when it had applied the entry at `position` and none behind it.
-    public func vector(through position: Int) -> VersionVector {
+    package func vector(through position: Int) -> VersionVector {
         guard position + 1 < end else { return vector }
         var vector = VersionVector()
         for entry in self.vector.entries {
@@ -19,7 +19,7 @@ extension ReplicatedLog {
     /// A node that was declared gone may be alive on the other side of a partition, where no known member is. So its
     /// log is named for as long as its entries are held here. So is a log that went on after its node had retired it, because
     /// that node was started from an image of the writer's disk.
-    public func seen(through position: Int) -> VersionVector {
+    package func seen(through position: Int) -> VersionVector {
         var seen = vector(through: position)
         for at in retirements.all.indices.reversed() {
             let (log, by) = (retirements.all[at].log, retirements.all[at].by)
@@ -62,7 +62,7 @@ extension ReplicatedLog {
     }
 
     /// How far this node has read each log that ever existed.
-    public var everKnown: VersionVector {
+    package var everKnown: VersionVector {
         var known = ended.mapValues(\.sequence)
         for log in logs where log.head > 0 { known[log.replica] = log.head }
         return VersionVector(known)
@@ -70,7 +70,7 @@ extension ReplicatedLog {
 
     /// Translates a compact vector to the logs known here, with the retired logs that it implies. If the beginning of an id fits several logs, none of them
     /// counts as read, because showing an event twice is better than never.
-    public func known(of seen: CompactVector) -> VersionVector {
+    package func known(of seen: CompactVector) -> VersionVector {
         let known = everKnown
         var found = VersionVector()
         for entry in seen.entries {
@@ -81,7 +81,7 @@ extension ReplicatedLog {
     }
 
     /// The position of the first held entry that an expanded vector does not include; the end if there is none.
-    public func firstMissing(from covered: VersionVector) -> Int {
+    package func firstMissing(from covered: VersionVector) -> Int {
         var first = end
         for (slot, log) in logs.enumerated() where log.replica.rawValue != 0 {
             let next = max(covered[log.replica] + 1, UInt64(log.positions.start))
@@ -92,7 +92,7 @@ extension ReplicatedLog {
 
     /// The entries that an expanded vector does not include and that the logs no longer hold: per replica, the first and the
     /// last number.
-    public func gaps(behind covered: VersionVector) -> [(replica: ReplicaID, from: UInt64, to: UInt64)] {
+    package func gaps(behind covered: VersionVector) -> [(replica: ReplicaID, from: UInt64, to: UInt64)] {
         var gaps: [(replica: ReplicaID, from: UInt64, to: UInt64)] = []
         for log in logs where log.replica.rawValue != 0 {
             let next = covered[log.replica] + 1

@@ -7,38 +7,38 @@ import CRDT
 /// Each log has a running hash, `hash(entry, seed: hash so far)`: an equal sequence with another hash means a fork. A
 /// log uses a *slot*. The slot becomes free when the log is retired and none of its entries is remembered; its
 /// `Tip` stays for ever, as a part of the causal context (ReplicatedLog+Context.swift).
-public struct ReplicatedLog: Sendable {
+@usableFromInline package struct ReplicatedLog: Sendable {
     /// The log, the number and the location of one entry.
-    public struct Record: BitwiseCopyable, Sendable {
+    @usableFromInline package struct Record: BitwiseCopyable, Sendable {
         /// The slot of its log.
-        public let slot: Int32
+        package let slot: Int32
         /// Bytes of the whole entry; zero if only number and stamp are remembered.
-        public let length: UInt32
+        @usableFromInline package let length: UInt32
         /// The entry's number in its log, from 1.
-        public let sequence: UInt64
+        package let sequence: UInt64
         /// The stamp's packed time.
-        public let time: UInt64
+        package let time: UInt64
         let slab: UInt32
         let offset: UInt32
     }
 
     /// Bounds for the entries that are kept. Slabs are dropped whole, and only between inputs, so the logs may hold a
     /// little more. The newest slab always stays.
-    public struct Retention: Equatable, Sendable {
+    package struct Retention: Equatable, Sendable {
         /// The most bytes of entries.
-        public var bytes: Int
+        package var bytes: Int
         /// The most entries.
-        public var entries: Int
+        package var entries: Int
         /// The highest age of an entry, in milliseconds.
-        public var ageMs: UInt64
+        package var ageMs: UInt64
         /// The time for which numbers and stamps of dropped entries are remembered, in milliseconds. An event posted
         /// again under its id is recognised for so long. Clients are promised 10 minutes.
-        public var memoryMs: UInt64 = 600_000
+        package var memoryMs: UInt64 = 600_000
         /// The most dropped entries that are remembered.
-        public var remembered = 1 << 20
+        package var remembered = 1 << 20
 
         /// Bounds from their parts; by default 1 GiB, with any number and age.
-        public init(bytes: Int = 1 << 30, entries: Int = .max, ageMs: UInt64 = .max) {
+        package init(bytes: Int = 1 << 30, entries: Int = .max, ageMs: UInt64 = .max) {
             self.bytes = bytes
             self.entries = entries
             self.ageMs = ageMs
@@ -104,7 +104,7 @@ public struct ReplicatedLog: Sendable {
     /// The node of each log whose id is not that of its node.
     var nodes: [ReplicaID: ReplicaID] = [:]
     /// The leads of all logs.
-    public internal(set) var leads = Leads()
+    package internal(set) var leads = Leads()
     /// This node's lead, in milliseconds.
     var leadMs: UInt64 { leads.own.leadMs }
     /// Whether entries are dropped for their age. They are not while the wall clock may be ahead.
@@ -114,89 +114,89 @@ public struct ReplicatedLog: Sendable {
     var stableTime = UInt64.max
 
     /// The id of this node's own log.
-    public private(set) var me: ReplicaID
+    package private(set) var me: ReplicaID
     /// The slot of this node's own log.
-    public private(set) var mine = 0
+    package private(set) var mine = 0
     /// Bounds for the entries that are kept.
-    public let retention: Retention
+    package let retention: Retention
     /// The position of the oldest entry held.
-    public private(set) var start = 0
+    @usableFromInline package private(set) var start = 0
     /// Bytes of entries held.
-    public private(set) var heldBytes = 0
+    package private(set) var heldBytes = 0
     /// Rises when a log gets or loses its slot, or its first entry.
-    public private(set) var logChanges = 0
+    package private(set) var logChanges = 0
     /// Entries held.
-    public private(set) var heldEntries = 0
+    package private(set) var heldEntries = 0
     /// Entries dropped by the retention.
-    public private(set) var dropped = 0
+    package private(set) var dropped = 0
     /// Records of dropped entries forgotten before their time, because there were too many.
-    public private(set) var forgottenEarly = 0
+    package private(set) var forgottenEarly = 0
     /// How far this node has read each log, without retired logs. Peers receive this vector.
-    public private(set) var vector = VersionVector()
+    package private(set) var vector = VersionVector()
     /// A hash over all logs: how far each was read, and its content. Does not depend on their order. Equal digests mean
     /// equal logs.
-    public private(set) var digest: UInt64 = 0
+    package private(set) var digest: UInt64 = 0
     /// When the newest slab was opened, in milliseconds; nil after `makeRoom`.
     private var roomDue: UInt64?
     /// The dependencies of the entry being written. Kept for its memory.
     private var dependencies: [VersionVector.Entry] = []
 
     /// Empty logs for the node `me`.
-    public init(me: ReplicaID, retention: Retention) {
+    package init(me: ReplicaID, retention: Retention) {
         self.me = me
         self.retention = retention
         mine = slot(of: me)
     }
 
     /// The position of the oldest entry whose number and stamp are remembered.
-    @inlinable public var remembered: Int { records.start }
+    @inlinable package var remembered: Int { records.start }
     /// One past the position of the newest entry.
-    @inlinable public var end: Int { records.end }
+    @inlinable package var end: Int { records.end }
     /// The number of slots, free ones included.
-    public var slotCount: Int { logs.count }
+    package var slotCount: Int { logs.count }
     /// The number of slots in use.
-    public var logCount: Int { slots.count }
+    package var logCount: Int { slots.count }
 
     /// The record at a position from `remembered` on.
-    @inlinable @inline(__always) public func record(at position: Int) -> Record { records[position] }
+    @inlinable @inline(__always) package func record(at position: Int) -> Record { records[position] }
     /// Whether the logs hold the entry at a position, and not only its number and stamp.
-    @inlinable @inline(__always) public func holds(_ position: Int) -> Bool {
+    @inlinable @inline(__always) package func holds(_ position: Int) -> Bool {
         position >= start && records[position].length > 0
     }
     /// Whether the entry at a position is sent to peers that read its log: it is held, and not below the floor. Entries
     /// below the floor may be held if a snapshot closed a gap behind them.
-    public func isServed(_ position: Int) -> Bool {
+    package func isServed(_ position: Int) -> Bool {
         holds(position) && records[position].sequence >= floor(of: Int(records[position].slot))
     }
     /// Whether the entry at a position belongs to the same request as the one before it in its log. The entry must be
     /// held.
-    public func joinsPrevious(_ position: Int) -> Bool { read(position) { LogEntry.joinsPrevious($0) } }
+    package func joinsPrevious(_ position: Int) -> Bool { read(position) { LogEntry.joinsPrevious($0) } }
     /// The replica whose log uses a slot.
-    @inlinable public func replica(in slot: Int) -> ReplicaID { logs[slot].replica }
+    @inlinable package func replica(in slot: Int) -> ReplicaID { logs[slot].replica }
     /// The last number read of the log in a slot.
-    @inlinable public func head(of slot: Int) -> UInt64 { logs[slot].head }
+    @inlinable package func head(of slot: Int) -> UInt64 { logs[slot].head }
     /// The last number read of a log; zero if it is unknown.
-    public func head(of replica: ReplicaID) -> UInt64 {
+    package func head(of replica: ReplicaID) -> UInt64 {
         slots[replica].map { logs[$0].head } ?? ended[replica]?.sequence ?? 0
     }
     /// Whether vectors name the log in a slot.
     func isNamed(_ slot: Int) -> Bool { logs[slot].isNamed }
     /// The running hash at the head of the log in a slot.
-    public func hash(of slot: Int) -> UInt64 { logs[slot].hash }
+    package func hash(of slot: Int) -> UInt64 { logs[slot].hash }
     /// The oldest number still held of the log in a slot; one past the head if there is none.
-    public func floor(of slot: Int) -> UInt64 { UInt64(logs[slot].positions.start) }
+    package func floor(of slot: Int) -> UInt64 { UInt64(logs[slot].positions.start) }
     /// The first number from which the log in a slot is held without a hole. A peer that has read less needs a snapshot.
     func firstUnbroken(of slot: Int) -> UInt64 { max(floor(of: slot), (logs[slot].holes.last?.upperBound ?? 0) + 1) }
     /// The running hash just before `floor(of:)`.
-    public func floorHash(of slot: Int) -> UInt64 { logs[slot].floorHash }
+    package func floorHash(of slot: Int) -> UInt64 { logs[slot].floorHash }
     /// The position of an entry; nil if it is not held.
-    public func position(slot: Int, sequence: UInt64) -> Int? {
+    package func position(slot: Int, sequence: UInt64) -> Int? {
         let positions = logs[slot].positions
         return sequence >= UInt64(positions.start) && sequence < UInt64(positions.end) ? positions[Int(sequence)] : nil
     }
 
     /// The running hash of a log at one of its entries; nil below the floor and beyond the head.
-    public func hash(of slot: Int, at sequence: UInt64) -> UInt64? {
+    package func hash(of slot: Int, at sequence: UInt64) -> UInt64? {
         let log = logs[slot]
         if sequence == log.head || log.hash == RunningHash.forked { return log.hash }
         let floor = UInt64(log.positions.start)
@@ -215,7 +215,7 @@ public struct ReplicatedLog: Sendable {
 
     /// A lower bound for the packed times of all entries of a log after `sequence`. Exact if that entry is still
     /// remembered. Searches the records of all dropped entries.
-    public func time(of replica: ReplicaID, at sequence: UInt64) -> UInt64 {
+    package func time(of replica: ReplicaID, at sequence: UInt64) -> UInt64 {
         guard let slot = slots[replica] else {
             return ended[replica].map { $0.sequence <= sequence ? $0.time : 0 } ?? 0
         }
@@ -238,7 +238,7 @@ public struct ReplicatedLog: Sendable {
     }
 
     /// The first held entry of a log that is stamped at `time`, packed, or later; one past its head if there is none.
-    public func first(of replica: ReplicaID, from time: UInt64) -> UInt64 {
+    package func first(of replica: ReplicaID, from time: UInt64) -> UInt64 {
         guard let slot = slots[replica] else { return 1 }
         let positions = logs[slot].positions
         var (low, high) = (positions.start, positions.end)
@@ -250,7 +250,7 @@ public struct ReplicatedLog: Sendable {
     }
 
     /// The slot of a log; nil if it has none.
-    public func knownSlot(of replica: ReplicaID) -> Int? { slots[replica] }
+    package func knownSlot(of replica: ReplicaID) -> Int? { slots[replica] }
 
     /// The slot of a log, which is created if it has none.
     mutating func slot(of replica: ReplicaID) -> Int {
@@ -276,7 +276,7 @@ public struct ReplicatedLog: Sendable {
 
     /// Passes the bytes of an entry, which must be held, to a closure.
     @inline(__always)
-    public func read<R, E: Error>(_ position: Int, _ body: (RawSpan) throws(E) -> R) throws(E) -> R {
+    package func read<R, E: Error>(_ position: Int, _ body: (RawSpan) throws(E) -> R) throws(E) -> R {
         let record = records[position]
         let slab = slabs[Int(record.slab) - firstSlab].bytes
         let from = Int(record.offset)

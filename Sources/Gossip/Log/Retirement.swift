@@ -61,15 +61,15 @@ struct Retirements: Sendable {
 
 extension ReplicatedLog {
     /// Whether this node has read an entry of a log.
-    public func hasRead(_ replica: ReplicaID, _ sequence: UInt64) -> Bool { head(of: replica) >= sequence }
+    package func hasRead(_ replica: ReplicaID, _ sequence: UInt64) -> Bool { head(of: replica) >= sequence }
 
     /// Whether this node has read everything that `vector` names.
-    public func hasRead(_ vector: VersionVector) -> Bool {
+    package func hasRead(_ vector: VersionVector) -> Bool {
         self.vector.covers(vector) || vector.entries.allSatisfy { hasRead($0.replica, $0.sequence) }
     }
 
     /// How far a node with this vector has read a log, which the vector need not name if it is retired.
-    public func head(of replica: ReplicaID, in vector: VersionVector) -> UInt64 {
+    package func head(of replica: ReplicaID, in vector: VersionVector) -> UInt64 {
         var head = vector[replica]
         guard retirements.logCount > 0 else { return head }
         for retirement in retirements[replica] where retirement.last > head && covers(vector, retirement.by) {
@@ -91,12 +91,12 @@ extension ReplicatedLog {
     }
 
     /// Whether a node with this vector has read everything that `other` names.
-    public func covers(_ vector: VersionVector, _ other: VersionVector) -> Bool {
+    package func covers(_ vector: VersionVector, _ other: VersionVector) -> Bool {
         other.entries.allSatisfy { covers(vector, $0) }
     }
 
     /// A vector together with all the retired logs that it implies.
-    public func expanded(_ vector: VersionVector) -> VersionVector {
+    package func expanded(_ vector: VersionVector) -> VersionVector {
         guard retirements.logCount > 0 else { return vector }
         var heads: [ReplicaID: UInt64] = vector.entries.reduce(into: [:]) { $0[$1.replica] = $1.sequence }
         for retirement in retirements.all.reversed() where heads[retirement.by.replica] ?? 0 >= retirement.by.sequence {

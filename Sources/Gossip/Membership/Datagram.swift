@@ -117,7 +117,7 @@ struct Datagram: Equatable, Sendable {
         for i in 0..<checksumSize { out[start + i] = UInt8(truncatingIfNeeded: sum >> UInt32(8 * i)) }
     }
 
-    private static func checksum(_ bytes: RawSpan, _ range: Range<Int>) -> UInt32 {
+    static func checksum(_ bytes: RawSpan, _ range: Range<Int>) -> UInt32 {
         UInt32(truncatingIfNeeded: XXH64.hash(bytes.extracting(range.lowerBound + checksumSize..<range.upperBound)))
     }
 

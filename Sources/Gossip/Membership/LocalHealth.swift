@@ -4,22 +4,22 @@
 /// of that raise the multiplier, which stretches the node's own probe interval and timeout. Successful probes lower it.
 ///
 /// Dadgar, Phillips, Currey: "Lifeguard: Local Health Awareness for More Accurate Failure Detection" (2018), IV-A.
-public struct LocalHealth: Equatable, Sendable {
+package struct LocalHealth: Equatable, Sendable {
     /// The highest multiplier (S = 8 in the paper).
-    public static let ceiling: UInt64 = 8
+    package static let ceiling: UInt64 = 8
 
     /// The factor for the interval and the timeouts of probes: 1 (healthy) to 8.
-    public private(set) var multiplier: UInt64 = 1
+    package private(set) var multiplier: UInt64 = 1
 
     /// A healthy node.
-    public init() {}
+    package init() {}
 
     /// Lowers the multiplier: a probe was answered, or there was no member to probe.
-    public mutating func improve() { multiplier = max(1, multiplier - 1) }
+    package mutating func improve() { multiplier = max(1, multiplier - 1) }
 
     /// Raises the multiplier by the number of signs that the fault is here: missed nacks, a refutation, a stalled event
     /// loop.
-    public mutating func worsen(by signs: Int = 1) {
+    package mutating func worsen(by signs: Int = 1) {
         multiplier = min(Self.ceiling, multiplier + UInt64(min(max(signs, 0), Int(Self.ceiling))))
     }
 }

@@ -2,7 +2,7 @@ import CRDT
 
 /// Who the members of a cluster are and where: the part of a member table that is the same at every node, and that stays when a
 /// member is suspected or dies. Copies share their memory, so one process can simulate ten thousand nodes.
-public struct MemberDirectory: Sendable {
+package struct MemberDirectory: Sendable {
     struct Entry: Equatable, Sendable {
         let name: String
         let gossip: Address
@@ -26,10 +26,10 @@ public struct MemberDirectory: Sendable {
     private(set) var byName: [String: [ReplicaID]] = [:]
 
     /// A directory without members.
-    public init() {}
+    package init() {}
 
     /// Adds a member that is not listed yet, with what it expects in datagrams (`Membership.cookie`).
-    public mutating func add(_ member: Member, cookie: UInt64) {
+    package mutating func add(_ member: Member, cookie: UInt64) {
         let at = position(of: member.replica)
         ids.insert(member.replica, at: at)
         entries.insert(Entry(member, cookie: cookie), at: at)

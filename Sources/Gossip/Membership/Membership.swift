@@ -6,23 +6,23 @@ import CRDT
 /// Das, Gupta, Motivala: "SWIM" (DSN 2002) for probes, indirect probes, suspicion and piggybacked rumors. Dadgar et
 /// al.: "Lifeguard" (2018) for local health, nacks, shorter suspicion and telling the suspect first. Neither paper says
 /// how a partition heals. Here each node keeps announcing itself to seeds and dead members.
-public struct Membership: Sendable {
+package struct Membership: Sendable {
     /// The state of a node's logs and clock, on every probe and answer. Membership only carries it.
-    public struct Summary: Equatable, Sendable {
+    package struct Summary: Equatable, Sendable {
         /// A hash of the node's logs: how far each was read, and the content (`ReplicatedLog.digest`).
-        public var digest: UInt64
+        package var digest: UInt64
         /// The node's wall clock (`DisciplinedClock.announced`).
-        public var clockMs: UInt64
+        package var clockMs: UInt64
 
         /// A summary from its parts.
-        public init(digest: UInt64 = 0, clockMs: UInt64 = 0) {
+        package init(digest: UInt64 = 0, clockMs: UInt64 = 0) {
             self.digest = digest
             self.clockMs = clockMs
         }
     }
 
     /// Something that happened. Bytes that belong to an input are passed beside it.
-    public enum Input: Sendable {
+    package enum Input: Sendable {
         /// The time asked for by `Effect.wake` has come. An additional tick does no harm.
         case tick
         /// A datagram has arrived. The bytes are the datagram.
@@ -55,7 +55,7 @@ public struct Membership: Sendable {
     }
 
     /// Something the caller has to do or to know, in order. Ranges point into `Effects.bytes`.
-    public enum Effect: Equatable, Sendable {
+    package enum Effect: Equatable, Sendable {
         /// Send one datagram (at most 1,400 bytes).
         case datagram(to: Address, Range<Int>)
         /// A probe by datagram got no answer. Ping this peer over its link, if there is one; any frame from it answers
@@ -92,87 +92,87 @@ public struct Membership: Sendable {
     }
 
     /// The buffers that every call appends to. The caller empties and reuses them.
-    public struct Effects: Sendable {
+    package struct Effects: Sendable {
         /// What to do, in order.
-        public var list: [Effect] = []
+        package var list: [Effect] = []
         /// The bytes that ranges in `list` point into.
-        public var bytes: [UInt8] = []
+        package var bytes: [UInt8] = []
 
         /// Empty buffers.
-        public init() {}
+        package init() {}
 
         /// Empties both buffers and keeps their memory.
-        public mutating func removeAll() {
+        package mutating func removeAll() {
             list.removeAll(keepingCapacity: true)
             bytes.removeAll(keepingCapacity: true)
         }
     }
 
     /// Bounds on the memory about other members.
-    public struct Limits: Equatable, Sendable {
+    package struct Limits: Equatable, Sendable {
         /// Members known at once.
-        public var members = 16_384
+        package var members = 16_384
         /// Dead and left members among them. Beyond it, those that expire first are removed.
-        public var gone = 4_096
+        package var gone = 4_096
         /// Pings carried out for other members at once.
-        public var relays = 256
+        package var relays = 256
         /// Addresses that one round of announcements reaches.
-        public var announces = 32
+        package var announces = 32
         /// The answers to a stranger's datagram together have at most so many times its size, so that nobody can use this
         /// node to flood another address. RFC 9000, section 8.1, sets the same limit.
-        public var answerFactor = 3
+        package var answerFactor = 3
         /// Datagrams that tell a new member about the others. A link carries the whole table later.
-        public var welcomeDatagrams = 8
+        package var welcomeDatagrams = 8
         /// A dead durable member is known for this long, in milliseconds. The profile does not scale it.
-        public var forgetAfterMs: UInt64 = 72 * 3_600_000
+        package var forgetAfterMs: UInt64 = 72 * 3_600_000
         /// A dead member without a disk is known for this long, in milliseconds. The profile scales it.
-        public var forgetVolatileAfterMs: UInt64 = 300_000
+        package var forgetVolatileAfterMs: UInt64 = 300_000
 
         /// The defaults.
-        public init() {}
+        package init() {}
     }
 
     /// Counts since the start, for metrics.
-    public struct Counters: Equatable, Sendable {
+    package struct Counters: Equatable, Sendable {
         /// Datagrams sent.
-        public var datagramsSent = 0
+        package var datagramsSent = 0
         /// Bytes of all datagrams sent.
-        public var bytesSent = 0
+        package var bytesSent = 0
         /// Datagrams received, valid or not.
-        public var datagramsReceived = 0
+        package var datagramsReceived = 0
         /// Damaged datagrams and member tables.
-        public var malformed = 0
+        package var malformed = 0
         /// Datagrams in a version that this node does not speak.
-        public var foreignVersion = 0
+        package var foreignVersion = 0
         /// Datagrams not sent because the peer and this node have no version in common.
-        public var unspeakable = 0
+        package var unspeakable = 0
         /// Datagrams of another cluster.
-        public var foreignCluster = 0
+        package var foreignCluster = 0
         /// Datagrams of an unknown type.
-        public var unknownType = 0
+        package var unknownType = 0
         /// Datagrams from an earlier start of their sender, and late answers.
-        public var stale = 0
+        package var stale = 0
         /// Probes started.
-        public var probes = 0
+        package var probes = 0
         /// Probes without an answer, direct or indirect.
-        public var probesFailed = 0
+        package var probesFailed = 0
         /// Suspicions that this node began or joined.
-        public var suspicions = 0
+        package var suspicions = 0
         /// Times a member came to be believed dead.
-        public var deaths = 0
+        package var deaths = 0
         /// Accusations that this node refuted.
-        public var refutations = 0
+        package var refutations = 0
         /// Times the caller called much later than asked.
-        public var stalls = 0
+        package var stalls = 0
         /// Members, pings and announcements refused because of a limit.
-        public var refused = 0
+        package var refused = 0
 
         /// All zero.
-        public init() {}
+        package init() {}
     }
 
     /// How this node came to know a member.
-    public enum Finding: String, Sendable {
+    package enum Finding: String, Sendable {
         /// It has the address of a seed, or has answered there.
         case join
         /// It answered a question to the whole network.
@@ -205,20 +205,20 @@ public struct Membership: Sendable {
     }
 
     /// This node.
-    public internal(set) var me: Member
+    package internal(set) var me: Member
     /// Timing.
-    public let profile: Profile
+    package let profile: Profile
     /// Bounds on the memory about other members.
-    public let limits: Limits
+    package let limits: Limits
     /// How far this node distrusts its own timing.
-    public internal(set) var localHealth = LocalHealth()
+    package internal(set) var localHealth = LocalHealth()
     /// Counts since the start.
-    public internal(set) var counters = Counters()
+    package internal(set) var counters = Counters()
 
     let clusterHash: UInt64
     /// A secret of this process, which it tells its peers over their links. Anybody can write anything into a datagram, so only
     /// what comes with the cookie counts. 0: every datagram counts, for tests without links.
-    public let cookie: UInt64
+    package let cookie: UInt64
     /// What a datagram carries to an address whose cookie is not known. If that is this node's own address, it recognises the
     /// datagram by it. It does not give away the cookie.
     var echo: UInt64 { XXH64.avalanche(cookie) ^ cookie }
@@ -278,7 +278,7 @@ public struct Membership: Sendable {
     /// A node that starts now. Peers fill in an unspecific address of `me`, and a nonce of zero is drawn here. The
     /// first `tick` announces the node to the seeds and to the remembered members, which count as dead until they
     /// answer.
-    public init(
+    package init(
         me: Member, seeds: [Address], remembered: [Member] = [], cluster: String, cookie: UInt64 = 0, profile: Profile,
         limits: Limits = Limits(), dice: Dice,
         now: Instant
@@ -308,7 +308,7 @@ public struct Membership: Sendable {
     }
 
     /// Handles one input. `bytes` belong to the input; `summary` is this node's present one; effects are appended.
-    public mutating func handle(
+    package mutating func handle(
         _ input: Input, _ bytes: RawSpan, summary: Summary, now: Instant, into effects: inout Effects
     ) {
         guard phase != .gone else { return }
@@ -405,7 +405,7 @@ public struct Membership: Sendable {
 
 extension Membership {
     /// All known members but the removed ones, ordered by replica, this node included.
-    public var members: [Member] {
+    package var members: [Member] {
         var all = records.map(\.member)
         all.insert(me, at: records.position(of: me.replica))
         all.removeAll { $0.state == .removed }
@@ -413,17 +413,17 @@ extension Membership {
     }
 
     /// Whether some other member is present, or this node itself is its only seed.
-    public var hasJoined: Bool {
+    package var hasJoined: Bool {
         census.present > 0 || !seeds.isEmpty && seeds.allSatisfy { $0.isMe || $0.address == me.gossip }
     }
 
     /// The known state of one member, this node included; nil if it is unknown.
-    public func member(_ replica: ReplicaID) -> Member? {
+    package func member(_ replica: ReplicaID) -> Member? {
         replica == me.replica ? me : index(of: replica).map { records[$0].member }
     }
 
     /// Whether nobody is missing who is known to be away: no member is dead, and a present one answers at every seed.
-    public var isWhole: Bool {
+    package var isWhole: Bool {
         (census.present == records.count || !records.beliefs.contains { $0.state == .dead })
             && seeds.allSatisfy { $0.isMe || isPresent(at: $0.address) || isPresent($0.answeredBy) }
     }
@@ -434,7 +434,7 @@ extension Membership {
     }
 
     /// How this node came to know a member; nil for itself. A seed counts as `join` even if it was first heard of otherwise.
-    public func finding(_ replica: ReplicaID) -> Finding? {
+    package func finding(_ replica: ReplicaID) -> Finding? {
         guard let record = index(of: replica).map({ records[$0] }) else { return nil }
         let isSeed = seeds.contains { $0.address == record.member.gossip || ($0.answeredBy ?? $0.claimedBy) == replica }
         return isSeed ? .join : record.finding
@@ -444,10 +444,10 @@ extension Membership {
     func isProven(_ replica: ReplicaID) -> Bool { index(of: replica).map { records[$0].isProven } ?? false }
 
     /// The number of alive members, this node included.
-    public var aliveCount: Int { census.alive + (me.state == .alive ? 1 : 0) }
+    package var aliveCount: Int { census.alive + (me.state == .alive ? 1 : 0) }
 
     /// The number of alive and suspect members, this node included.
-    public var presentCount: Int { census.present + (me.isPresent ? 1 : 0) }
+    package var presentCount: Int { census.present + (me.isPresent ? 1 : 0) }
 
     var census: MemberTable.Census { records.census }
 

@@ -109,7 +109,7 @@ extension Membership {
     }
 
     /// Appends the members of the roster as rumors, this node among them. A durable node stores them for its next start.
-    public func encodeRemembered(into out: inout [UInt8]) {
+    package func encodeRemembered(into out: inout [UInt8]) {
         let all = records.map(\.member) + absentMembers + [me]
         for var member in all where member.isOnRoster && (member.isDurable || !isReplaced(member)) {
             member.state = .dead
@@ -118,7 +118,7 @@ extension Membership {
     }
 
     /// Reads what `encodeRemembered` wrote. Throws if it is malformed.
-    public static func remembered(_ bytes: RawSpan) throws(DecodeError) -> [Member] {
+    package static func remembered(_ bytes: RawSpan) throws(DecodeError) -> [Member] {
         var cursor = ByteCursor(bytes)
         var members: [Member] = []
         while cursor.remaining > 0 { members.append(try Rumor(&cursor, bytes).member) }
@@ -361,7 +361,7 @@ extension Membership {
     /// Appends at most `maxBytes`, and the absent members at the very end. If there is more, returns the last replica written, which is `after` for the next
     /// call. The receiver passes the bytes with `Input.table`. With `onlyAway`, it leaves out the other members that are
     /// present or not on the roster.
-    public func encodeTable(
+    package func encodeTable(
         after: ReplicaID? = nil, maxBytes: Int = 64 * 1_024, onlyAway: Bool = false, now: Instant,
         into out: inout [UInt8]
     ) -> ReplicaID? {

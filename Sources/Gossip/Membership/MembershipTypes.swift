@@ -5,23 +5,23 @@ import CRDT
 /// Only the member itself raises them, so a claim with a higher incarnation is newer. This is the incarnation number of
 /// SWIM (Das et al., DSN 2002, section 4.2). The epoch comes first, so that a restarted process need not remember what
 /// it refuted before.
-public struct Incarnation: Hashable, Comparable, Sendable, CustomStringConvertible {
+package struct Incarnation: Hashable, Comparable, Sendable, CustomStringConvertible {
     /// The number of starts of the member's log.
-    public var epoch: UInt64
+    package var epoch: UInt64
     /// The number of refutations and changed attributes since that start.
-    public var counter: UInt32
+    package var counter: UInt32
 
     /// An incarnation from its parts.
-    public init(epoch: UInt64, counter: UInt32 = 0) {
+    package init(epoch: UInt64, counter: UInt32 = 0) {
         self.epoch = epoch
         self.counter = counter
     }
 
     /// By epoch, then by counter.
-    public static func < (a: Self, b: Self) -> Bool { (a.epoch, a.counter) < (b.epoch, b.counter) }
+    package static func < (a: Self, b: Self) -> Bool { (a.epoch, a.counter) < (b.epoch, b.counter) }
 
     /// `epoch.counter`, for logs.
-    public var description: String { "\(epoch).\(counter)" }
+    package var description: String { "\(epoch).\(counter)" }
 }
 
 /// The state of a member as this node knows it. Within one incarnation, a later case overrides an earlier one.
@@ -43,43 +43,43 @@ public enum MemberState: UInt8, Comparable, Sendable, CaseIterable {
 }
 
 /// A node of the cluster, as this node knows it.
-public struct Member: Equatable, Sendable {
+package struct Member: Equatable, Sendable {
     /// The most bytes of a name.
-    public static let nameLimit = 64
+    package static let nameLimit = 64
     /// The most bytes of an HTTP address.
-    public static let httpLimit = 128
+    package static let httpLimit = 128
     /// The most bytes of attributes that only newer nodes understand.
-    public static let extraLimit = 128
+    package static let extraLimit = 128
 
     /// The id of the node. It lasts as long as its data directory.
-    public var replica: ReplicaID
+    package var replica: ReplicaID
     /// A name for people. Several members may have the same.
-    public var name: String
+    package var name: String
     /// The address for datagrams and links.
-    public var gossip: Address
+    package var gossip: Address
     /// The address for clients, as text.
-    public var http: String
+    package var http: String
     /// The incarnation that the other attributes belong to.
-    public var incarnation: Incarnation
+    package var incarnation: Incarnation
     /// The state of the member.
-    public var state: MemberState
+    package var state: MemberState
     /// Whether the member's log is on a disk.
-    public var isDurable: Bool
+    package var isDurable: Bool
     /// Whether the member is new, and does not vote yet (`Roster`).
-    public var isPending = false
+    package var isPending = false
     /// Whether the member cannot write or is far behind. It then coordinates nothing.
-    public var isImpaired = false
+    package var isImpaired = false
     /// A random number for each start. Two nonces in one incarnation mean a copied data directory.
-    public var nonce: UInt64
+    package var nonce: UInt64
     /// When this node learned of `state`, on this node's own monotonic clock.
-    public var since: Instant
+    package var since: Instant
     /// The protocol versions that the member speaks.
-    public var protocols: Versions
+    package var protocols: Versions
     /// Attributes from a newer node, kept and forwarded unchanged.
-    public var extra: [UInt8]
+    package var extra: [UInt8]
 
     /// A member from its parts. Texts above their limits are cut at a character.
-    public init(
+    package init(
         replica: ReplicaID, name: String, gossip: Address, http: String = "", incarnation: Incarnation,
         state: MemberState = .alive, isDurable: Bool = false, nonce: UInt64 = 0,
         since: Instant = Instant(microseconds: 0), protocols: Versions = Frame.protocols, extra: [UInt8] = []
@@ -101,7 +101,7 @@ public struct Member: Equatable, Sendable {
     ///
     /// SWIM section 4.2 as one total order, so that every order of arrival ends in the same state: alive(i) <
     /// suspect(i) < dead(i) < left(i) < alive(i + 1).
-    public func supersedes(_ other: Member) -> Bool {
+    package func supersedes(_ other: Member) -> Bool {
         (other.incarnation, other.state) < (incarnation, state)
     }
 
@@ -109,7 +109,7 @@ public struct Member: Equatable, Sendable {
     ///
     /// A node that listens on every address is reached at the host of its gossip address. One that serves clients on
     /// loopback only is reached from its own machine, so it has a URL only if its peers are there, too.
-    public var url: String? {
+    package var url: String? {
         let scheme = http.hasPrefix("https://") ? "https://" : "http://"
         let place = http.hasPrefix(scheme) ? http.dropFirst(scheme.count) : http[...]
         guard let colon = place.lastIndex(of: ":") else { return http.isEmpty ? nil : http }
@@ -122,7 +122,7 @@ public struct Member: Equatable, Sendable {
     }
 
     /// Whether the member is alive or suspect.
-    public var isPresent: Bool { state <= .suspect }
+    package var isPresent: Bool { state <= .suspect }
 
     private static func cut(_ text: String, to limit: Int) -> String {
         guard text.utf8.count > limit else { return text }

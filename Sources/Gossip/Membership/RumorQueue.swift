@@ -86,7 +86,7 @@ struct RumorQueue: Sendable {
 
 /// The decimal logarithm of a positive, finite number, equal to the last bit on every machine (this module links no
 /// libm). ln m = 2 artanh((m − 1) / (m + 1)) for the significand 1 ≤ m < 2; the series ends below 2⁻⁵³.
-public func log10(_ x: Double) -> Double {
+package func log10(_ x: Double) -> Double {
     precondition(x > 0 && x.isFinite, "no logarithm of \(x)")
     let s = (x.significand - 1) / (x.significand + 1)
     var power = s

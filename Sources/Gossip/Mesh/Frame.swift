@@ -7,7 +7,7 @@ import CRDT
 /// | checksum | 4 | low half of XXH64 over everything behind it |
 /// | type | 1 | `FrameType`; unknown types are counted and ignored |
 /// | body | the rest | |
-public enum Frame {
+package enum Frame {
     /// The type of a frame.
     ///
     /// | numbers | belong to |
@@ -15,60 +15,60 @@ public enum Frame {
     /// | 1…15, 64…79 | this module |
     /// | 16…63 | the engine, which declares its own in an extension; `Cluster` passes them on as `Effect.frame` |
     /// | others | later versions; they are counted and ignored |
-    public struct FrameType: RawRepresentable, Equatable, Sendable {
+    package struct FrameType: RawRepresentable, Equatable, Sendable {
         /// The number on the wire.
-        public let rawValue: UInt8
+        package let rawValue: UInt8
         /// Wraps a number from the wire.
-        public init(rawValue: UInt8) { self.rawValue = rawValue }
+        package init(rawValue: UInt8) { self.rawValue = rawValue }
 
         /// The types of the engine.
         static let ofNode: ClosedRange<UInt8> = 16...63
 
         /// The first frame of each side: its identity, its protocol versions, and how far it has read (`Hello`).
-        public static let hello = FrameType(rawValue: 1)
+        package static let hello = FrameType(rawValue: 1)
         /// A table of members, as `Membership.encodeTable` writes it.
-        public static let table = FrameType(rawValue: 2)
+        package static let table = FrameType(rawValue: 2)
         /// Entries of logs.
-        public static let entries = FrameType(rawValue: 3)
+        package static let entries = FrameType(rawValue: 3)
         /// Reports how far the sender has read, and a time: all it sends beyond that vector is stamped later. Names the
         /// logs that changed since the last report or, with a flag, all logs and their running hashes.
-        public static let have = FrameType(rawValue: 4)
+        package static let have = FrameType(rawValue: 4)
         /// Asks for everything that the sender lacks. Holds a flag that asks for the whole state, the sender's vector,
         /// and another one of the entries that wait there without a gap.
-        public static let want = FrameType(rawValue: 5)
+        package static let want = FrameType(rawValue: 5)
         /// Ends the answer to `want`. Holds the sender's whole vector.
-        public static let done = FrameType(rawValue: 6)
+        package static let done = FrameType(rawValue: 6)
         /// Asks whether the peer is alive, if datagrams get no answer.
-        public static let ping = FrameType(rawValue: 7)
+        package static let ping = FrameType(rawValue: 7)
         /// Answers `ping`.
-        public static let pong = FrameType(rawValue: 8)
+        package static let pong = FrameType(rawValue: 8)
         /// Asks the receiver to report as soon as it has read these entries. Holds a vector.
-        public static let confirm = FrameType(rawValue: 10)
+        package static let confirm = FrameType(rawValue: 10)
         /// A chunk of a snapshot: state that can be merged.
-        public static let snapshot = FrameType(rawValue: 11)
+        package static let snapshot = FrameType(rawValue: 11)
         /// Hashes of the sender's state to compare with the receiver's.
-        public static let stateHashes = FrameType(rawValue: 12)
+        package static let stateHashes = FrameType(rawValue: 12)
         /// Ends a snapshot. Holds its causal context (`Heads`).
-        public static let heads = FrameType(rawValue: 14)
+        package static let heads = FrameType(rawValue: 14)
         /// The sender's salt and counter of datagrams, and the cluster keys that it has. Only on sealed links.
-        public static let keys = FrameType(rawValue: 13)
+        package static let keys = FrameType(rawValue: 13)
         /// Names logs of which the receiver need not send new entries (`Replication.relay`).
-        public static let prune = FrameType(rawValue: 64)
+        package static let prune = FrameType(rawValue: 64)
         /// Answers of members to a survey, on their way to the node that has asked (`Survey`).
-        public static let answers = FrameType(rawValue: 65)
+        package static let answers = FrameType(rawValue: 65)
         /// Says what the sender wants the link for (`Mesh.Purpose`), and whether it has neighbours: a byte each. Only in large
         /// clusters.
-        public static let purpose = FrameType(rawValue: 66)
+        package static let purpose = FrameType(rawValue: 66)
         /// What a node tells all others about itself (`Notices`).
-        public static let notice = FrameType(rawValue: 67)
+        package static let notice = FrameType(rawValue: 67)
         /// How many notices the sender has of each node.
-        public static let noticeCounts = FrameType(rawValue: 68)
+        package static let noticeCounts = FrameType(rawValue: 68)
     }
 
     /// The protocol versions of this build, on links and in datagrams.
-    public static let protocols: Versions = 4...4
+    package static let protocols: Versions = 4...4
     /// The most bytes of one frame. A longer one closes the link.
-    public static let maximumBytes = 16 << 20
+    package static let maximumBytes = 16 << 20
 
     /// Starts a frame and returns its offset. The caller appends the body next.
     static func begin(_ type: FrameType, into out: inout [UInt8]) -> Int {
@@ -106,39 +106,39 @@ public enum Frame {
 /// It holds the running hash of each log, so that both sides notice a fork before they exchange entries. Fields that a newer version appends are
 /// skipped. Magic, protocol range, cluster and replica come first in every version. If the peer shares no version with
 /// this node, nothing else is read.
-public struct Hello: Sendable {
+package struct Hello: Sendable {
     /// "HYPH" as a little-endian number.
     static let magic: UInt32 = 0x4850_5948
 
     /// The name of the sender's cluster.
-    public var cluster: String
+    package var cluster: String
     /// The sender: replica, versions, addresses, incarnation, nonce, and whether it is durable, pending or impaired.
-    public var member: Member
+    package var member: Member
     /// What the sender expects in datagrams from its peer (`Membership.cookie`).
-    public var cookie: UInt64 = 0
+    package var cookie: UInt64 = 0
     /// The sender's wall clock, in milliseconds.
-    public var clockMs: UInt64 = 0
+    package var clockMs: UInt64 = 0
     /// The highest packed time that the sender has given out or seen.
-    public var lastTime: UInt64 = 0
+    package var lastTime: UInt64 = 0
     /// Counts the connections of the sender, so that both ends agree which of two is the later one.
-    public var serial: UInt64 = 0
+    package var serial: UInt64 = 0
     /// When the sender's process started, by its wall clock, in milliseconds. Of two processes under one id, the later
     /// one takes a new id.
-    public var startedMs: UInt64 = 0
+    package var startedMs: UInt64 = 0
     /// The number of members that exchange entries with the sender, itself included: the size of its side of a
     /// partition.
-    public var members = 0
+    package var members = 0
     /// The log that the sender writes. Vectors name it only after its first entry.
-    public var ownLog: ReplicaID?
+    package var ownLog: ReplicaID?
     /// The last number of the sender's own log.
-    public var head: UInt64 = 0
+    package var head: UInt64 = 0
     /// How far the sender has read each log.
-    public var vector = VersionVector()
+    package var vector = VersionVector()
     /// The running hash of each log in `vector`, in the same order.
-    public var hashes: [UInt64] = []
+    package var hashes: [UInt64] = []
 
     /// The protocol versions the sender speaks.
-    public var protocols: Versions {
+    package var protocols: Versions {
         get { member.protocols }
         set { member.protocols = newValue }
     }

@@ -13,7 +13,7 @@ import CRDT
 /// link for, and a link that neither wants is closed.
 extension Mesh {
     /// What one end wants a link for.
-    public enum Purpose: UInt8, Comparable, Sendable {
+    package enum Purpose: UInt8, Comparable, Sendable {
         /// Nothing.
         case nothing
         /// Frames of the engine, and reports.
@@ -22,7 +22,7 @@ extension Mesh {
         case entries
 
         /// By what the link carries.
-        public static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
+        package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
     }
 
     /// The time between two choices of neighbours, as a share of a dial interval. They may fail at once.

@@ -6,9 +6,9 @@ import CRDT
 /// The peer with the lower id dials at once, the one with the higher id only after a dial interval without a link. Ids
 /// are learned in the handshake. Of two new links, the one that the lower id dialled stays; if one end dialled both, the later one. A link that is opened long
 /// after another one replaces it, because the peer must have lost the old one.
-public struct Mesh: Sendable {
+package struct Mesh: Sendable {
     /// Something the caller has to do. Ranges point into the byte buffer passed along.
-    public enum Effect: Sendable {
+    package enum Effect: Sendable {
         /// Open a TCP connection.
         case dial(Address)
         /// Write one frame to a link.
@@ -28,19 +28,19 @@ public struct Mesh: Sendable {
     }
 
     /// What the caller contributes to a hello.
-    public struct Greeting: Sendable {
+    package struct Greeting: Sendable {
         /// This node.
-        public var member: Member
+        package var member: Member
         /// What it expects in datagrams (`Membership.cookie`).
-        public var cookie: UInt64 = 0
+        package var cookie: UInt64 = 0
         /// Its wall clock, in milliseconds.
-        public var clockMs: UInt64
+        package var clockMs: UInt64
         /// The highest packed time that it has given out or seen.
-        public var lastTime: UInt64
+        package var lastTime: UInt64
         /// When its process started, by its wall clock, in milliseconds.
-        public var startedMs: UInt64
+        package var startedMs: UInt64
         /// The number of members that exchange entries with it, itself included.
-        public var members: Int
+        package var members: Int
     }
 
     /// The state of a connection. This node sends its own hello when the connection opens.
@@ -123,7 +123,7 @@ public struct Mesh: Sendable {
     var links: [Link] = [] { didSet { due = nil } }
     var targets: [Target] = [] { didSet { due = nil } }
     /// Whether every present member should have a link. If not, only those that were chosen.
-    public internal(set) var isFull = true
+    package internal(set) var isFull = true
     /// When the next neighbours may be chosen.
     var nextChoice = Instant(microseconds: 0)
     /// When `tick` is due; nil after links or targets changed. Every input needs it, and they rarely change.
@@ -135,9 +135,9 @@ public struct Mesh: Sendable {
     private var serial: UInt64 = 0
 
     /// Handshakes refused.
-    public private(set) var refused = 0
+    package private(set) var refused = 0
     /// Handshakes refused because the peer shares no protocol version with this node.
-    public private(set) var incompatible = 0
+    package private(set) var incompatible = 0
     private var complaints = Complaints<ReplicaID>()
     private var seedComplaints = Complaints<Address>()
     /// Addresses that were visited lately.
@@ -146,7 +146,7 @@ public struct Mesh: Sendable {
     private static let maximumVisits = 256
 
     /// A mesh without links.
-    public init(
+    package init(
         me: ReplicaID, protocols: Versions = Frame.protocols, cluster: String, profile: Profile, dice: Dice
     ) {
         self.me = me
@@ -157,25 +157,25 @@ public struct Mesh: Sendable {
     }
 
     /// The peers with an open link, by id.
-    public var linkedPeers: [ReplicaID] { links.compactMap(\.peer).sorted() }
+    package var linkedPeers: [ReplicaID] { links.compactMap(\.peer).sorted() }
 
     /// All open connections, including those without a hello.
-    public var linkIDs: [LinkID] { links.map(\.id) }
+    package var linkIDs: [LinkID] { links.map(\.id) }
 
     /// The link to a peer; nil if there is none.
-    public func link(to peer: ReplicaID) -> LinkID? { links.first { $0.peer == peer }?.id }
+    package func link(to peer: ReplicaID) -> LinkID? { links.first { $0.peer == peer }?.id }
 
     /// Whether this node has a link open. Frames that still arrive on a link that it closed are ignored.
     func isOpen(_ link: LinkID) -> Bool { links.contains { $0.id == link } }
 
     /// The peer at the other end of a link; nil until its hello has arrived.
-    public func peer(on link: LinkID) -> ReplicaID? { links.first { $0.id == link }?.peer }
+    package func peer(on link: LinkID) -> ReplicaID? { links.first { $0.id == link }?.peer }
 
     /// The protocol version on a link, the highest that both sides speak; nil until the peer's hello has arrived.
-    public func version(on link: LinkID) -> UInt8? { links.first { $0.id == link }?.established?.version }
+    package func version(on link: LinkID) -> UInt8? { links.first { $0.id == link }?.established?.version }
 
     /// When `tick` is due; nil if nothing is pending.
-    @inline(__always) public var wake: Instant? { (due ?? nextDue()).at }
+    @inline(__always) package var wake: Instant? { (due ?? nextDue()).at }
 
     private func nextDue() -> Due {
         var due: Instant?
@@ -191,7 +191,7 @@ public struct Mesh: Sendable {
     }
 
     /// A member's state or address has changed. `isProven` says whether it has answered at its address.
-    public mutating func changed(
+    package mutating func changed(
         _ member: Member, isProven: Bool = true, now: Instant, into effects: inout [Effect]
     ) {
         guard member.replica != me, !isLeaving else { return }
@@ -219,7 +219,7 @@ public struct Mesh: Sendable {
 
     /// Dials an address once, to find out why a seed does not answer, or who speaks from there. An address that said no hello
     /// is dialled again only after `Profile.visitIntervalMs`, or after a dial interval if it `isExpected`.
-    public mutating func visit(
+    package mutating func visit(
         _ address: Address, isSeed: Bool, isExpected: Bool = false, now: Instant, into effects: inout [Effect]
     ) {
         visits.removeAll {
@@ -244,20 +244,20 @@ public struct Mesh: Sendable {
     }
 
     /// A peer has answered at its address.
-    public mutating func prove(_ replica: ReplicaID, now: Instant) {
+    package mutating func prove(_ replica: ReplicaID, now: Instant) {
         guard let at = targets.firstIndex(where: { $0.replica == replica }), !targets[at].isProven else { return }
         targets[at].isProven = true
         targets[at].nextDial = min(targets[at].nextDial, now.advanced(milliseconds: delay(of: targets[at])))
     }
 
     /// This node leaves: it opens no new links.
-    public mutating func leave() {
+    package mutating func leave() {
         isLeaving = true
         targets = []
     }
 
     /// A TCP connection is open. Sends the hello of this node.
-    public mutating func opened(
+    package mutating func opened(
         _ id: LinkID, dialled: Address?, greeting: Greeting, log: borrowing ReplicatedLog, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -277,7 +277,7 @@ public struct Mesh: Sendable {
     }
 
     /// A dial has failed.
-    public mutating func dialFailed(
+    package mutating func dialFailed(
         _ address: Address, isRefused: Bool = false, now: Instant, into effects: inout [Effect]
     ) {
         giveUpNeighbours { $0.dialled == address }
@@ -290,7 +290,7 @@ public struct Mesh: Sendable {
     }
 
     /// A connection is closed, by either side.
-    public mutating func closed(_ id: LinkID, now: Instant, into effects: inout [Effect]) {
+    package mutating func closed(_ id: LinkID, now: Instant, into effects: inout [Effect]) {
         guard let at = links.firstIndex(where: { $0.id == id }) else { return }
         let link = links.remove(at: at)
         if let peer = link.peer {
@@ -323,7 +323,7 @@ public struct Mesh: Sendable {
     }
 
     /// The hello of a peer has arrived.
-    public mutating func greeted(
+    package mutating func greeted(
         _ id: LinkID, _ hello: Hello, now: Instant, into effects: inout [Effect]
     ) {
         guard let at = links.firstIndex(where: { $0.id == id }), links[at].peer == nil else { return }
@@ -381,7 +381,7 @@ public struct Mesh: Sendable {
     }
 
     /// Dials peers without a link, and closes connections without a hello.
-    public mutating func tick(now: Instant, into effects: inout [Effect]) {
+    package mutating func tick(now: Instant, into effects: inout [Effect]) {
         let next = due ?? nextDue()
         due = next
         guard let at = next.at, at <= now else { return }

@@ -9,12 +9,12 @@ import CRDT
 ///
 /// A frame never ends inside a request, because the receiver takes the entries that it finds together in one frame for
 /// the whole request.
-public struct EntryWriter {
+package struct EntryWriter {
     private var replica: ReplicaID?
     private var next: UInt64 = 0
 
     /// A writer for a new frame.
-    public init() {}
+    package init() {}
 
     /// Whether nothing was written.
     var isEmpty: Bool { replica == nil }
@@ -36,14 +36,14 @@ public struct EntryWriter {
     }
 
     /// Appends the entry at a position, which the log must hold.
-    public mutating func append(_ position: Int, of log: borrowing ReplicatedLog, into out: inout [UInt8]) {
+    package mutating func append(_ position: Int, of log: borrowing ReplicatedLog, into out: inout [UInt8]) {
         let record = log.record(at: position)
         let writer = log.replica(in: Int(record.slot))
         log.read(position) { append(writer, record.sequence, $0, into: &out) }
     }
 
     /// Appends an entry of a log.
-    public mutating func append(_ writer: ReplicaID, _ sequence: UInt64, _ entry: RawSpan, into out: inout [UInt8]) {
+    package mutating func append(_ writer: ReplicaID, _ sequence: UInt64, _ entry: RawSpan, into out: inout [UInt8]) {
         if writer != replica || sequence != next {
             out.append(0)
             out.append(replica: writer)
@@ -58,15 +58,15 @@ public struct EntryWriter {
 }
 
 /// Reads what `EntryWriter` wrote.
-public struct EntryReader {
+package struct EntryReader {
     private var replica: ReplicaID?
     private var next: UInt64 = 0
 
     /// A reader at the start of a frame.
-    public init() {}
+    package init() {}
 
     /// Returns the next entry and its range; nil at the end.
-    public mutating func next(
+    package mutating func next(
         _ cursor: inout ByteCursor, _ bytes: RawSpan
     ) throws(DecodeError) -> (replica: ReplicaID, sequence: UInt64, range: Range<Int>)? {
         while cursor.remaining > 0 {

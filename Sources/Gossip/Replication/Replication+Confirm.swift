@@ -11,11 +11,11 @@ import CRDT
 /// disk. Causal delivery makes the report cover everything that the entry depends on.
 extension Replication {
     /// A peer that has reported an entry as read.
-    public struct Reader: Equatable, Sendable {
+    package struct Reader: Equatable, Sendable {
         /// The id of the peer.
-        public let peer: ReplicaID
+        package let peer: ReplicaID
         /// Whether the peer has the entry on its disk.
-        public let isDurable: Bool
+        package let isDurable: Bool
     }
 
     /// The entries that this node waits for. Peers that link up later are asked, too.
@@ -33,7 +33,7 @@ extension Replication {
 
     /// Asks linked peers to report as soon as they have read these entries: all peers, or only durable ones. Skips
     /// peers that have reported them already.
-    public mutating func ask(
+    package mutating func ask(
         for wanted: VersionVector, durableOnly: Bool, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         if durableOnly { awaited.byDurable.merge(wanted) } else { awaited.byAll.merge(wanted) }
@@ -43,7 +43,7 @@ extension Replication {
     }
 
     /// Ends all requests made with `ask`.
-    public mutating func stopAsking() { awaited = Awaited() }
+    package mutating func stopAsking() { awaited = Awaited() }
 
     /// Asks a newly linked peer for everything that this node waits for.
     mutating func askAgain(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
@@ -95,14 +95,14 @@ extension Replication {
     // MARK: - Reports of peers
 
     /// The peers that have reported all these entries as read, by rising id.
-    public func readers(of wanted: VersionVector) -> [Reader] {
+    package func readers(of wanted: VersionVector) -> [Reader] {
         var found: [Reader] = []
         eachReport { reader, vector in if log.covers(vector, wanted) { found.append(reader) } }
         return found.sorted { $0.peer < $1.peer }
     }
 
     /// How far each peer has read a log, by its reports; in no particular order.
-    public func heads(of replica: ReplicaID) -> [(reader: Reader, head: UInt64)] {
+    package func heads(of replica: ReplicaID) -> [(reader: Reader, head: UInt64)] {
         var found: [(Reader, UInt64)] = []
         eachReport { reader, vector in found.append((reader, log.head(of: replica, in: vector))) }
         return found
@@ -128,7 +128,7 @@ extension Replication {
     }
 
     /// How far a peer has read, by its last report; nil if it was never linked.
-    public func lastRead(by peer: ReplicaID) -> VersionVector? { vector(of: peer) ?? lastSeen[peer] }
+    package func lastRead(by peer: ReplicaID) -> VersionVector? { vector(of: peer) ?? lastSeen[peer] }
 
     /// Removes the reports of peers that are no longer known members.
     mutating func forgetLastReports(but known: [ReplicaID]) {

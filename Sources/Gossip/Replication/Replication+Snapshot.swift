@@ -41,7 +41,7 @@ extension Replication {
     }
 
     /// Sends a frame about the state of the engine: a chunk of a snapshot, or a part of a comparison.
-    public mutating func send(
+    package mutating func send(
         _ type: Frame.FrameType, on id: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8],
         _ body: (inout [UInt8]) -> Void
     ) {

@@ -3,7 +3,7 @@ import CRDT
 /// Writes the entries of this node, and pushes them to the linked peers.
 extension Replication {
     /// Writes an entry of this node's log. Sends it to all linked peers, unless a request is open.
-    public mutating func write(
+    package mutating func write(
         _ kind: EntryKind, time: UInt64, body: RawSpan, by: String = "", into effects: inout [Effect],
         _ out: inout [UInt8]
     ) -> Int {

@@ -15,10 +15,10 @@ import CRDT
 ///
 /// After each call, the caller reads new entries from `log`, from the previous `log.end` on. docs/internals/replication.md has
 /// diagrams, and docs/reference/limits.md has all bounds.
-public struct Replication: Sendable {
+package struct Replication: Sendable {
     /// Something the caller has to do. Ranges point into the byte buffer passed along, unless they are said to point
     /// into the input's bytes.
-    public enum Effect: Sendable {
+    package enum Effect: Sendable {
         /// Write one frame to a link.
         case write(LinkID, Range<Int>)
         /// Close a link that broke the protocol.
@@ -47,33 +47,33 @@ public struct Replication: Sendable {
     }
 
     /// Counts since the start, for metrics.
-    public struct Counters: Sendable {
+    package struct Counters: Sendable {
         /// Entries of peers applied.
-        public var applied = 0
+        package var applied = 0
         /// Entries that arrived again.
-        public var duplicates = 0
+        package var duplicates = 0
         /// Entries that had to wait for others.
-        public var waited = 0
+        package var waited = 0
         /// Repairs requested.
-        public var repairs = 0
+        package var repairs = 0
         /// Frames refused.
-        public var badFrames = 0
+        package var badFrames = 0
         /// Snapshots sent, complete or not.
-        public var snapshots = 0
+        package var snapshots = 0
         /// Snapshots received to their end.
-        public var adoptions = 0
+        package var adoptions = 0
         /// Forked logs found.
-        public var forks = 0
+        package var forks = 0
         /// Entries that are lost here for good.
-        public var lost = 0
+        package var lost = 0
         /// Logs retired.
-        public var retirements = 0
+        package var retirements = 0
         /// Malformed retirements.
-        public var malformed = 0
+        package var malformed = 0
         /// Frames of entries ignored because the disk took none.
-        public var unread = 0
+        package var unread = 0
         /// Times that a neighbour was told to send no more of a log.
-        public var pruned = 0
+        package var pruned = 0
     }
 
     /// A peer with an open link. Apart from `phase`, its flags and optionals are independent: each records a pending task
@@ -147,18 +147,18 @@ public struct Replication: Sendable {
     /// This node's id as a member. Its log has the same id in its first start only.
     var node: ReplicaID
     /// The logs of all nodes.
-    public internal(set) var log: ReplicatedLog
+    package internal(set) var log: ReplicatedLog
     /// Counts since the start.
-    public internal(set) var counters = Counters()
+    package internal(set) var counters = Counters()
     let profile: Profile
     let settings: Settings
     var links: [Link] = []
     var reorderBuffer: ReorderBuffer
     var stability: Stability
     /// Whether entries of peers are read. Not while the disk takes none; they are requested again later.
-    public var isReading = true
+    package var isReading = true
     /// Whether the caller is merging a state. Entries and snapshots for peers wait meanwhile.
-    public internal(set) var isMerging = false
+    package internal(set) var isMerging = false
     /// Per slot, since when its waiting entries depend on entries that no known node has.
     var orphanedSince: [Int: Instant] = [:]
     /// Waiting entries are dropped after so many repair delays. Before that, the missing ones may still turn up in a
@@ -166,7 +166,7 @@ public struct Replication: Sendable {
     static let orphanDelays: UInt64 = 10
     var incoming = IncomingRepair.idle
     /// Whether this node passes on entries of others, and up to which position it has.
-    public internal(set) var isRelaying = false
+    package internal(set) var isRelaying = false
     var relayed = 0
     /// Logs of which the sender of the frame at hand need not send entries.
     var pruned: [ReplicaID] = []
@@ -186,7 +186,7 @@ public struct Replication: Sendable {
     /// The last reports of all peers without a link.
     var lastSeen: [ReplicaID: VersionVector] = [:]
     /// Rises when a peer reports more, and when a link opens or closes.
-    public internal(set) var reportCount: UInt64 = 0
+    package internal(set) var reportCount: UInt64 = 0
     /// The number of open requests. They are nested.
     var openRequests = 0
     /// Whether the outermost request has written an entry, which the next one joins.
@@ -201,25 +201,25 @@ public struct Replication: Sendable {
     var goneSince: [ReplicaID: Instant] = [:]
 
     /// What replication needs to start.
-    public struct Settings: Sendable {
+    package struct Settings: Sendable {
         /// Bounds for the entries that are kept.
-        public var retention: ReplicatedLog.Retention
+        package var retention: ReplicatedLog.Retention
         /// How far a stamp may be ahead of this node's clock before this node takes a lead, in milliseconds.
-        public var maxSkewMs: UInt64
+        package var maxSkewMs: UInt64
         /// The time for which late operations on signals are accepted, in milliseconds.
-        public var operationsMs: UInt64
+        package var operationsMs: UInt64
         /// The time for which tombstones are kept, in milliseconds.
-        public var tombstonesMs: UInt64
+        package var tombstonesMs: UInt64
         /// Of more tombstones than this, those go that are as old as the operations that are folded.
-        public var maximumTombstones = 10_000
+        package var maximumTombstones = 10_000
         /// The limit of the reorder buffer, in bytes.
-        public var waitingBytes = 32 << 20
+        package var waitingBytes = 32 << 20
         /// The highest rate of a snapshot, in bytes per millisecond, so that it does not slow down other traffic.
-        public var snapshotBytesPerMs = 32 << 10
+        package var snapshotBytesPerMs = 32 << 10
 
         /// Settings from their parts. The defaults are a skew of 2 s, 10 minutes for operations and 24 hours for
         /// tombstones.
-        public init(
+        package init(
             retention: ReplicatedLog.Retention = .init(), maxSkewMs: UInt64 = 2_000, operationsMs: UInt64 = 600_000,
             tombstonesMs: UInt64 = 24 * 3_600_000
         ) {
@@ -231,7 +231,7 @@ public struct Replication: Sendable {
     }
 
     /// Replication of existing logs, by the node that writes `log.me`.
-    public init(log: ReplicatedLog, settings: Settings, profile: Profile, now: Instant) {
+    package init(log: ReplicatedLog, settings: Settings, profile: Profile, now: Instant) {
         (self.log, node) = (log, log.me)
         self.log.stableTime = 0
         reorderBuffer = ReorderBuffer(limitBytes: settings.waitingBytes)
@@ -243,37 +243,37 @@ public struct Replication: Sendable {
     }
 
     /// Bytes in the reorder buffer.
-    public var waitingBytes: Int { reorderBuffer.heldBytes }
+    package var waitingBytes: Int { reorderBuffer.heldBytes }
     /// Entries dropped because the reorder buffer was full.
-    public var waitingDropped: Int { reorderBuffer.dropped }
+    package var waitingDropped: Int { reorderBuffer.dropped }
     /// Whether a linked peer has reported entries that this node has not read.
-    public var isBehindPeer: Bool { links.contains { !log.hasRead($0.vector) } }
+    package var isBehindPeer: Bool { links.contains { !log.hasRead($0.vector) } }
 
     /// Whether this node has read all that its linked peers had when their links opened; nil without a link.
-    public var hasReadHandshakes: Bool? {
+    package var hasReadHandshakes: Bool? {
         links.isEmpty ? nil : links.indices.allSatisfy { log.hasRead(links[$0].hello.vector) }
     }
 
     /// Whether this node has met a peer, and has not yet read as far as that peer had then.
-    public var isJoining: Bool { firstPeer.map { !log.hasRead($0.vector) } ?? false }
+    package var isJoining: Bool { firstPeer.map { !log.hasRead($0.vector) } ?? false }
 
     /// Whether this node gets a repair.
-    public var isRepairing: Bool { incoming.link != nil }
+    package var isRepairing: Bool { incoming.link != nil }
     /// The number of retired logs.
-    public var retiredCount: Int { log.retirements.logCount }
+    package var retiredCount: Int { log.retirements.logCount }
     /// How far a linked peer has read, by its reports; nil without a link.
-    public func vector(of peer: ReplicaID) -> VersionVector? { links.first { $0.peer == peer }?.vector }
+    package func vector(of peer: ReplicaID) -> VersionVector? { links.first { $0.peer == peer }?.vector }
 
     /// The logs that these members may have written to: each one's first log, those in the vector, and the log that a
     /// linked member has announced.
-    public func logs(of members: [Member]) -> [ReplicaID] {
+    package func logs(of members: [Member]) -> [ReplicaID] {
         let nodes = Set(members.map(\.replica))
         return members.map(\.replica) + log.vector.entries.map(\.replica).filter { nodes.contains(log.node(of: $0)) }
             + links.compactMap { nodes.contains($0.peer) ? $0.hello.ownLog : nil }
     }
 
     /// When `tick` is due; nil if nothing is pending.
-    @inline(__always) public var wake: Instant? {
+    @inline(__always) package var wake: Instant? {
         var due: Instant? = isReportDue && !links.isEmpty ? nextReport : nil
         func consider(_ moment: Instant) { due = min(due ?? moment, moment) }
         if log.end > 0 { consider(nextChore) }
@@ -295,7 +295,7 @@ public struct Replication: Sendable {
     // MARK: - Links
 
     /// The handshake on a link has succeeded. `sent` is the hello that this node sent.
-    public mutating func linkUp(
+    package mutating func linkUp(
         _ id: LinkID, hello: Hello, sent: Hello, clockMs: UInt64, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
@@ -323,7 +323,7 @@ public struct Replication: Sendable {
     var canAsk: Bool { !isRepairing && isReading && !isMerging }
 
     /// Whether all linked peers have read all entries of this node.
-    public var isReadByAll: Bool {
+    package var isReadByAll: Bool {
         let own = VersionVector(
             log.vector.entries.reduce(into: [:]) {
                 if log.node(of: $1.replica) == node { $0[$1.replica] = $1.sequence }
@@ -332,12 +332,12 @@ public struct Replication: Sendable {
     }
 
     /// Asks every linked peer how far it has read.
-    public mutating func askAll(clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
+    package mutating func askAll(clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
         for i in links.indices { sendReport(i, whole: true, clock, into: &effects, &out) }
     }
 
     /// A link is closed.
-    public mutating func linkDown(_ id: LinkID, into effects: inout [Effect]) {
+    package mutating func linkDown(_ id: LinkID, into effects: inout [Effect]) {
         if let i = index(of: id) {
             if links[i].phase.needsSnapshot { endSnapshot(i, into: &effects) }
             keepLastReport(i)
@@ -347,7 +347,7 @@ public struct Replication: Sendable {
     }
 
     /// The transport has sent all bytes written to a link.
-    public mutating func linkDrained(
+    package mutating func linkDrained(
         _ id: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         guard let i = index(of: id) else { return }
@@ -361,7 +361,7 @@ public struct Replication: Sendable {
     }
 
     /// A probe has brought the digest and the wall clock of a peer.
-    public mutating func receiveDigest(
+    package mutating func receiveDigest(
         digest: UInt64, clockMs theirs: UInt64, of peer: ReplicaID, clock: StampFloor, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -387,7 +387,7 @@ public struct Replication: Sendable {
     }
 
     /// A frame for replication has arrived.
-    public mutating func receive(
+    package mutating func receive(
         _ type: Frame.FrameType, _ cursor: ByteCursor, _ bytes: RawSpan, on id: LinkID, clock: StampFloor, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -459,18 +459,18 @@ public struct Replication: Sendable {
     }
 
     /// The other members, in groups.
-    public struct Others: Sendable {
+    package struct Others: Sendable {
         /// Members whose entries may still arrive, from any peer. Includes for a while those that left.
-        public let known: [ReplicaID]
+        package let known: [ReplicaID]
         /// Members that may still write, now or after a restart.
-        public let writing: [ReplicaID]
+        package let writing: [ReplicaID]
         /// Members that are alive or suspect.
-        public let present: [ReplicaID]
+        package let present: [ReplicaID]
         /// Whether the roster has members that are not in `known`, or this node has yet to learn the roster.
-        public var hasAbsent = false
+        package var hasAbsent = false
 
         /// The groups.
-        public init(known: [ReplicaID], writing: [ReplicaID], present: [ReplicaID]) {
+        package init(known: [ReplicaID], writing: [ReplicaID], present: [ReplicaID]) {
             self.known = known
             self.writing = writing
             self.present = present
@@ -478,11 +478,11 @@ public struct Replication: Sendable {
     }
 
     /// Whether `tick` needs the other members. It collects data and retires logs once per probe interval.
-    public func isChoreDue(_ now: Instant) -> Bool { log.end > 0 && now >= nextChore }
+    package func isChoreDue(_ now: Instant) -> Bool { log.end > 0 && now >= nextChore }
 
     /// Does what is due. Pass `others` if `isChoreDue`; building them for each tick would be expensive in a large
     /// cluster.
-    public mutating func tick(
+    package mutating func tick(
         clock: StampFloor, _ others: Others?, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         if let link = incoming.link, let progress = incoming.progress, now.milliseconds(since: progress) >= patienceMs {

@@ -206,7 +206,7 @@ struct Stability: Sendable {
 
 extension Replication {
     /// What can be collected when every member has read it.
-    public enum Purpose: Int, CaseIterable, Sendable {
+    package enum Purpose: Int, CaseIterable, Sendable {
         /// Operations on signals, which fold into a checkpoint.
         case operations
         /// Tombstones of removed documents and fields.

@@ -14,7 +14,7 @@ import CRDT
 ///
 /// So every member collects the same, and names it by a single entry, that survey. Members that are dead but known hold this up, as
 /// they do in small clusters. While nobody writes, there are no surveys.
-public struct Survey: Sendable {
+package struct Survey: Sendable {
     /// One that this node has written.
     struct Round: Sendable {
         let sequence: UInt64
@@ -25,7 +25,7 @@ public struct Survey: Sendable {
 
     /// What a survey says: everything stamped up to `time`, packed, was read by every member that has read the writer's entry
     /// `sequence`, and all have.
-    public struct Result: Equatable, Sendable {
+    package struct Result: Equatable, Sendable {
         var time: UInt64 = 0
         var sequence: UInt64 = 0
         /// The writer has left out a member of the roster, because it has been away for long.
@@ -209,13 +209,13 @@ extension Replication {
     }
 
     /// In a large cluster: whether every known member has read everything that this node has of a node's logs.
-    public func isReadByEverybody(_ node: ReplicaID) -> Bool {
+    package func isReadByEverybody(_ node: ReplicaID) -> Bool {
         log.allLogs(of: node).allSatisfy { log.latestTime(of: $0, at: log.head(of: $0)) <= survey.settled }
     }
 
     /// In a large cluster: whether this node has everything that any known member wrote up to a stamp time, in
     /// milliseconds, or nothing was written since the last result.
-    public func isSurveyed(throughMs: UInt64) -> Bool { survey.settled >= min(throughMs << 16, survey.lastWrite) }
+    package func isSurveyed(throughMs: UInt64) -> Bool { survey.settled >= min(throughMs << 16, survey.lastWrite) }
 
     /// Whether every member of the roster has read an entry, as far as this node can tell.
     func isReadByRoster(_ entry: VersionVector.Entry, _ others: Others) -> Bool {

@@ -1,0 +1,18 @@
+// swift-tools-version: 6.2
+import PackageDescription
+
+let package = Package(
+    name: "hypha-examples",
+    dependencies: [
+        .package(url: "https://example.com/hypha.git", from: "0.1.0")
+    ],
+    targets: [
+        .executableTarget(
+            name: "replicated-map",
+            dependencies: [
+                .product(name: "CRDT", package: "hypha"),
+                .product(name: "Gossip", package: "hypha"),
+                .product(name: "Transport", package: "hypha"),
+            ])
+    ]
+)
