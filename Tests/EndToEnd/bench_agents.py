@@ -1,10 +1,10 @@
-"""What agents and chats cost, in figures; not a test, and not run by CI.
+"""Benchmark of agents and chats. CI does not run it.
 
-    python bench_agents.py [MANIFESTS [MESSAGES]]     100,000 and 1,000,000 unless said otherwise
+    python bench_agents.py [MANIFESTS [MESSAGES]]     defaults: 100,000 and 1,000,000
 
-One node on one core, in memory; the load and the client that measures run on the others. It introduces the agents,
-fills their chats, and says what both take of the memory. Then one client asks 2,000 times of each kind, one request after
-the other, and the time of each includes that client's own 30 to 50 µs.
+One in-memory node runs on one core, and the client on the others. The script registers the agents, fills their chats
+and reports the memory use. It then sends 2,000 sequential requests of each kind. The latencies include 30 to 50 µs in
+the client.
 
 Needs Linux (`/proc`, `taskset`). HYPHA_BIN names the binary.
 """
@@ -26,7 +26,7 @@ from rawsocket import request
 REQUESTS = int(os.environ.get("HYPHA_BENCH_REQUESTS", "2000"))
 AT_ONCE = 256
 SKILLS = 1_000
-# Of all messages this part stands in one chat, the rest in chats of a thousand.
+# The fraction of all messages that go to one large chat. The rest go to chats of SMALL_CHAT messages.
 LARGE = 0.25
 SMALL_CHAT = 1_000
 MEMBERS = 10
@@ -35,7 +35,7 @@ LENGTH = re.compile(rb"\r\nContent-Length: (\d+)", re.IGNORECASE)
 
 
 class Pipe:
-    """One keep-alive connection on which many requests may be under way."""
+    """A keep-alive connection that supports pipelining."""
 
     def __init__(self, node):
         self.socket = socket.create_connection((node.host, node.http), timeout=120)
@@ -69,7 +69,7 @@ class Pipe:
         return json.loads(response) if response else None
 
     def load(self, requests, expected: int, what: str) -> float:
-        """Sends all, `AT_ONCE` under way at a time, and returns how long that took."""
+        """Sends the requests in pipelined batches of `AT_ONCE`, and returns the elapsed seconds."""
         began, count, batch = time.monotonic(), 0, []
 
         def flush():
@@ -91,7 +91,7 @@ class Pipe:
 
 
 def resident(pid: int) -> int:
-    """Bytes, once they have settled."""
+    """The resident memory of a process in bytes, once it has stopped changing."""
     def now() -> int:
         status = Path(f"/proc/{pid}/status").read_text()
         return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) << 10
@@ -111,7 +111,7 @@ def agent(n: int) -> str:
 
 
 def skills(agents: int) -> int:
-    """How many there are: each is had by about 300 agents, but in a short trial."""
+    """The number of distinct skills. At the default size, about 300 agents have each."""
     return max(3, min(SKILLS, agents // 20))
 
 
@@ -133,7 +133,7 @@ class Chats:
         while (left := messages - sum(self.sizes)) > 0:
             self.sizes.append(min(SMALL_CHAT, left))
         self.members = [[agent((k * MEMBERS + m) % agents) for m in range(MEMBERS)] for k in range(len(self.sizes))]
-        # Some agent is in many chats.
+        # Put the last agent into up to 100 chats.
         for k in range(1, min(101, len(self.members))):
             self.members[k][-1] = agent(agents - 1)
         self.ids = [
@@ -142,7 +142,7 @@ class Chats:
         ]
 
     def messages(self):
-        """In the chats by turns, the large one in between."""
+        """Requests that fill the small chats in round-robin order, interleaved with those for the large chat."""
         heads = [f"/api/chats/{id}/messages" for id in self.ids]
         content = "Hello, how can I assist you? " * 4
 
@@ -159,7 +159,7 @@ class Chats:
 
 
 def measure(pipe: Pipe, node, what: str, paths: list[str], agents: list[str | None] | None = None) -> list:
-    """Asks for each path once, one after the other."""
+    """Requests each path in turn, and prints latency, CPU time and response size."""
     asked = [request("GET", path, headers=((f"Hypha-Agent: {by}",) if by else ())) for path, by in
              zip(paths, agents or [None] * len(paths))]
     times, bytes_, cpu = [], 0, cpu_seconds(node.pid)

@@ -1,4 +1,4 @@
-"""What a bus costs, in figures; not a test, and not run by CI.
+"""Benchmark of event delivery. CI does not run it.
 
     python bench_bus.py filters     10,000 filters of which 10 match, against 10 in all: the node's CPU time per event
     python bench_bus.py silent      one subscriber that never reads among 1,000, against none: throughput and latency
@@ -57,7 +57,7 @@ def subscriber(node, filters: list[dict]) -> WebSocketWire:
 
 
 def swallow(wires: list[WebSocketWire]):
-    """Reads whatever comes, until the node is gone."""
+    """Reads and discards all data until the connections close."""
     with selectors.DefaultSelector() as selector:
         for wire in wires:
             selector.register(wire.socket, selectors.EVENT_READ)
@@ -72,7 +72,8 @@ def swallow(wires: list[WebSocketWire]):
 
 
 def filters():
-    """10 connections want what comes, each with one filter; 9,990 more filters want something near it."""
+    """Measures CPU time per event with 10 matching filters, with and without 9,990 similar filters that do not match.
+    """
     events = 50_000
     costs: dict[int, list[float]] = {10: [], 10_000: []}
     for pair in range(PAIRS):
@@ -101,15 +102,14 @@ def filters():
 
 
 def fan_out(node, *rate: str) -> dict:
-    """What `hypha bench fanout` finds with 999 subscribers."""
+    """Runs `hypha bench fanout` with 999 subscribers and returns its report."""
     done = subprocess.run([hypha_binary(), "bench", "fanout", "--subscribers", "999", "--node", node.url, "--json",
                            "--seconds", "3", *rate], capture_output=True, text=True, check=True, env=clean_environment())
     return json.loads(done.stdout)
 
 
 def silent():
-    """999 that read, and one more that does not or does. The silent one is some MiB behind before it is measured, and
-    stays on its channel or goes over its budget meanwhile."""
+    """Measures fan-out to 999 subscribers while one more subscriber either reads or is stalled several MiB behind."""
     found: dict[str, list] = {"all read": [], "one is silent": []}
     for pair in range(PAIRS):
         for name in random.sample(sorted(found), 2):

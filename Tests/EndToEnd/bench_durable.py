@@ -51,7 +51,7 @@ class Hypha:
 
 
 def post(node, seconds: float, connections: int) -> dict:
-    """`hypha bench post` on CPU 1; what it measured, and how many syncs there were for each event."""
+    """Runs `hypha bench post` on CPU 1. Returns its report and the number of fsyncs per event."""
     syncs = ("hypha_fsyncs_total", "hypha_events_accepted_total")
     before = [metric(node, name) for name in syncs]
     done = subprocess.run([*LOAD, hypha_binary(), "bench", "post", "--node", node.url, "--connections", str(connections),
@@ -62,7 +62,7 @@ def post(node, seconds: float, connections: int) -> dict:
 
 
 def metric(node, name: str) -> float:
-    """A number of /metrics; 0 for what a node in memory does not count."""
+    """The value of a metric, or 0 if the node does not export it."""
     found = re.search(rf"^{name} (\S+)$", node.get("/metrics").text, flags=re.M)
     return float(found.group(1)) if found else 0.0
 
@@ -118,7 +118,7 @@ class Redis:
         return self
 
     def set(self, count: int, size: int, connections: int) -> float:
-        """SETs each second, over `count` of them."""
+        """Runs `count` SET commands and returns the rate per second."""
         done = subprocess.run([*LOAD, "redis-benchmark", "-h", LOOPBACK, "-p", str(self.port), "-t", "set", "-n", str(count),
                                "-d", str(size), "-c", str(connections), "-r", "1000000", "--csv"],
                               capture_output=True, text=True, check=True)
@@ -160,14 +160,14 @@ def resident(pid: int) -> int:
 
 
 def cpu_seconds(pid: int) -> float:
-    """What a process has used of a core since it was started, in user and in system mode."""
+    """The user and system CPU time of a process."""
     with open(f"/proc/{pid}/stat") as stat:
         user, system = stat.read().rpartition(")")[2].split()[11:13]
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 def first_answer(node) -> tuple[float, float]:
-    """Starts a node; seconds from there to its first 200 of /health, and of CPU until then."""
+    """Starts a node. Returns the wall-clock and CPU seconds until /health first returns 200."""
     with requests.Session() as session:
         session.trust_env = False
         began = time.monotonic()
@@ -215,7 +215,7 @@ def restart(options):
             seconds, used = first_answer(node)
             after = resident(node.pid)
             assert stored() == count, f"{stored()} of {count} events are there"
-            # For comparison, once what follows a start has been done too.
+            # Measure again after the work that follows a start has finished.
             time.sleep(3)
             print(f"  {'cold' if cold else 'warm':<9} {after / mebibytes:7,.0f} MiB resident, "
                   f"{resident(node.pid) / mebibytes:,.0f} MiB 3 s later, ready after {seconds:.2f} s, {used:.2f} s of them "

@@ -1,11 +1,11 @@
-"""What searching Soorma's memory costs, in figures; not a test, and not run by CI.
+"""Benchmark of searches in Soorma's memory. CI does not run it.
 
-    python bench_recall.py [ENTRIES [DIMENSIONS]]     100,000 and 0 unless said otherwise
+    python bench_recall.py [ENTRIES [DIMENSIONS]]     defaults: 100,000 and 0
 
 One node on one core, in memory; the client that loads and measures runs on the others. Each entry has 60 words, about
 430 bytes, of a vocabulary of 50,000 in which the word of rank r comes with a frequency of 1/r, as in prose; with
-DIMENSIONS, a vector of so many numbers, too. Then one client asks 2,000 times of each kind, one request after the other, and
-the time of each includes that client's own 30 to 50 µs.
+DIMENSIONS, a vector of so many numbers, too. Then one client asks 2,000 times of each kind, one request after the
+other, and the time of each includes that client's own 30 to 50 µs.
 
 Needs Linux (`/proc`, `taskset`). HYPHA_BIN names the binary.
 """
@@ -30,7 +30,7 @@ WORDS = 60
 
 
 class Prose:
-    """Words as prose has them: few of them often, most of them hardly ever."""
+    """Generates random words with a Zipf distribution, like natural text."""
 
     def __init__(self, rng: random.Random):
         self.rng = rng
@@ -55,7 +55,7 @@ def vector(rng: random.Random, dimensions: int) -> list[float]:
 
 
 def measure(pipe: Pipe, node, what: str, asked: list[bytes]):
-    """Asks for each once, one after the other."""
+    """Sends the requests in turn, and prints latency, CPU time and the mean number of hits."""
     times, found, cpu = [], 0, cpu_seconds(node.pid)
     for wanted in asked:
         began = time.perf_counter()

@@ -1,4 +1,4 @@
-"""Pages in a Chromium without a window, and the sites that they come from."""
+"""Drives pages in headless Chromium, and serves static sites for them."""
 
 import functools
 import http.server
@@ -17,7 +17,7 @@ from cluster import clean_environment, poll
 
 
 class Site(http.server.ThreadingHTTPServer):
-    """Serves a folder under an address of its own."""
+    """Serves a folder over HTTP on a free port."""
 
     def __init__(self, folder: Path, host: str = "127.0.0.1"):
         handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=str(folder))
@@ -35,7 +35,7 @@ class Site(http.server.ThreadingHTTPServer):
 
 
 class Page:
-    """One page, looked at through the browser's debugging port."""
+    """A page that is controlled through the Chrome DevTools Protocol."""
 
     def __init__(self, url: str):
         command = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
@@ -77,12 +77,12 @@ class Page:
         return response["result"]
 
     def is_loaded(self) -> bool:
-        # Asked in the moment at which one document replaces another, the browser has no page.
+        # The call fails while one document replaces another, so the result may be missing.
         state = self.request("Runtime.evaluate", self.session, expression="document.readyState + location.protocol")
         return state.get("result", {}).get("result", {}).get("value") == "completehttp:"
 
     def run(self, script: str):
-        """The value of an expression in the page; a promise is waited for."""
+        """Evaluates a JavaScript expression in the page, awaits it if it is a promise, and returns the value."""
         response = self.call("Runtime.evaluate", self.session, expression=script, awaitPromise=True, returnByValue=True)
         assert "exceptionDetails" not in response, response
         return response["result"].get("value")

@@ -1,8 +1,8 @@
-"""Real `hypha` processes for the tests: started, killed and restarted here, and asked over their own HTTP port.
+"""Starts, kills and restarts real `hypha` processes, and sends them HTTP requests.
 
-Ports are chosen at run time, below the kernel's range for outgoing connections, so that a peer that is started
-again finds its own ports free. Every wait is a poll on a condition with a bound. Each process keeps one log file
-for all its starts, which pytest shows when a test fails (see conftest.py).
+Ports are chosen at run time from below the kernel's ephemeral range, so a restarted node finds its ports still free.
+Every wait polls a condition and has a timeout. A process appends to one log file across restarts, and pytest prints the
+end of that file when a test fails (see conftest.py).
 """
 
 import functools
@@ -56,7 +56,7 @@ def poll(condition, seconds: float, what: str, every: float = 0.02):
 
 
 def clean_environment(**variables: str) -> dict[str, str]:
-    """This process's environment without the HYPHA_ variables, which would be settings of the nodes."""
+    """This process's environment without the HYPHA_ variables, which a node would read as settings."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("HYPHA_")}
     return {**kept, **variables}
 
@@ -65,7 +65,7 @@ _given: set[int] = set()
 
 
 def is_free(port: int, host: str = LOOPBACK) -> bool:
-    """Whether nobody has the port, neither with TCP nor with UDP."""
+    """Whether the port can be bound for both TCP and UDP."""
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as tcp:
             tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -78,9 +78,9 @@ def is_free(port: int, host: str = LOOPBACK) -> bool:
 
 
 def free_ports(count: int) -> int:
-    """The first of `count` ports in a row that are free and that no earlier call has given away."""
+    """Reserves `count` consecutive free ports that no earlier call has returned, and returns the first."""
     low, high = (int(end) for end in os.environ.get("HYPHA_TEST_PORTS", "20000-29999").split("-"))
-    # Tests that run beside each other have ports of their own: one that is free now may be the other's next.
+    # Each pytest-xdist worker gets its own range, so that two workers never pick the same free port.
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     share = (high + 1 - low) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     low, high = low + worker * share, low + (worker + 1) * share - 1
@@ -94,7 +94,7 @@ def free_ports(count: int) -> int:
 
 
 class Process:
-    """One child process with one log file. It is ended by its own id and waited for."""
+    """A child process and its log file."""
 
     def __init__(self, name: str, command: list[str], log: Path):
         self.name, self.command, self.log_path = name, command, log
@@ -121,23 +121,23 @@ class Process:
         return self.child.pid
 
     def kill(self):
-        """`kill -9`: no farewell, nothing flushed."""
+        """Sends SIGKILL, so the process can neither leave the cluster nor flush its files."""
         self.child.send_signal(signal.SIGKILL)
         self.child.wait(10)
 
     def log(self, lines: int = 80) -> str:
-        """The end of its log."""
+        """The last lines of the log."""
         text = self.log_path.read_text(errors="replace") if self.log_path.exists() else "(no log)"
         return "\n".join(text.splitlines()[-lines:])
 
     def output(self) -> str:
-        """What it has written since it was last started."""
+        """The output of the process since its last start."""
         with open(self.log_path, "rb") as log:
             log.seek(self.started_at)
             return log.read().decode(errors="replace").partition("\n")[2]
 
     def wait_for_output(self, text: str, seconds: float = 10) -> str:
-        """Waits until it has written a text since it was last started, and returns all that it has."""
+        """Waits until `output()` contains the text, and returns the whole output."""
         try:
             poll(lambda: text in self.output(), seconds, text)
         except AssertionError:
@@ -145,7 +145,7 @@ class Process:
         return self.output()
 
     def refused(self, seconds: float = 20) -> str:
-        """Waits until it has ended by itself with exit code 1, and returns what it said."""
+        """Waits until the process exits with code 1, and returns its output."""
         try:
             code = self.child.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -154,13 +154,13 @@ class Process:
         return self.output()
 
     def end(self):
-        """SIGTERM, and a farewell in good order."""
+        """Shuts the process down gracefully with SIGTERM, and asserts that it exits with code 0."""
         self.child.send_signal(signal.SIGTERM)
         assert self.child.wait(10) == 0, f"{self.name} ended with {self.child.returncode}:\n{self.log(20)}"
 
 
 class Node(Process):
-    """One peer: its process and a client to its HTTP port."""
+    """A `hypha serve` process and an HTTP session for its client port."""
 
     # The `host:port` of all nodes, whose responses schemas.py checks.
     addresses: set[str] = set()
@@ -198,7 +198,7 @@ class Node(Process):
         return self.request("POST", path, json=body, **options)
 
     def emit(self, event: dict, expected: int = 201) -> dict:
-        """Posts an event, checks the status and returns the whole event of the answer."""
+        """Posts an event, asserts the status, and returns the event from the response."""
         reply = self.post("/api/events", event)
         assert reply.status_code == expected, f"{self.name} answered {reply.status_code} {reply.text!r} to {event!r}"
         return reply.json()
@@ -228,21 +228,24 @@ class Node(Process):
         return self.get("/health", timeout=2).status_code == 200 and self.reachable() == peers
 
     def alive(self) -> bool:
-        """Whether the process runs and says that it is well."""
+        """Whether the process is running and /health returns 200."""
         return self.running and self.get("/health", timeout=5).status_code == 200
 
 
 def close_sessions(nodes):
-    """Closes this process's own connections: a node that ends would wait two seconds for them."""
+    """Closes the test's keep-alive connections. Otherwise a node would wait two seconds for them at shutdown."""
     for node in nodes:
         node.session.close()
-    # Its sockets are in cycles.
+    # Reference cycles keep the sockets open until the garbage collector runs.
     gc.collect()
 
 
 class Cluster:
-    """Peers that know each other's addresses. `wrap(i)` and `hosts` put them into network namespaces; `data(i)` is the
-    directory in which peer i keeps its log, `durable` gives each one of its own."""
+    """A set of nodes that have each other as seeds.
+
+    `wrap(i)` returns a prefix for the command of node i, for example to run it in a network namespace. `data(i)`
+    returns its data directory. With `durable`, every node gets a data directory below `directory`.
+    """
 
     live: list["Cluster"] = []
 
@@ -251,7 +254,7 @@ class Cluster:
         data = data or (lambda index: directory / f"n{index + 1}.data" if durable else None)
         hosts = hosts or [LOOPBACK] * size
         gossip_hosts = gossip_hosts or hosts
-        # Elsewhere than on the loopback the hosts are empty namespaces: every port is free, and none can be tried.
+        # Ports are probed on the loopback only. Other hosts are fresh namespaces, in which every port is free.
         ports = [(free_ports(1), free_ports(1)) for _ in hosts]
         gossip = [f"{host}:{port[1]}" for host, port in zip(gossip_hosts, ports)]
         self.directory, self.profile, self.extra = directory, profile, extra
@@ -263,7 +266,7 @@ class Cluster:
         Cluster.live.append(self)
 
     def add(self, data: Path | None = None) -> Node:
-        """One more peer on the loopback, which joins by the others' addresses; not started yet."""
+        """Adds a node on the loopback that has the others as seeds. The caller starts it."""
         join = [node.gossip_address for node in self.nodes]
         name = f"n{len(self.nodes) + 1}"
         self.nodes.append(Node(name, LOOPBACK, free_ports(1), free_ports(1), join, self.profile, self.directory,
@@ -289,7 +292,7 @@ class Cluster:
         return self
 
     def wait_ready(self, seconds: float = 20):
-        """Until every running peer answers /health with 200 and reaches all that run."""
+        """Waits until every started node is healthy and reaches all other started nodes."""
         running = [node for node in self.nodes if node.child is not None]
         for node in running:
             def ready():
@@ -298,7 +301,7 @@ class Cluster:
             poll(ready, seconds, f"{node.name} is ready and reaches {len(running)} peers")
 
     def same_events(self) -> dict[str, dict]:
-        """Asserts that all peers store the same copies and returns them by id."""
+        """Asserts that all nodes store identical events, and returns the events by id."""
         lists = [node.events() for node in self.nodes]
         first = {event["id"]: event for event in lists[0]}
         for node, found in zip(self.nodes, lists):
@@ -316,7 +319,7 @@ class Cluster:
         return first
 
     def same_signals(self, at: int) -> list[dict]:
-        """Asserts that all peers read the same signals at a moment, to the byte, and returns them."""
+        """Asserts that all nodes return byte-identical signals for the time `at`, and returns the signals."""
         replies = [node.get(f"/api/signals?at={at}") for node in self.nodes]
         for node, reply in zip(self.nodes, replies):
             assert reply.status_code == 200, f"{node.name} answered {reply.status_code} {reply.text!r}"
@@ -327,7 +330,9 @@ class Cluster:
         return replies[0].json()
 
     def stop(self):
-        """Asks all that run to end at once; each must exit with 0 within five seconds, whatever a test did to it."""
+        """Sends SIGTERM to all running nodes, and asserts that each exits within five seconds and without an error
+        code.
+        """
         running = [node for node in self.nodes if node.running]
         close_sessions(self.nodes)
         for node in running:
@@ -346,6 +351,6 @@ class Cluster:
 
 
 def differences(mine: list[dict], theirs: list[dict]) -> str:
-    """The first few entries in which two lists differ, for a failure's message."""
+    """Describes the first differences between two lists, for an assertion message."""
     pairs = [(a, b) for a, b in zip(mine, theirs) if a != b][:3]
     return f"{len(mine)} and {len(theirs)} entries, first differences {pairs}"

@@ -1,4 +1,4 @@
-"""Fixtures: clusters of real processes, and their logs beside every failure."""
+"""Fixtures that start clusters, and a hook that attaches the nodes' logs to every test failure."""
 
 import gc
 
@@ -8,12 +8,12 @@ import netns
 import schemas
 from cluster import SOAK, Cluster
 
-# Tests hold many thousands of parsed events, and the garbage collector would go through them again and again.
+# Collect less often: tests hold thousands of parsed events, which the garbage collector would scan repeatedly.
 gc.set_threshold(100_000)
 
-# What takes long begins first. Of these files each stays with one worker, like all others that are not named here.
+# These files are slow, so they start first. Like every file outside SHARED, each runs on a single pytest worker.
 LONG = ["test_network_faults.py", "test_reference.py", "test_packages.py", "test_cost.py", "test_stream.py"]
-# Here each test makes what it needs, so several workers may share a file.
+# The tests in these files share no cluster, so pytest may spread them over several workers.
 SHARED = [
     "test_soorma_replicas.py", "test_soorma.py", "test_soorma_drain.py", "test_workflow_faults.py", "test_soorma_idle.py",
     "test_budget_partition.py", "test_durable_kill.py", "test_groups.py", "test_cluster_10k.py", "test_adapters.py", "test_market.py",
@@ -36,7 +36,7 @@ def pytest_collection_modifyitems(config, items):
 
 @pytest.fixture(scope="session")
 def openapi(tmp_path_factory) -> dict:
-    """The nodes' description of their API. All later responses are checked against it."""
+    """The nodes' OpenAPI document. Once it is loaded, schemas.py validates all responses against it."""
     cluster = Cluster(1, tmp_path_factory.mktemp("openapi"))
     try:
         document = cluster.start()[0].get("/openapi.json").json()
@@ -55,7 +55,7 @@ def responses_match_their_schemas(openapi):
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
-    """Three peers on the loopback under the fast profile, shared by the tests of one module."""
+    """Three nodes on the loopback with the `fast` profile, shared by the tests of one module."""
     cluster = Cluster(3, tmp_path_factory.mktemp("three"))
     try:
         yield cluster.start()
@@ -65,7 +65,7 @@ def three(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def one(tmp_path_factory):
-    """A lone peer, shared by the tests of one module."""
+    """A single node, shared by the tests of one module."""
     cluster = Cluster(1, tmp_path_factory.mktemp("one"))
     try:
         yield cluster.start()[0]
@@ -75,7 +75,7 @@ def one(tmp_path_factory):
 
 @pytest.fixture
 def hosts():
-    """Three test hosts; the test itself is where their clients are."""
+    """Three hosts in network namespaces. The test runs in the namespace of their clients."""
     netns.require()
     with netns.Hosts(3) as hosts, hosts.inside_hub():
         yield hosts
@@ -83,7 +83,7 @@ def hosts():
 
 @pytest.fixture
 def make_cluster(tmp_path):
-    """Makes clusters that end with the test: `make_cluster(3, profile="lan")`, not started yet."""
+    """A factory for clusters that stop with the test: `make_cluster(3, profile="lan")`. The caller starts them."""
     made = []
 
     def make(size: int, **options) -> Cluster:

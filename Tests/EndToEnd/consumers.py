@@ -1,7 +1,7 @@
-"""Consumers of one queue group, as a program with one event loop.
+"""Consumers of one queue group, run as a child process.
 
-As a program: `python consumers.py` reads one line of JSON, the `Shift` that it is to be. Each further line asks:
-`count` is answered with how many different events were handled, `dump` with every delivery.
+The process reads its configuration as one line of JSON, and then one command per line. `count` returns the ids of the
+handled events, `trouble` returns the errors, and `dump` returns every delivery.
 """
 
 import asyncio
@@ -17,8 +17,9 @@ from failover_clients import read_head
 
 
 @dataclass
-class Shift:
-    """What one process does: the peers as (host, port), each consumer's name, form and first peer, and the group."""
+class ConsumerConfig:
+    """The configuration of a child process: nodes as (host, port), and each consumer's name, transport and first node.
+    """
 
     peers: list
     consumers: list[dict]
@@ -26,13 +27,13 @@ class Shift:
     filter: dict
     options: dict
     seed: str
-    # A consumer moves on after about so long; never if 0.
+    # A consumer reconnects to a random node after about this many seconds. With 0 it stays until it is disconnected.
     stay_s: float = 0
 
 
 @dataclass
 class Delivery:
-    """One event that one consumer was handed, and has acknowledged."""
+    """One delivery of an event to a consumer."""
 
     id: str
     replica: str
@@ -44,18 +45,18 @@ class Delivery:
 
 
 class Program:
-    def __init__(self, shift: dict):
-        self.shift, self.peers = shift, [tuple(peer) for peer in shift["peers"]]
+    def __init__(self, config: dict):
+        self.config, self.peers = config, [tuple(peer) for peer in config["peers"]]
         self.handled: list[Delivery] = []
         self.trouble: list[str] = []
 
     async def work(self, name: str, form: str, at: int):
-        rng = random.Random(f"{self.shift['seed']}-{name}")
+        rng = random.Random(f"{self.config['seed']}-{name}")
         while True:
-            stay = rng.uniform(0.3, 2) * self.shift["stay_s"] or None
+            stay = rng.uniform(0.3, 2) * self.config["stay_s"] or None
             with contextlib.suppress(OSError, EOFError, TimeoutError, asyncio.IncompleteReadError, ValueError):
                 async with asyncio.timeout(stay):
-                    await (self.listen if form == "stream" else self.talk)(name, at)
+                    await (self.read_stream if form == "stream" else self.read_websocket)(name, at)
             await asyncio.sleep(0.05)
             at = rng.randrange(len(self.peers))
 
@@ -65,7 +66,7 @@ class Program:
                                      at))
         return event["id"]
 
-    async def talk(self, name: str, at: int):
+    async def read_websocket(self, name: str, at: int):
         from websockets.asyncio.client import connect
         from websockets.exceptions import WebSocketException
 
@@ -74,29 +75,29 @@ class Program:
             socket = await connect(f"ws://{host}:{port}/ws?{urlencode({'agent': name})}", compression=None, proxy=None,
                                    ping_interval=None, max_size=None)
             try:
-                await socket.send(json.dumps({"type": "subscribe", "group": self.shift["group"],
-                                              "filter": self.shift["filter"], **self.shift["options"]}))
+                await socket.send(json.dumps({"type": "subscribe", "group": self.config["group"],
+                                              "filter": self.config["filter"], **self.config["options"]}))
                 async for text in socket:
                     message = json.loads(text)
                     if message["type"] == "event":
-                        # Before it subscribed it was a plain SEMP client.
+                        # Until it subscribes, a connection also receives events outside the group. Ignore those.
                         if "group" in message:
                             id = self.take(name, at, message)
-                            await socket.send(json.dumps({"type": "ack", "group": self.shift["group"], "id": id}))
+                            await socket.send(json.dumps({"type": "ack", "group": self.config["group"], "id": id}))
                     elif message["type"] in ("error", "left"):
                         self.trouble.append(f"{name} at {at}: {message}")
                         return
             finally:
                 socket.transport.abort()
 
-    async def listen(self, name: str, at: int):
-        """On a stream events are acknowledged with a request of their own."""
+    async def read_stream(self, name: str, at: int):
+        """Consumes over Server-Sent Events, and sends the acknowledgements on a second connection."""
         reader, writer = await asyncio.open_connection(*self.peers[at], limit=1 << 22)
-        asking = await asyncio.open_connection(*self.peers[at])
+        ack_connection = await asyncio.open_connection(*self.peers[at])
         try:
-            wish = {"group": self.shift["group"], "ack": "manual", "agent": name, **self.shift["filter"],
-                    **self.shift["options"]}
-            writer.write(f"GET /api/stream?{urlencode(wish)} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+            query = {"group": self.config["group"], "ack": "manual", "agent": name, **self.config["filter"],
+                    **self.config["options"]}
+            writer.write(f"GET /api/stream?{urlencode(query)} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
             status, _ = await read_head(reader)
             if status != 200:
                 if status != 503:
@@ -112,14 +113,14 @@ class Program:
                             continue
                         message = json.loads(line[6:])
                         if message.get("type") == "event" and "group" in message:
-                            await self.acknowledge(*asking, self.take(name, at, message))
+                            await self.acknowledge(*ack_connection, self.take(name, at, message))
         finally:
             writer.transport.abort()
-            asking[1].transport.abort()
+            ack_connection[1].transport.abort()
 
     async def acknowledge(self, reader, writer, id: str):
         body = json.dumps({"id": id}).encode()
-        writer.write((f"POST /api/groups/{self.shift['group']}/ack HTTP/1.1\r\nHost: localhost\r\nContent-Length: "
+        writer.write((f"POST /api/groups/{self.config['group']}/ack HTTP/1.1\r\nHost: localhost\r\nContent-Length: "
                       f"{len(body)}\r\nContent-Type: application/json\r\n\r\n").encode() + body)
         status, headers = await read_head(reader)
         response = await reader.readexactly(int(headers["content-length"]))
@@ -127,7 +128,7 @@ class Program:
             self.trouble.append(f"ack of {id}: {status} {response}")
 
     async def run(self):
-        tasks = [asyncio.create_task(self.work(**consumer)) for consumer in self.shift["consumers"]]
+        tasks = [asyncio.create_task(self.work(**consumer)) for consumer in self.config["consumers"]]
         loop = asyncio.get_running_loop()
         while line := (await loop.run_in_executor(None, sys.stdin.readline)).strip():
             for task in tasks:

@@ -1,8 +1,7 @@
-"""What the tests of durable peers share: writers that never give up, all that a peer shows, and the files of its
-directory.
+"""Helpers for tests of durable nodes: writers that retry, reads of a node's whole state, and access to its files.
 
-The layout of the files is written down here a second time, from its description alone, so that a test can cut and
-damage them where it chooses.
+This module implements the file format independently of the node, so that tests can truncate and corrupt files at chosen
+offsets.
 """
 
 import collections
@@ -25,7 +24,7 @@ from workload import Agent
 
 
 def seed_of(variable: str) -> str:
-    """The seed that a variable names, else a new one; printed, so that a failure can be tried again with it."""
+    """The seed in an environment variable, or else a random one. Prints it, so that a failure can be reproduced."""
     seed = os.environ.get(variable) or f"{random.SystemRandom().randrange(1 << 32):08x}"
     print(f"seed: {variable}={seed}")
     return seed
@@ -36,7 +35,7 @@ def seed_of(variable: str) -> str:
 
 @dataclass
 class Acknowledged:
-    """An event as it was posted, and as the peer that acknowledged it answered."""
+    """An event as it was posted, the response that acknowledged it, and the name of the node that responded."""
 
     posted: dict
     response: dict
@@ -44,10 +43,10 @@ class Acknowledged:
 
 
 class Writers:
-    """Agents that post events under ids of their own, each one until some peer has acknowledged it.
+    """Agents that post events with client-chosen ids in background threads, and retry each until it is acknowledged.
 
-    A request that is cut off or answered with 503 or 507 is repeated with the same id at a peer drawn anew. Everything
-    drawn comes from the seed; what is drawn when depends on the answers.
+    After a broken connection, a 503 or a 507, an agent retries with the same id at a random node. The seed determines
+    the random numbers, but their use depends on the responses.
     """
 
     GIVE_UP_S = 90
@@ -71,7 +70,7 @@ class Writers:
         self.stop()
 
     def stop(self):
-        """Lets each agent finish the event that it is at."""
+        """Stops the agents after their current event."""
         self.stopping.set()
         for thread in self.threads:
             thread.join(self.GIVE_UP_S + 30)
@@ -107,14 +106,14 @@ class Writers:
             with self.lock:
                 self.refused[node.name, status] += 1
                 self.messages[status] = response["message"]
-            # With one peer that takes nothing there is nobody to go to.
+            # With a single node there is no failover, so give up when the writers are stopped.
             if self.stopping.wait(0.02) and len(self.nodes) == 1:
                 return
         with self.lock:
             self.failures.append(f"nobody took {event}; last seen: {last}")
 
     def so_far(self) -> dict[str, Acknowledged]:
-        """What is acknowledged by now, while they go on."""
+        """A copy of the acknowledged events that is safe to use while the writers run."""
         with self.lock:
             return dict(self.acknowledged)
 
@@ -129,12 +128,12 @@ def check_kept(acknowledged: dict[str, Acknowledged], stored: dict[str, dict]):
 
 
 def example(ids, acknowledged) -> str:
-    """A few of the lost ones, for a failure's message."""
+    """Describes a few lost events, for an assertion message."""
     return "; ".join(f"{acknowledged[id].peer} answered {acknowledged[id].response}" for id in sorted(ids)[:3])
 
 
 def check_numbers(acknowledged: dict[str, Acknowledged], stored: dict[str, dict]):
-    """Asserts that no number of a log names two events, over all that was ever answered and all that is stored."""
+    """Asserts that no (replica, seq) pair was assigned to two events, among all acknowledged and stored events."""
     named: dict[tuple[str, int], str] = {}
     for event in [*(ack.response for ack in acknowledged.values()), *stored.values()]:
         id = named.setdefault((event["replica"], event["seq"]), event["id"])
@@ -146,7 +145,7 @@ def check_numbers(acknowledged: dict[str, Acknowledged], stored: dict[str, dict]
 
 @dataclass
 class Shown:
-    """All that a peer shows of its data, with the signals at one moment."""
+    """The events, signals and graph of a node. The signals are evaluated at the time `at`."""
 
     events: list[dict]
     signals: bytes
@@ -158,7 +157,7 @@ class Shown:
 
 
 def shown(node, at: int | None = None) -> Shown:
-    """Asks a peer for everything; without a moment, the signals are read when its newest event came."""
+    """Reads a node's whole state. By default, signals are evaluated 1 ms after the newest event."""
     events = node.events()
     at = at or max(map(oracle.stamp_ms, events), default=0) + 1
     signals, graph = node.get(f"/api/signals?at={at}"), node.get("/api/graph/nodes?limit=100000")
@@ -171,13 +170,13 @@ def replica(node) -> str:
 
 
 def own_read(node) -> dict[str, int]:
-    """How far a peer says to have read in each log."""
+    """The node's version vector: its position in each replica's log."""
     cluster = node.get("/api/cluster").json()
     return next(member["read"] for member in cluster["members"] if member["replica"] == cluster["replica"])
 
 
 def epoch(node) -> int:
-    """How often a peer was started, as it tells its cluster."""
+    """The first component of the node's incarnation, which counts its starts."""
     cluster = node.get("/api/cluster").json()
     mine = next(member for member in cluster["members"] if member["replica"] == cluster["replica"])
     return int(mine["incarnation"].split(".")[0])
@@ -213,7 +212,7 @@ def crc32c(data: bytes) -> int:
 
 @dataclass
 class Record:
-    """One record: where it stands, where the next one does, and what it is."""
+    """The byte range and the type of one record in a data file."""
 
     start: int
     end: int
@@ -227,7 +226,7 @@ def files(directory: Path, prefix: str = "") -> list[Path]:
 
 
 def records(path: Path) -> list[Record]:
-    """The records of a file up to the first thing that is none."""
+    """The records of a file, up to the first incomplete record or invalid header."""
     content, number = path.read_bytes(), int(path.name[-16:], 16)
     found, at = [], PREAMBLE_BYTES
     while at + HEAD_BYTES < len(content):
@@ -241,7 +240,7 @@ def records(path: Path) -> list[Record]:
 
 
 def last_batch(path: Path) -> tuple[int, int]:
-    """Where the records of the last commit that holds entries begin, and where its commit record ends."""
+    """The byte range of the last commit that contains entries, including its commit record."""
     start, has_entries, found = PREAMBLE_BYTES, False, None
     for record in records(path):
         has_entries |= record.kind == ENTRY
@@ -253,12 +252,12 @@ def last_batch(path: Path) -> tuple[int, int]:
 
 
 def written(path: Path) -> int:
-    """Where the written part of a file ends, and the room that was kept ahead begins."""
+    """The offset at which the records of a file end and its preallocated space begins."""
     return max((record.end for record in records(path)), default=min(PREAMBLE_BYTES, path.stat().st_size))
 
 
 def overwrite(path: Path, offset: int, data: bytes):
-    """Changes bytes of a file in its place."""
+    """Overwrites bytes of a file in place."""
     with open(path, "r+b") as file:
         file.seek(offset)
         file.write(data)
@@ -269,8 +268,10 @@ def flip(path: Path, offset: int, bit: int):
 
 
 class Directory:
-    """The bytes of a data directory, to be put back into the same files, as a copy of the lock file is not the lock
-    file."""
+    """An in-memory backup of a data directory.
+
+    `restore` writes into the existing files, because a node can tell its lock file from a copy of it.
+    """
 
     def __init__(self, path):
         self.path = path
@@ -289,7 +290,9 @@ class Directory:
                 file.truncate(len(content))
 
     def flip_one(self, rng) -> str:
-        """Flips a bit of some file, mostly where something is written; returns where."""
+        """Flips one bit of a random file, usually outside the preallocated space. Returns a description of the
+        position.
+        """
         name = rng.choice(sorted(self.kept))
         path, size = self.path / name, len(self.kept[name])
         if name.startswith(("log-", "state-")) and rng.random() < 0.8:
@@ -303,8 +306,8 @@ class Directory:
 
 
 def retry_on_503(ask, seconds: float = 20):
-    """The answer to a request, which is repeated while the peer says 503: just started, it asks its peers before it
-    takes writes."""
+    """Repeats a request while it returns 503. A node that has just started consults its peers before it accepts writes.
+    """
     deadline = time.monotonic() + seconds
     while True:
         status, response = ask()
@@ -314,7 +317,7 @@ def retry_on_503(ask, seconds: float = 20):
 
 
 def fill(node, count: int, seed: str, padding: int = 0) -> dict[str, Acknowledged]:
-    """Posts so many events of all types to one peer, one after the other."""
+    """Posts `count` events of all types to one node, one at a time."""
     agent, kept = Agent(f"filler-{seed}", seed, [node]), {}
     for _ in range(count):
         event = agent.event(own_id=True)
@@ -329,7 +332,7 @@ def fill(node, count: int, seed: str, padding: int = 0) -> dict[str, Acknowledge
 
 
 def draw_graph(node, count: int, seed: str):
-    """Makes nodes of the graph with data and edges, and changes and removes some of them."""
+    """Creates `count` vertices with data and edges, and changes or removes some of them."""
     rng, made = random.Random(seed), []
 
     def write(expected: int, method: str, path: str, body: dict | None = None):

@@ -21,12 +21,12 @@ UV = [sys.executable, "-m", "uv", "--quiet", "--no-python-downloads"]
 
 
 def wanted_python(text: str) -> str:
-    """What the first line of a file asks for, `# python 3.12`: that one or a newer one."""
+    """The Python version for a requirements file. A first line `# python 3.12` requests at least that version."""
     return f">={text.split()[2]}" if text.startswith("# python ") else sys.executable
 
 
 def make(name: str) -> str:
-    """The Python of an environment; made if it is not there."""
+    """Creates an environment if it is missing or outdated, and returns the path of its interpreter."""
     base = Path(os.environ.get("HYPHA_VENVS") or ROOT / ".build" / "venvs")
     base.mkdir(parents=True, exist_ok=True)
     wanted = WANTED / f"{name}.txt"

@@ -1,13 +1,12 @@
-"""Clients that hop between peers, and writers that build chains across them, as a program with one event loop.
+"""Subscribers that keep switching nodes, and writers that build causal chains of events across nodes.
 
-As a program: `python failover_clients.py` reads one line of JSON, the `Crew` that it is to be. Each further line asks: `count`
-is answered with how many different events each client has, `rest` ends the writers once each event they are at is
-acknowledged and answers with all that were, `dump` ends the clients and answers with what they received and what went
-wrong.
+The module also runs as a child process. It reads a `ProcessConfig` as one line of JSON, and then one command per line.
+`count` returns the number of distinct events that each subscriber has received. `rest` stops the writers after their
+current event and returns all acknowledged events. `dump` stops the subscribers and returns their events and errors.
 
-A writer carries the `Hypha-Clock` of its last answer, so that the next peer has read what it names as a parent; some
-clients answer what they see where they see it. What was accepted at the first try by a peer that had read as far is an
-effect that nobody may see before its causes.
+A writer sends the `Hypha-Clock` of its last response, so the next node has already seen the parents of the new event.
+Some subscribers also publish a reply at the node that delivered an event. If a node that was caught up accepted an
+event on the first attempt, no subscriber may receive that event before its parents.
 """
 
 import asyncio
@@ -26,7 +25,7 @@ TOPICS = ["tasks.build.asked", "tasks.test.asked", "tasks.ü 🌱.asked", "notes
 
 
 def matches(filter: dict, event: dict) -> bool:
-    """Whether a subscription with this filter gets an event."""
+    """Whether an event matches a subscription filter."""
     address, kind, agent = ("topic", "type", "source") if "topic" in filter else ("scope", "type", "agent_id")
     if address not in event or not fits(filter.get(address, ">"), event[address]):
         return False
@@ -46,7 +45,7 @@ def fits_each(wanted: list[str], found: list[str]) -> bool:
 
 @dataclass
 class Posted:
-    """An event as a peer answered it; `is_effect` if that peer surely had read its parents."""
+    """An acknowledged event. `is_effect` is true if the accepting node is known to have seen its parents."""
 
     event: dict
     is_effect: bool
@@ -55,7 +54,9 @@ class Posted:
 
 @dataclass
 class ProcessConfig:
-    """What one process does: the peers as (host, port), each client's form and filter, the names of writers."""
+    """The configuration of a child process: nodes as (host, port), each client's transport and filter, and writer
+    names.
+    """
 
     peers: list
     clients: list[dict]
@@ -66,16 +67,16 @@ class ProcessConfig:
 
 
 class ClientProcesses:
-    """Several processes of one program, as the test sees them: each is told what it is to be, and then asked."""
+    """Starts one child process for each configuration, and sends commands to all of them."""
 
-    def __init__(self, crews: list, program: str = __file__):
-        self.crews = crews
+    def __init__(self, configs: list, program: str = __file__):
+        self.configs = configs
         self.children = [subprocess.Popen([sys.executable, program], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                                          text=True) for _ in crews]
+                                          text=True) for _ in configs]
 
     def __enter__(self):
-        for child, crew in zip(self.children, self.crews):
-            child.stdin.write(json.dumps(asdict(crew)) + "\n")
+        for child, config in zip(self.children, self.configs):
+            child.stdin.write(json.dumps(asdict(config)) + "\n")
             child.stdin.flush()
         return self
 
@@ -90,21 +91,21 @@ class ClientProcesses:
                 child.wait(10)
 
     def ask(self, what: str) -> list:
-        """The answers of all processes, one list behind the other."""
+        """Sends a command to every process, and concatenates the lists that they return."""
         for child in self.children:
             child.stdin.write(what + "\n")
             child.stdin.flush()
         found = []
         for child in self.children:
             line = child.stdout.readline()
-            assert line, f"a crew ended with {child.wait(10)}"
+            assert line, f"a client process exited with {child.wait(10)}"
             found += json.loads(line)
         return found
 
 
 @dataclass
 class Client:
-    """One client: where it reads, how far it has come, and what it got: (id, replica, seq) in order."""
+    """The state of a subscriber. `received` holds (id, replica, seq) in order of delivery."""
 
     form: str
     filter: dict
@@ -117,16 +118,16 @@ class Client:
 
 
 class Program:
-    def __init__(self, crew: dict):
-        self.peers, self.crew = [tuple(peer) for peer in crew["peers"]], crew
-        self.clients = [Client(**client) for client in crew["clients"]]
+    def __init__(self, config: dict):
+        self.peers, self.config = [tuple(peer) for peer in config["peers"]], config
+        self.clients = [Client(**client) for client in config["clients"]]
         self.posted: list[Posted] = []
         self.resting, self.pending = asyncio.Event(), set()
 
     # Writing
 
     async def post(self, peer, event: dict, clock: str | None, rng) -> tuple[Posted, str | None]:
-        """Posts an event, at one peer after the other until one has acknowledged it; also the answer's clock."""
+        """Posts an event, retrying at random nodes until one acknowledges it. Also returns the response's clock."""
         tries = 0
         while True:
             tries += 1
@@ -156,7 +157,7 @@ class Program:
             writer.transport.abort()
 
     async def write(self, name: str):
-        rng, known, clock = random.Random(f"{self.crew['seed']}-{name}"), [], None
+        rng, known, clock = random.Random(f"{self.config['seed']}-{name}"), [], None
         while not self.resting.is_set():
             event = {"id": str(uuid.UUID(int=rng.getrandbits(128), version=4)),
                      "parent_ids": known[-1:] + rng.sample(known[:-1], min(len(known[:-1]), rng.randrange(3)))}
@@ -167,13 +168,13 @@ class Program:
                 event |= {"type": rng.choice(TYPES), "scope": rng.choice(SCOPES), "trace_id": name, "agent_id": name,
                           "payload": {"action": "a", "status": "s", "value": 0.01}}
             posted, clock = await self.post(rng.choice(self.peers), event, clock, rng)
-            # A peer that had not read the parents breaks the chain: the next event begins a new one.
+            # If the node may not have seen the parents, the next event starts a new chain.
             known = [*(known[-20:] if posted.is_effect else []), event["id"]]
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.resting.wait(), rng.uniform(0, 2 * self.crew["pause_s"]))
+                await asyncio.wait_for(self.resting.wait(), rng.uniform(0, 2 * self.config["pause_s"]))
 
     def answer(self, client: Client, peer, asked: dict):
-        """Answers what a client was shown, where it was shown."""
+        """Publishes a reply to an event, at the node that delivered the event."""
         event = {"id": str(uuid.uuid4()), "topic": asked["topic"].replace("asked", "answered"), "type": "answer",
                  "source": client.answers, "data": {}, "parent_ids": [asked["id"]]}
         task = asyncio.create_task(self.post(peer, event, None, random.Random(event["id"])))
@@ -186,13 +187,13 @@ class Program:
         while True:
             peer = rng.choice(self.peers)
             with contextlib.suppress(OSError, EOFError, TimeoutError, asyncio.IncompleteReadError):
-                async with asyncio.timeout(rng.uniform(*self.crew["dwell_s"])):
-                    await (self.listen if client.form == "stream" else self.talk)(client, peer)
+                async with asyncio.timeout(rng.uniform(*self.config["dwell_s"])):
+                    await (self.read_stream if client.form == "stream" else self.read_websocket)(client, peer)
             client.hops += 1
             await asyncio.sleep(0.02)
 
     def take(self, client: Client, peer, message: dict):
-        """One message to a client."""
+        """Handles one message from a node."""
         match message["type"]:
             case "event" if "cursor" in message:
                 event = message["data"]
@@ -203,7 +204,7 @@ class Program:
                 if client.answers and first and event["type"] == "ask" and not self.resting.is_set():
                     self.answer(client, peer, event)
             case "event" | "pong" | "subscribed":
-                # What the node sent before it heard of the subscription.
+                # Ignore events without a cursor: the node sent them before it processed the subscription.
                 pass
             case "cursor" | "drain":
                 client.cursor = message["cursor"]
@@ -212,10 +213,10 @@ class Program:
             case _:
                 client.trouble.append(message)
 
-    async def listen(self, client: Client, peer):
+    async def read_stream(self, client: Client, peer):
         reader, writer = await asyncio.open_connection(*peer, limit=1 << 22)
         try:
-            # A browser would send the header.
+            # Resume with Last-Event-ID, as a browser does.
             writer.write((f"GET /api/stream?{urlencode(query(client.filter))} HTTP/1.1\r\nHost: localhost\r\n"
                           f"Last-Event-ID: {client.cursor}\r\n\r\n").encode())
             status, _ = await read_head(reader)
@@ -241,7 +242,7 @@ class Program:
         elif "id" in fields:
             client.cursor = fields["id"]
 
-    async def talk(self, client: Client, peer):
+    async def read_websocket(self, client: Client, peer):
         from websockets.asyncio.client import connect
         from websockets.exceptions import WebSocketException
 
@@ -259,12 +260,12 @@ class Program:
             finally:
                 socket.transport.abort()
 
-    # Being asked
+    # Commands from the test
 
     async def run(self):
-        seed = self.crew["seed"]
+        seed = self.config["seed"]
         readers = [asyncio.create_task(self.hop(client, f"{seed}-{n}")) for n, client in enumerate(self.clients)]
-        writers = [asyncio.create_task(self.write(name)) for name in self.crew["writers"]]
+        writers = [asyncio.create_task(self.write(name)) for name in self.config["writers"]]
         loop = asyncio.get_running_loop()
         while line := (await loop.run_in_executor(None, sys.stdin.readline)).strip():
             for task in [*readers, *writers]:

@@ -1,4 +1,4 @@
-"""A client that edits the graph and does not give up: each change is asked for until it is acknowledged."""
+"""A client that edits the graph in a background thread and retries each change until it is acknowledged."""
 
 import http.client
 import json
@@ -9,8 +9,10 @@ import uuid
 
 
 class GraphWriter:
-    """Changes nodes of the graph that are its own at one peer, one request after the other; `model` is what the graph
-    must show of them whenever no request is under way."""
+    """Creates, changes and removes its own vertices at one node, one request at a time.
+
+    Whenever no request is in flight, `model` holds the expected state of those vertices.
+    """
 
     def __init__(self, node, seed: str, pause_s: float = 0.005):
         self.node, self.rng, self.pause_s = node, random.Random(seed), pause_s
@@ -28,7 +30,7 @@ class GraphWriter:
     def __exit__(self, *_):
         self.stopping.set()
         self.thread.join(60)
-        assert not self.thread.is_alive(), "a gardener hangs"
+        assert not self.thread.is_alive(), "the graph writer did not stop"
 
     def work(self):
         try:
@@ -40,36 +42,36 @@ class GraphWriter:
             self.failure = str(error)
 
     def step(self):
-        """One change. Each may be sent again after an answer that did not come: done twice it is done once."""
+        """Makes one random change. All changes are idempotent, so they can be retried after a lost response."""
         rng = self.rng
         id = rng.choice(list(self.model)) if len(self.model) > 3 else None
         kind = rng.choice(["make", "patch", "patch", "edge", "edge", "unedge", "remove"]) if id else "make"
         if kind == "make":
             id = str(uuid.UUID(int=rng.getrandbits(128), version=4))
             body = {"id": id, "type": "idea", "data": {"n": rng.randrange(100), "text": "grün 🌱"}}
-            self.ask("POST", "/api/graph/nodes", body, {200, 201})
+            self.request("POST", "/api/graph/nodes", body, {200, 201})
             self.model[id] = {**body, "edges": []}
         elif kind == "patch":
             name, value = f"m{rng.randrange(4)}", rng.choice([None, rng.random(), ["a", {"b": 1}]])
-            self.ask("PATCH", f"/api/graph/nodes/{id}", {"data": {name: value}}, {200})
+            self.request("PATCH", f"/api/graph/nodes/{id}", {"data": {name: value}}, {200})
             self.model[id]["data"].pop(name, None)
             if value is not None:
                 self.model[id]["data"][name] = value
         elif kind == "edge":
             edge = {"to": rng.choice(list(self.model)), "type": rng.choice(["feeds", "reads"])}
-            self.ask("POST", f"/api/graph/nodes/{id}/edges", edge, {201})
+            self.request("POST", f"/api/graph/nodes/{id}/edges", edge, {201})
             if edge not in self.model[id]["edges"]:
                 self.model[id]["edges"].append(edge)
         elif kind == "unedge" and self.model[id]["edges"]:
             edge = rng.choice(self.model[id]["edges"])
-            self.ask("DELETE", f"/api/graph/nodes/{id}/edges/{edge['to']}?type={edge['type']}", None, {204, 404})
+            self.request("DELETE", f"/api/graph/nodes/{id}/edges/{edge['to']}?type={edge['type']}", None, {204, 404})
             self.model[id]["edges"].remove(edge)
         elif kind == "remove":
-            self.ask("DELETE", f"/api/graph/nodes/{id}", None, {204, 404})
+            self.request("DELETE", f"/api/graph/nodes/{id}", None, {204, 404})
             del self.model[id]
             self.removed.append(id)
 
-    def ask(self, method: str, path: str, body: dict | None, expected: set[int]):
+    def request(self, method: str, path: str, body: dict | None, expected: set[int]):
         tries, deadline = 0, time.monotonic() + 60
         while time.monotonic() < deadline:
             tries += 1
@@ -81,7 +83,7 @@ class GraphWriter:
             if status == 503:
                 time.sleep(0.01)
                 continue
-            # Only what was asked for before, and done without an answer, may be gone already.
+            # 404 is acceptable only on a retry, because the first attempt may have deleted the item.
             assert status in expected and (status != 404 or tries > 1), f"{method} {path} {body}: {status}"
             return
         raise AssertionError(f"{method} {path} {body} was never answered")
@@ -103,5 +105,5 @@ class GraphWriter:
         there = {node["id"]: plain(node) for node in graph}
         for id, node in self.model.items():
             assert there.get(id) == plain(node), f"acknowledged {plain(node)}, shown {there.get(id)}"
-        risen = [id for id in self.removed if id in there]
-        assert not risen, f"{risen[:3]} of {len(risen)} were removed, and are back"
+        resurrected = [id for id in self.removed if id in there]
+        assert not resurrected, f"{resurrected[:3]} of {len(resurrected)} were removed, and are back"

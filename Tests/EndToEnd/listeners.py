@@ -1,7 +1,7 @@
-"""WebSocket clients in a process of their own, so that they do not share an interpreter with the load.
+"""WebSocket subscribers in a separate process, so that they do not compete with the load generator for the GIL.
 
-As a program: `python listeners.py URL…` connects to each URL and remembers every event's id, replica and seq. A line
-on standard input asks: `count` is answered with how many events each client has, `dump` with all of them.
+`python listeners.py URL…` connects to each URL and records the id, replica and seq of every event. It reads commands
+from standard input: `count` returns the number of events per client, and `dump` returns the events.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from cluster import poll
 
 @dataclass
 class Received:
-    """What one client received, in order: (event id, replica, seq); and whether its connection has ended."""
+    """The events that one client received, in order, as (id, replica, seq). `closed` is the close code, if any."""
 
     url: str
     events: list[tuple[str, str, int]]
@@ -76,23 +76,23 @@ class Listeners:
                 zip(self.urls, self.ask("dump"))]
 
     def wait_for(self, ids: set[str], nodes, seconds: float):
-        """Until every client of the given nodes has received these ids, then a settled view of all clients."""
+        """Waits until every client of the given nodes has received these ids, and returns those clients' records."""
         urls = {node.ws_url for node in nodes}
 
         def complete():
             if any(n < len(ids) for n, url in zip(self.counts(), self.urls) if url in urls):
                 return False
-            return not any(ids - heard.ids for heard in self.heard() if heard.url in urls)
+            return not any(ids - received.ids for received in self.heard() if received.url in urls)
 
         def report():
-            return {heard.url: f"{len(heard.events)} received, {len(ids - heard.ids)} missing, closed {heard.closed}"
-                    for heard in self.heard()}
+            return {received.url: f"{len(received.events)} received, {len(ids - received.ids)} missing, closed {received.closed}"
+                    for received in self.heard()}
 
         try:
             poll(complete, seconds, "every client received every event", every=0.1)
         except AssertionError as error:
             raise AssertionError(f"{error}; {report()}") from None
-        return [heard for heard in self.heard() if heard.url in urls]
+        return [received for received in self.heard() if received.url in urls]
 
 
 async def main(urls: list[str]):
@@ -100,7 +100,7 @@ async def main(urls: list[str]):
     from websockets.asyncio.client import connect
     from websockets.exceptions import ConnectionClosed
 
-    heard: list[list] = [[[], None] for _ in urls]
+    received: list[list] = [[[], None] for _ in urls]
 
     async def listen(socket, record):
         try:
@@ -115,14 +115,14 @@ async def main(urls: list[str]):
     options = {"compression": None, "proxy": None, "max_size": None, "max_queue": None, "ping_interval": None}
     async with contextlib.AsyncExitStack() as stack:
         sockets = [await stack.enter_async_context(connect(url, **options)) for url in urls]
-        tasks = [asyncio.create_task(listen(*pair)) for pair in zip(sockets, heard)]
+        tasks = [asyncio.create_task(listen(*pair)) for pair in zip(sockets, received)]
         # One round trip each, so that every client is known to its node before the load starts.
         for socket in sockets:
             await (await socket.ping())
         print("ready", flush=True)
         loop = asyncio.get_running_loop()
         while line := (await loop.run_in_executor(None, sys.stdin.readline)).strip():
-            response = [len(record[0]) for record in heard] if line == "count" else heard
+            response = [len(record[0]) for record in received] if line == "count" else received
             print(json.dumps(response), flush=True)
         for task in tasks:
             task.cancel()

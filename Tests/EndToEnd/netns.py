@@ -1,11 +1,11 @@
-"""Test hosts as network namespaces, made and removed by the test itself with `ip` (needs root and iproute2).
+"""Test hosts as network namespaces, created and removed with `ip`. Requires root and iproute2.
 
-Each host has two cards: one on the network of the peers, one on the network of the clients. The bridges of both are in
-a namespace of their own, the hub, where the test's threads sit. So cutting a host off from its peers leaves its clients
-connected, and nothing of the machine's own network is touched. The addresses are those that RFC 2544 sets aside for
-tests; no packet can leave the hub.
+Each host has two interfaces: one on the peer network and one on the client network. Both bridges are in a separate
+namespace, the hub, in which the test's threads run. A host can therefore be cut off from its peers while its clients
+stay connected, and the machine's own network is not affected. The addresses are those that RFC 2544 reserves for tests,
+and no packet can leave the hub.
 
-The network of the peers is a bridge of the kernel, or, for bad weather, the switch of `switch.py` (`SwitchedHosts`).
+To inject packet loss and delay, `SwitchedHosts` replaces the peer bridge with the switch in switch.py.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ _made = itertools.count()
 
 
 def unavailable() -> str | None:
-    """Why there can be no namespaces here, or None."""
+    """The reason why network namespaces cannot be used here, or None if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     if not shutil.which("ip"):
@@ -43,7 +43,7 @@ def unavailable() -> str | None:
 
 
 def require():
-    """Skips the test where there can be no namespaces, or fails it where they are required."""
+    """Skips the test if namespaces are unavailable. With HYPHA_REQUIRE_NAMESPACES, fails it instead."""
     if reason := unavailable():
         assert not os.environ.get("HYPHA_REQUIRE_NAMESPACES"), reason
         pytest.skip(reason)
@@ -103,7 +103,7 @@ class Hosts:
         return self
 
     def card(self, index: int, bridge: str, address: str):
-        """One cable between a host's card, called after the network, and a port in the hub."""
+        """Connects a host to the hub with a veth pair. The host's interface is named after the network."""
         name, port = self.names[index], f"{bridge}{index + 1}"
         ip("-n", self.hub, "link", "add", port, "type", "veth", "peer", "name", bridge, "netns", name)
         ip("-n", self.hub, "link", "set", port, *(("master", bridge) if bridge in self.bridges else ()), "up")
@@ -111,7 +111,7 @@ class Hosts:
         ip("-n", name, "link", "set", bridge, "up")
 
     def cut(self, index: int):
-        """Pulls the host's cable to its peers at the bridge's side; its clients stay connected."""
+        """Disconnects a host from its peers. Its clients stay connected."""
         ip("-n", self.hub, "link", "set", f"peers{index + 1}", "down")
 
     def join(self, index: int):
@@ -131,11 +131,11 @@ class Hosts:
         ip("-n", self.hub, "link", "del", "island")
 
     def on(self, index: int) -> tuple[str, ...]:
-        """What stands before a command that is to run on a host."""
+        """The prefix that runs a command on a host."""
         return ("ip", "netns", "exec", self.names[index])
 
     def inside_hub(self):
-        """Moves the calling thread to where the clients are."""
+        """Moves the calling thread into the namespace of the clients."""
         return inside(self.hub)
 
     def remove(self):
@@ -147,11 +147,10 @@ class Hosts:
 
 
 class SwitchedHosts(Hosts):
-    """Hosts whose ports to their peers are left to a `Switch`, which finds host i under `hardware_address(i)`.
+    """Hosts whose peer network is a `Switch`. Host i has the MAC address `hardware_address(i)`.
 
-    They know each other's hardware addresses, so that a cut of one direction is one of IP packets and no ARP request
-    goes unanswered for it. Their cards compute checksums and cut segments themselves, so that what the switch reads is
-    what would go over a cable.
+    ARP entries are static, so cutting one direction does not break address resolution in the other. Checksum and
+    segmentation offloading are off, so the switch sees frames as they would be on a physical link.
     """
 
     bridges = ("clients",)

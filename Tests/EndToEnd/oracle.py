@@ -1,7 +1,7 @@
-"""What one broker would have computed: the signals as a fold over the stored events, in one process.
+"""A reference model of signals: a sequential fold over the stored events, as a single broker would compute it.
 
-Written from the formulas alone, so that it shares nothing with the program under test. Floats are IEEE doubles in
-Python as in Swift, and the operations stand in the same order, so results are compared with `==`.
+It is written from the formulas and shares no code with the node. Python and Swift both use IEEE doubles, and the
+operations are in the same order, so results are compared with `==`.
 """
 
 from datetime import datetime, timezone
@@ -26,7 +26,7 @@ def iso(ms: int) -> str:
 
 
 def decayed(strength: float, ticks: int, decay: float = LAMBDA) -> float:
-    """One multiplication per tick that passed, never a power: pow() may round otherwise. Below 0.01 is 0: gone."""
+    """Multiplies once per tick, because pow() may round differently. A strength below 0.01 becomes 0."""
     for _ in range(ticks):
         strength *= decay
         if strength < GONE:
@@ -35,9 +35,7 @@ def decayed(strength: float, ticks: int, decay: float = LAMBDA) -> float:
 
 
 def signals(events, at: int, decay: float = LAMBDA) -> dict[tuple[str, str], tuple[float, int]]:
-    """(scope, pattern) → (strength at `at`, milliseconds of the last touch), for every signal that is not gone.
-
-    A reading at a moment counts what happened up to it.
+    """Maps (scope, pattern) to (strength, time of the last update in ms) for every signal that exists at the time `at`.
     """
     found: dict[tuple[str, str], tuple[float, int]] = {}
     for event in sorted(events, key=lambda event: event["stamp"]):
@@ -60,7 +58,7 @@ def signals(events, at: int, decay: float = LAMBDA) -> dict[tuple[str, str], tup
 
 
 def operation(event: dict, strength: float | None) -> float | None:
-    """One event's effect on one signal, None standing for a signal that is not there."""
+    """Applies an event to a signal's strength. None means that the signal does not exist."""
     payload = event["payload"]
     if event["type"] in CREATES:
         return INITIAL if strength is None else strength
@@ -72,7 +70,7 @@ def operation(event: dict, strength: float | None) -> float | None:
 
 
 def check(response: list[dict], events, at: int):
-    """Asserts that an `/api/signals?at=` answer is what the oracle folds from the events, to the last digit."""
+    """Asserts that a response of `/api/signals?at=` equals the model's result exactly."""
     expected = signals(events, at)
     actual = {(signal["scope"], signal["pattern"]): signal for signal in response}
     assert len(actual) == len(response), "a signal is listed twice"

@@ -40,7 +40,7 @@ class Provider:
                 step = provider.plan.pop(0) if provider.plan else "ok"
                 if isinstance(step, (int, tuple)):
                     status, headers = step if isinstance(step, tuple) else (step, {})
-                    return self.say({"error": {"message": f"planned {status}"}}, status, headers)
+                    return self.send_json({"error": {"message": f"planned {status}"}}, status, headers)
                 if step == "slow":
                     time.sleep(0.5)
                 if step == "hang":
@@ -49,13 +49,13 @@ class Provider:
                     return self.claude(body, step)
                 if self.path.endswith("/embeddings"):
                     texts = body["input"] if isinstance(body["input"], list) else [body["input"]]
-                    return self.say({"data": [{"index": i, "embedding": embed(text)} for i, text in enumerate(texts)],
+                    return self.send_json({"data": [{"index": i, "embedding": embed(text)} for i, text in enumerate(texts)],
                                      "usage": {"prompt_tokens": 3, "total_tokens": 3}, "model": body["model"]})
                 text = "You said: " + body["messages"][-1]["content"]
                 usage = {"prompt_tokens": 10, "completion_tokens": 5, "total_tokens": 15}
                 if not body.get("stream"):
                     choice = {"index": 0, "message": {"role": "assistant", "content": text}, "finish_reason": "stop"}
-                    return self.say({"id": "c1", "object": "chat.completion", "created": 1, "model": body["model"],
+                    return self.send_json({"id": "c1", "object": "chat.completion", "created": 1, "model": body["model"],
                                      "choices": [choice], "usage": usage})
                 def chunk(**more):
                     return {"id": "c1", "object": "chat.completion.chunk", "created": 1, "model": body["model"],
@@ -70,7 +70,7 @@ class Provider:
             def claude(self, body, step):
                 words = "You said: " + body["messages"][-1]["content"][0]["text"]
                 if not body.get("stream"):
-                    return self.say({"id": "m1", "type": "message", "model": body["model"], "stop_reason": "end_turn",
+                    return self.send_json({"id": "m1", "type": "message", "model": body["model"], "stop_reason": "end_turn",
                                      "content": [{"type": "text", "text": words}], "usage": {"input_tokens": 7, "output_tokens": 4}})
                 events = [{"type": "message_start", "message": {"id": "m1", "model": body["model"], "usage": {"input_tokens": 7, "output_tokens": 1}}},
                           {"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}}]
@@ -81,7 +81,7 @@ class Provider:
                            {"type": "message_stop"}]
                 self.stream([json.dumps(event) for event in events], 4 if step == "break" else None)
 
-            def say(self, value, status=200, headers={}):
+            def send_json(self, value, status=200, headers={}):
                 text = json.dumps(value).encode()
                 self.send_response(status)
                 for name, content in {"Content-Type": "application/json", "Content-Length": str(len(text)), **headers}.items():

@@ -1,4 +1,4 @@
-"""Bytes as they are: HTTP and WebSocket over a plain socket, for what no client library would send."""
+"""HTTP and WebSocket over plain sockets, for input that no client library would send."""
 
 import base64
 import hashlib
@@ -11,8 +11,6 @@ from dataclasses import dataclass, field
 
 @dataclass
 class Response:
-    """One HTTP response as it came."""
-
     status: int
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
@@ -23,7 +21,7 @@ class Response:
 
 
 class Wire:
-    """One TCP connection with a read buffer and a bound on every read."""
+    """A TCP connection with a read buffer and a timeout on every read."""
 
     def __init__(self, host: str, port: int, seconds: float = 10, receive_buffer: int | None = None):
         self.socket = socket.socket()
@@ -42,7 +40,7 @@ class Wire:
         self.socket.close()
 
     def send(self, data: bytes | str):
-        """Sends all of it; a server that has refused and closed already is none of the sender's business."""
+        """Sends the data. It is not an error if the server has already closed the connection."""
         try:
             self.socket.sendall(data.encode() if isinstance(data, str) else data)
         except (BrokenPipeError, ConnectionResetError):
@@ -71,7 +69,7 @@ class Wire:
         return data
 
     def response(self, head: bool = False) -> Response:
-        """One whole response; `head` for those without a body whatever their length says."""
+        """Reads one response. With `head`, stops after the headers."""
         lines = self.take_through(b"\r\n\r\n").decode("latin-1").split("\r\n")
         version, status, *_ = lines[0].split(" ")
         assert version == "HTTP/1.1", lines[0]
@@ -85,19 +83,19 @@ class Wire:
                 self.take_through(b"\r\n")
             self.take_through(b"\r\n")
         else:
-            assert "content-length" in headers, f"an answer without a length: {lines}"
+            assert "content-length" in headers, f"a response without Content-Length: {lines}"
             reply.body = self.take(int(headers["content-length"]))
         return reply
 
     def ends(self) -> bool:
-        """Whether the server closes with nothing more to say."""
+        """Waits until the server closes the connection. True if no unread bytes remain."""
         while self.fill():
             pass
         return not self.buffer
 
 
 def request(method: str, path: str, body: bytes = b"", headers: tuple[str, ...] = (), host: str = "localhost") -> bytes:
-    """A request's bytes; a body brings its length and type."""
+    """Encodes a request, with Content-Type and Content-Length if it has a body."""
     lines = [f"{method} {path} HTTP/1.1", f"Host: {host}", *headers]
     if body:
         lines += ["Content-Type: application/json", f"Content-Length: {len(body)}"]
@@ -140,7 +138,7 @@ class WebSocketWire(Wire):
         return first & 0x0F, self.take(length)
 
     def closed_with(self) -> int:
-        """The close code the server sends, past whatever it sends before; it must then end the connection."""
+        """Skips to the server's close frame and returns its code."""
         while True:
             opcode, payload = self.next_frame()
             if opcode == CLOSE:

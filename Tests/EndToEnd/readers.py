@@ -1,4 +1,4 @@
-"""Readers of events over `GET /api/stream` and `/ws`, which remember how far they have come, one message at a time."""
+"""Subscribers over `GET /api/stream` and `/ws` that read one message at a time and track their cursor."""
 
 import json
 import time
@@ -13,7 +13,7 @@ FORMS = ["stream", "socket"]
 
 
 def post_all(node, events: list[dict], at_once: int = 100) -> list[dict]:
-    """Posts events to one peer over one connection, many before the first answer, and returns them as accepted."""
+    """Posts events pipelined over one connection, and returns the accepted events."""
     responses = []
     with Wire(node.host, node.http, seconds=30) as wire:
         for first in range(0, len(events), at_once):
@@ -35,10 +35,11 @@ class Ended(Exception):
 
 
 class Reader:
-    """What both forms share. `read` gives the next message as on `/ws`: `{"type": …}`; a heartbeat is a `cursor`."""
+    """The base of both transports. `read` returns messages in the format of `/ws`; a heartbeat has the type `cursor`.
+    """
 
     cursor: str | None = None
-    # Heartbeats come every 15 s, so that no read alone takes longer.
+    # Longer than the heartbeat interval of 15 s.
     patience_s = 20
 
     def __enter__(self):
@@ -48,7 +49,7 @@ class Reader:
         self.close()
 
     def next(self, kind: str = "event", past=("cursor", "subscribed")) -> dict:
-        """The next message, which must be of a kind, past those that only say how far the reader has come."""
+        """Skips messages whose type is in `past`, and returns the next one, which must have the type `kind`."""
         deadline = time.monotonic() + self.patience_s
         while (message := self.read())["type"] in past and message["type"] != kind:
             assert time.monotonic() < deadline, f"no {kind} within {self.patience_s} s"
@@ -59,7 +60,7 @@ class Reader:
         return self.next()["data"]
 
     def through(self, id: str) -> list[str]:
-        """The ids of the events that come, up to and with this one."""
+        """Reads events up to and including the one with this id, and returns their ids."""
         found = [self.event()["id"]]
         while found[-1] != id:
             found.append(self.event()["id"])
@@ -77,8 +78,8 @@ class EventStream(Wire, Reader):
         more = {"cursor": cursor, "agent": agent, "group": group}
         query |= {key: value for key, value in more.items() if value is not None}
         headers = [*headers, *([] if last_event_id is None else [f"Last-Event-ID: {last_event_id}"])]
-        asked = request("GET", f"{path}?{urlencode(query)}", headers=tuple(headers))
-        self.send(asked.replace(b"HTTP/1.1", f"HTTP/{version}".encode(), 1))
+        encoded = request("GET", f"{path}?{urlencode(query)}", headers=tuple(headers))
+        self.send(encoded.replace(b"HTTP/1.1", f"HTTP/{version}".encode(), 1))
         self.head: Response = self.response(head=True)
         self.text = b""
         self.cursor = last_event_id or cursor
@@ -106,13 +107,13 @@ class EventStream(Wire, Reader):
         return block.decode()
 
     def read(self) -> dict:
-        kind, data, said, is_cursor = "message", [], [], False
+        kind, data, comments, is_cursor = "message", [], [], False
         for line in self.block().split("\n"):
             field, _, value = line.partition(":")
             value = value.removeprefix(" ")
             match field:
                 case "":
-                    said.append(value)
+                    comments.append(value)
                 case "id":
                     self.cursor, is_cursor = value, True
                 case "event":
@@ -122,7 +123,7 @@ class EventStream(Wire, Reader):
                 case _:
                     raise AssertionError(f"an unknown field in {line!r}")
         if not data:
-            return {"type": "cursor" if is_cursor else "comment", "cursor": self.cursor, "comment": said}
+            return {"type": "cursor" if is_cursor else "comment", "cursor": self.cursor, "comment": comments}
         message = json.loads("\n".join(data))
         if kind == "message" and "group" in message:
             # For a consumer of a queue group.
@@ -140,18 +141,18 @@ class EventStream(Wire, Reader):
 
 
 class Socket(Reader):
-    """`/ws` with one subscription that has cursors, from now on unless another cursor is given."""
+    """A `/ws` connection with one subscription that carries cursors. By default it receives only new events."""
 
     def __init__(self, node, filter: dict | None = None, cursor: str | bool = True, agent: str | None = None):
         url = node.ws_url + (f"?{urlencode({'agent': agent})}" if agent else "")
         self.context = connect(url, compression=None, proxy=None, max_size=None, ping_interval=None, close_timeout=1)
         self.socket = self.context.__enter__()
-        # The node may have sent events before it heard of the subscription.
+        # Discard the events that the node sends to a connection without a subscription.
         self.send({"type": "unsubscribe", "ref": "all"})
         while self.read().get("ref") != "all":
             pass
         self.send({"type": "subscribe", "filter": filter or {}, "cursor": cursor, "ref": "first"})
-        # What a reader that resumes has missed for good is said before anything that carries a cursor.
+        # Notices about lost events can precede the response. `read` returns them first.
         self.early: list[dict] = []
         while (message := self.read()).get("ref") != "first":
             self.early.append(message)
@@ -176,11 +177,11 @@ class Socket(Reader):
 
 
 def open_reader(form: str, node, filter: dict | None = None, cursor: str | None = None, **options) -> Reader:
-    """A reader of either form; without a cursor it reads from now on."""
+    """Opens a reader for one of `FORMS`. Without a cursor, it receives only new events."""
     if form == "stream":
         reader = EventStream(node, filter, cursor, **options)
         assert reader.head.status == 200, (reader.head.status, reader.head.body)
         if cursor is None:
-            assert reader.read()["type"] == "cursor", "the first thing is where it can resume from"
+            assert reader.read()["type"] == "cursor", "a stream starts with a cursor"
         return reader
     return Socket(node, filter, True if cursor is None else cursor, **options)

@@ -1,7 +1,7 @@
-"""Agents in a story told over several peers: each step is at another peer than the one before, and stands on it.
+"""Helpers for multi-step scenarios in which every request goes to a different node than the previous one.
 
-A step carries the `Hypha-Clock` of the last answer, so that the next peer has read what the story has come to. `Ears`
-hear what the bus tells of it: the same over Server-Sent Events at one peer and over `/ws` at another.
+Each request carries the `Hypha-Clock` of the previous response, so the next node has seen all earlier steps.
+`EventObserver` checks that the resulting events are identical over Server-Sent Events and over `/ws`.
 """
 
 import itertools
@@ -13,17 +13,17 @@ from readers import open_reader
 
 
 def unique(name: str) -> str:
-    """An id of its own, so that stories on a shared cluster do not meet."""
+    """Appends a random suffix, so that scenarios on a shared cluster do not collide."""
     return f"{name}-{uuid.uuid4().hex[:12]}"
 
 
 def segment(text: str) -> str:
-    """A text as one segment of a path."""
+    """Percent-encodes a text as one path segment."""
     return quote(text, safe="")
 
 
 class Scenario:
-    """What agents do one after the other, at peers in turn."""
+    """A client that sends its requests to the nodes in round-robin order."""
 
     def __init__(self, nodes: Cluster | list[Node]):
         self.nodes = itertools.cycle(nodes)
@@ -32,7 +32,7 @@ class Scenario:
         self.at: Node | None = None
 
     def request(self, method: str, path: str, body=None, by: str | None = None, expect: int = 200, headers=None, **query):
-        """One step, by an agent or by the operator: its answer's JSON, or None if it has no body."""
+        """Sends a request as the agent `by`, or else as the operator. Returns the body, parsed if it is JSON."""
         self.at = next(self.nodes)
         headers = dict(headers or {})
         if by is not None:
@@ -54,22 +54,22 @@ class Scenario:
         return self.request("POST", path, {} if body is None else body, **more)
 
     def refused(self, status: int, *words: str, method: str = "POST", path: str, body=None, by: str | None = None):
-        """A step that is refused: the message says why, with all of these words. Returns the message."""
+        """Asserts that a request fails with `status` and a message that contains all `words`. Returns the message."""
         response = self.request(method, path, {} if body is None and method != "GET" else body, by=by, expect=status)
         for word in words:
             assert word in response["message"], f"{method} {path}: no {word!r} in {response['message']!r}"
         return response["message"]
 
-    # What stories begin with
+    # Common setup steps
 
     def agent(self, name: str, **manifest) -> str:
-        """Introduces an agent and returns its id."""
+        """Registers an agent and returns its id."""
         id = unique(name)
         self.request("PUT", f"/api/agents/{segment(id)}", {"status": "active", **manifest}, by=id, expect=201)
         return id
 
     def chat(self, by: str, *others: str, **more) -> dict:
-        """Makes a group chat."""
+        """Creates a group chat."""
         return self.post("/api/chats", {"chat_type": "group", "participants": list(others), **more}, by=by, expect=201)
 
     def send_message(self, chat: dict, by: str, content="hi", expect: int = 201, **more) -> dict:
@@ -78,7 +78,7 @@ class Scenario:
 
 
 class EventObserver:
-    """Hears a topic over Server-Sent Events at one peer and over `/ws` at another, as an agent if it says so."""
+    """Subscribes to a topic twice: over Server-Sent Events at the second node, and over `/ws` at the third."""
 
     def __init__(self, cluster, topic: str, agent: str | None = None, **filter):
         filter = {"topic": topic, **filter}
@@ -93,11 +93,12 @@ class EventObserver:
             reader.close()
 
     def expect_event(self, kind: str, **fields) -> dict:
-        """The `data` of the next event of a type whose data have these fields, past all others; both hear it."""
-        heard = [self._next_matching(reader, kind, fields) for reader in self.readers]
-        assert heard[0] == heard[1], f"{heard[0]} over SSE, {heard[1]} over /ws"
-        assert heard[0]["type"] == kind and heard[0]["timestamp"].endswith("Z"), heard[0]
-        return heard[0]["data"]
+        """Skips to the next event with this type and these data fields on both subscriptions, and returns its `data`.
+        """
+        received = [self._next_matching(reader, kind, fields) for reader in self.readers]
+        assert received[0] == received[1], f"{received[0]} over SSE, {received[1]} over /ws"
+        assert received[0]["type"] == kind and received[0]["timestamp"].endswith("Z"), received[0]
+        return received[0]["data"]
 
     @staticmethod
     def _next_matching(reader, kind: str, fields: dict) -> dict:

@@ -1,4 +1,5 @@
-"""Programs of the unmodified Soorma SDK, each version in a virtual environment of its own, as the tests see them."""
+"""Starts and observes processes that use the unmodified Soorma SDK. Each SDK version has its own virtual environment.
+"""
 
 import collections
 import json
@@ -15,21 +16,21 @@ from soorma_agents import GOAL_DONE, TASK_DONE, Part
 
 HERE = Path(__file__).parent
 VERSIONS = ["0.7.7", "0.9.1"]
-# Each version with nodes of another kind: all four pairs would take twice as long, and find no more.
+# One node type per SDK version. Testing all four combinations would take twice as long.
 NODES = [("0.7.7", False), ("0.9.1", True)]
 NODE_NAMES = ["0.7.7-memory", "0.9.1-durable"]
 PROGRAM = HERE / "soorma_agents.py"
 
 
 class Program:
-    """One process of agents: told on its input, read from its log."""
+    """A process of soorma_agents.py. The test sends commands to its standard input and reads its log."""
 
     def __init__(self, python: str, part: Part, errors: Path):
         self.part, self.errors = part, errors
         self.lines: list[dict] = []
         self.place = 0
         with open(errors, "ab") as output:
-            # Not the directory of the tests, but the SDK's packages come first.
+            # -P keeps the test directory off sys.path, so that it cannot shadow the SDK's packages.
             self.child = subprocess.Popen([python, "-P", str(PROGRAM)], stdin=subprocess.PIPE, stdout=output,
                                           stderr=output, text=True,
                                           env=clean_environment(NO_PROXY="*", PYTHONDONTWRITEBYTECODE="1"))
@@ -52,13 +53,13 @@ class Program:
         return self.lines
 
     def ids(self, did: str, **wanted) -> collections.Counter:
-        """How often it did something with each id."""
+        """Counts the log lines of the action `did` by id."""
         return collections.Counter(
             line["id"] for line in self.read()
             if line["did"] == did and all(line[key] == value for key, value in wanted.items()))
 
     def asked(self, path: str) -> list[str]:
-        """The requests to a path that its HTTP clients tell of, as `POST 200`."""
+        """The HTTP requests that the SDK logged for a path prefix, in the form `POST 200`."""
         found = []
         for line in self.read():
             # The log of httpx: HTTP Request: POST http://127.0.0.1:5000/v1/agents "HTTP/1.1 200 OK"
@@ -75,7 +76,7 @@ class Program:
                 for name in query["agent_name"] for topic in query["topics"][0].split(",")}
 
     def output(self, text: str, level: str | None = None) -> list[str]:
-        """What the SDK logged that contains a text."""
+        """The SDK's log messages that contain a text."""
         return [line["text"] for line in self.read()
                 if line["did"] == "log" and text in line["text"] and level in (None, line["level"])]
 
@@ -97,7 +98,7 @@ class Program:
         self.child.wait(10)
 
     def stop(self, seconds: float = 20):
-        """Ends it in good order: it leaves the registry first."""
+        """Stops the process gracefully, so that its agents deregister."""
         if self.child.poll() is not None:
             return
         self.child.stdin.close()
@@ -108,7 +109,7 @@ class Program:
 
 
 class Stage:
-    """The programs of one test. Each agent is given the URL that it is to use for every service."""
+    """The SDK processes of one test. Each agent uses one node's URL for all Soorma services."""
 
     def __init__(self, version: str, directory: Path):
         self.python, self.version, self.directory = environments.require(f"soorma-{version}"), version, directory
@@ -134,20 +135,20 @@ class Stage:
         return self.programs[-1]
 
     def wait_started(self, cluster=()):
-        """Until all are connected, and every node knows the queue groups that they are in."""
+        """Waits until all agents are connected and every node knows their queue groups."""
         for program in self.programs:
             program.wait_started()
         for node in cluster:
             poll(lambda: not self.unknown(node), 20, f"{node.name} knows all groups")
 
     def unknown(self, node) -> set[str]:
-        """The queue groups of which a node has not heard."""
+        """The agents' queue groups that a node does not know yet."""
         known = {group["group"] for group in node.get("/api/groups").json()}
         return {group for program in self.programs for group in program.groups()} - known
 
 
 def work(tasks: int, goals: int = 0) -> list[tuple[str, str]]:
-    """Tasks and goals with new ids, goals among the tasks."""
+    """New tasks and goals as (kind, id), with the goals spread evenly among the tasks."""
     items = [("task", str(uuid.uuid4())) for _ in range(tasks)]
     for n in range(goals):
         items.insert((n + 1) * len(items) // (goals + 1), ("goal", str(uuid.uuid4())))
@@ -159,12 +160,12 @@ def names_of(items: list[tuple[str, str]], *kinds: str) -> collections.Counter:
 
 
 def parts_of(listener: Program) -> dict[str, str]:
-    """The task of each of its parts."""
+    """Maps the id of each subtask to the id of its task."""
     return {line["id"]: line["of"] for line in listener.read() if line["did"] == "heard" and line["of"]}
 
 
 def wait_all(client: Program, items: list, seconds: float, without=lambda: set()):
-    """Until the client has the answer to all that it was told to publish, but for what `without` gives."""
+    """Waits until the client has a result for every item, except for the ids that `without` returns."""
     def all_answered():
         tasks, goals = client.ids("answered", type=TASK_DONE), client.ids("answered", type=GOAL_DONE)
         missing = (names_of(items, "task").keys() - tasks.keys()) | (names_of(items, "goal").keys() - goals.keys())
@@ -175,7 +176,7 @@ def wait_all(client: Program, items: list, seconds: float, without=lambda: set()
 
 
 def settled(stage: Stage, quiet_s: float = 1):
-    """Until nobody has had anything to do for a moment: what comes twice comes then."""
+    """Waits until no process has logged anything for `quiet_s`, so that late duplicates have arrived."""
     last = [-1, time.monotonic()]
 
     def quiet():

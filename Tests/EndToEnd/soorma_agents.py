@@ -1,14 +1,12 @@
-"""Agents of the unmodified Soorma SDK, as a program.
+"""Agents built on the unmodified Soorma SDK, run as a child process in an environment that has `soorma-core`.
 
-`python soorma_agents.py` in an environment with `soorma-core` reads one line of JSON, the `Part` that it is to be. Each
-further line tells a client what to publish; the end of the input stops the agents in good order.
+The process reads its configuration, a `Part`, as one line of JSON. Each further line lists items for a client to
+publish. End of input stops the agents gracefully. Handler calls, their results and the SDK's own log records go to a
+file of JSON lines, from which the tests take all their counts.
 
-Everything it does goes into a file of JSON lines: what its handlers were given, what came of it, and every record that
-the SDK itself logs. Nothing of the SDK is changed; all that is counted is counted from these lines.
-
-Who does what: a client publishes tasks and goals. A planner makes a plan of two steps of each goal: a task for the
-worker, then one for the tool. A worker has the parts of each task done by the tool, in parallel, and answers once all
-are.
+A client publishes tasks and goals. A planner turns each goal into a plan with two steps: a task for the worker, and
+then one for the tool. A worker delegates the subtasks of a task to the tool in parallel, and responds when all are
+done.
 """
 
 import asyncio
@@ -30,7 +28,7 @@ PARTS = ["part.count", "part.shout", "part.turn"]
 
 @dataclass
 class Part:
-    """What one process is to be."""
+    """The configuration of one process."""
 
     role: str
     # Its name for other agents, and so its queue group.
@@ -38,10 +36,10 @@ class Part:
     log: str
     # The URL of all services, for each of its agents in turn.
     urls: list[str]
-    # How many agents it is, of the role `crowd`.
+    # The number of agents, for the role `crowd`.
     agents: int = 1
     heartbeat_s: float = 30
-    # Whether a worker looks again for results that another replica may have noted at the same time.
+    # Whether a worker polls for results that another replica may have saved concurrently.
     looks_again: bool = False
 
 
@@ -65,7 +63,7 @@ class Log(logging.Handler):
 
 
 def set_urls(url: str):
-    """The SDK reads them when an agent is made."""
+    """Sets the service URLs, which the SDK reads when an agent is constructed."""
     for service in ("REGISTRY", "EVENT_SERVICE", "MEMORY", "MEMORY_SERVICE", "TRACKER"):
         os.environ[f"SOORMA_{service}_URL"] = url
 
@@ -112,7 +110,7 @@ def make_worker(part: Part, log: Log):
         task.update_sub_task_result(result.correlation_id, result.data)
         await task.save()
         if not await complete(task, info.parallel_group_id) and part.looks_again:
-            # When one replica dies, another may be given some results while it cannot see yet what was noted of others.
+            # After a replica dies, another may receive some results before the saved ones have replicated to its node.
             rank = sorted(s for s, i in task.sub_tasks.items() if i.parallel_group_id == info.parallel_group_id)
             background(look_again(result, info.parallel_group_id, 0.5 + 0.5 * rank.index(result.correlation_id)))
 
@@ -127,7 +125,7 @@ def make_worker(part: Part, log: Log):
         return True
 
     async def look_again(result, group: str, pause: float):
-        """Completes a task whose last results were read apart; a task that is gone was completed."""
+        """Retries the completion of a task with backoff. A missing task was completed by another replica."""
         for _ in range(8):
             await asyncio.sleep(pause)
             pause *= 1.5
@@ -162,7 +160,7 @@ def states():
         "start": StateConfig(state_name="start", description="nothing done", default_next="write"),
         "write": StateConfig(
             state_name="write", description="the worker writes",
-            # The worker answers under the id of its task: with the plan's, the planner knows whose answer it is.
+            # The worker responds with the task id. Using the plan's id for it lets the planner match the response.
             action=StateAction(event_type=TASK, response_event=TASK_DONE, data={
                 "task_id": "{{goal_data.task_id}}", "n": "{{goal_data.n}}", "text": "{{goal_data.text}}"}),
             transitions=[StateTransition(on_event=TASK_DONE, to_state="polish")]),
@@ -176,7 +174,7 @@ def states():
 
 
 async def make_plan(goal, context):
-    """The plan of a goal, stored. SDK 0.7 leaves to its users what 0.9 does in one call."""
+    """Creates and stores the plan for a goal. SDK 0.9 has one call for this; 0.7 needs several."""
     from soorma.plan_context import PlanContext
 
     if hasattr(PlanContext, "create_from_goal"):
@@ -219,7 +217,7 @@ def make_planner(part: Part, log: Log):
 
 
 class Client:
-    """Publishes what it is asked to, not more at a time than it is told, and notes what comes back."""
+    """Publishes tasks and goals, at most `in_flight` at a time, and logs their results."""
 
     TOPICS = ["action-results"]
 
@@ -272,7 +270,7 @@ class Listener(Client):
 
 
 class Crowd:
-    """Many agents of all kinds that have nothing to do but to hear a fact now and then."""
+    """Many idle agents of all roles, which only log an occasional event."""
 
     def __init__(self, part: Part, log: Log):
         self.agents = []

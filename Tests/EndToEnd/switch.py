@@ -1,10 +1,9 @@
-"""An Ethernet switch in user space, with bad weather: per direction it loses, delays, reorders and cuts frames.
+"""An Ethernet switch in user space that drops, delays and reorders frames, separately for each direction.
 
-As a program: `python switch.py SEED PORT…` joins these cards of its network namespace, host i behind the i-th one (see
-`netns.SwitchedHosts`). It is a process of its own, so that the load's interpreter does not become part of the weather.
-Each line on standard input is a JSON object that may change one direction's rule; each is answered with a line: what
-happened so far in every direction. It needs nothing of the kernel but packet sockets (`tc netem` is a module that many
-kernels come without).
+`python switch.py SEED PORT…` connects the named interfaces, with host i on the i-th one (see `netns.SwitchedHosts`). It
+runs as a separate process, so that the load generator adds no delay of its own. Each input line is a JSON object that
+may change the rule of one direction, and the response is a line with the counters of all directions. It needs only
+packet sockets, unlike `tc netem`, whose module many kernels lack.
 """
 
 import heapq
@@ -25,26 +24,26 @@ PACKET_IGNORE_OUTGOING = 23
 
 # Frames read from one port before the others have their turn.
 BURST = 64
-# Frames held back at most, all directions together; what comes beyond is dropped and counted.
+# The maximum number of delayed frames in all directions. Further frames are dropped and counted.
 HELD_FRAMES = 20_000
-# Three hosts' TCP bursts fit while another process has the core.
+# Large enough for the TCP bursts of three hosts while this process is descheduled.
 RECEIVE_BYTES = 4 << 20
 
 
 @dataclass
 class Rule:
-    """The weather in one direction. Each frame draws its own delay, so jitter reorders."""
+    """The faults of one direction. Each frame gets its own random delay, so jitter reorders frames."""
 
     loss_rate: float = 0.0
     delay_ms: float = 0.0
-    # Added to the delay: uniformly from none to all of it.
+    # The maximum of a uniformly distributed extra delay.
     jitter_ms: float = 0.0
     cut: bool = False
 
 
 @dataclass
 class Count:
-    """Frames of one direction. `overtook`: sent on before one that had come earlier."""
+    """Frame counters of one direction. `overtook` counts frames that were scheduled ahead of an earlier one."""
 
     passed: int = 0
     lost: int = 0
@@ -58,7 +57,7 @@ class Direction:
     rng: random.Random
     rule: Rule = field(default_factory=Rule)
     count: Count = field(default_factory=Count)
-    # When the latest of the frames sent on so far is due.
+    # The latest delivery time of all frames scheduled so far.
     latest: float = 0.0
 
 
@@ -98,12 +97,12 @@ class Switch:
                     self.set(source, target, **rule)
 
     def counts(self) -> dict[tuple[int, int], Count]:
-        """By (from, to): what happened since the start."""
+        """The counters since the start, keyed by (source, target)."""
         return self.ask({})
 
 
 class Fabric:
-    """The program's side: frames in, frames out."""
+    """The forwarding loop, which runs in the child process."""
 
     def __init__(self, seed: str, names: list[str]):
         self.ports = [packet_socket(name) for name in names]
@@ -144,7 +143,7 @@ class Fabric:
                 frame = self.ports[source].recv(65_536)
             except BlockingIOError:
                 return
-            # Hosts find each other without ARP, so a frame to another address than a host's is only noise.
+            # Hosts have static ARP entries, so only unicast frames to a host need forwarding.
             pair = (source, frame[5] - 1)
             if len(frame) >= ETH_HLEN and frame[0] == 2 and pair in self.directions:
                 self.take(pair, frame, now)
@@ -178,7 +177,7 @@ class Fabric:
 
 
 def packet_socket(card: str) -> socket.socket:
-    """Reads every frame that comes over the cable of a card, and sends frames into it."""
+    """A raw socket that receives and sends all frames of an interface."""
     port = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     port.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
     port.setsockopt(SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)

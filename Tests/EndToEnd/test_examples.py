@@ -71,10 +71,10 @@ def start(name: str, on: str, nodes: list[str], site: str):
 @pytest.mark.parametrize("name", sorted(path.name for path in EXAMPLES.iterdir() if path.is_file()))
 def test_an_example_goes_on_elsewhere(make_cluster, name):
     with Site(EXAMPLES) as site:
-        goes_on_elsewhere(make_cluster(3, durable=True, extra=["--origin", site.url]).start(), name, site.url)
+        check_failover(make_cluster(3, durable=True, extra=["--origin", site.url]).start(), name, site.url)
 
 
-def goes_on_elsewhere(cluster, name, site):
+def check_failover(cluster, name, site):
     poll(lambda: all(node.post("/api/events", bus(topic())).status_code == 201 for node in cluster), 20, "ready")
     on, sent = topic(), []
 

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cluster import poll
-from consumers import Delivery, Shift
+from consumers import Delivery, ConsumerConfig
 from consumers import __file__ as program
 from durable import seed_of
 from failover_clients import ClientProcesses
@@ -34,7 +34,7 @@ def shifts(cluster, group: str, on: str, options: dict, seed: str = "s", stay_s:
     """Twelve consumers in two processes, four at each peer to begin with, three of them on event streams."""
     consumers = [{"name": f"c{n}", "form": "stream" if n % 4 == 3 else "socket", "at": n % 3} for n in range(12)]
     peers = [(node.host, node.http) for node in cluster]
-    return ClientProcesses([Shift(peers, consumers[n::2], group, {"topic": on}, options, seed, stay_s) for n in range(2)], program)
+    return ClientProcesses([ConsumerConfig(peers, consumers[n::2], group, {"topic": on}, options, seed, stay_s) for n in range(2)], program)
 
 
 def wait_for_consumers(cluster, group: str, count: int):

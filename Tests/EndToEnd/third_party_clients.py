@@ -1,7 +1,8 @@
-"""Unmodified clients of MCP, A2A and NATS, as programs: `python third_party_clients.py ROLE URL URL URL`, each URL one of a node.
+"""Unmodified MCP, A2A and NATS clients: `python third_party_clients.py ROLE URL URL URL`, with one URL per node.
 
-An agent `painter` answers in capitals, asks for a colour if a task contains "ask", and takes its time if it contains "slow". Each
-program says `lose` when it no longer wants its first node, waits until that is dead, and goes on at the others.
+The clients call the agent `painter`. It returns its input in upper case, asks for a colour if the task contains "ask",
+and is slow if the task contains "slow". To test failover, a client prints `lose`, waits until the test has killed its
+first node, and continues at another node.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from uuid import uuid4
 TOOLS = {"overview", "delegate", "take_task", "finish_task", "send_message", "check_inbox", "remember", "recall", "emit_signal"}
 
 
-async def lose():
+async def request_node_failure():
     print("lose", flush=True)
     await asyncio.to_thread(sys.stdin.readline)
 
@@ -26,23 +27,23 @@ def check(condition, seen):
 # MCP
 
 async def work_with_tools(first, second, answers_questions: bool):
-    """The same with each client: `first` and `second` give a function that calls a tool at one node."""
+    """The scenario for all MCP clients. `first` and `second` each yield a function that calls a tool at one node."""
     async with first() as call:
-        check("kept" in (said := (await call("remember", key="sky", value="blue")).lower()) or "sky" in said, said)
+        check("kept" in (result := (await call("remember", key="sky", value="blue")).lower()) or "sky" in result, result)
         if answers_questions:
-            said = await call("delegate", task="ask for it", to="painter")
-            check("ASK FOR IT GREEN" in said, said)
-        said = await call("delegate", task="slow", to="painter", wait_s=1)
-        check("task_id" in said, said)
-        task = said.split('task_id "')[1].split('"')[0]
-        await lose()
+            result = await call("delegate", task="ask for it", to="painter")
+            check("ASK FOR IT GREEN" in result, result)
+        result = await call("delegate", task="slow", to="painter", wait_s=1)
+        check("task_id" in result, result)
+        task = result.split('task_id "')[1].split('"')[0]
+        await request_node_failure()
     async with second() as call:
-        check("blue" in (said := await call("recall", query="sky")), said)
-        said = await call("delegate", task="slow", task_id=task)
-        check("SLOW" in said, said)
-        said = await call("delegate", task="nobody can", skill="fly", wait_s=0)
-        check("task_id" in said, said)
-        check("painter" in (said := await call("overview")), said)
+        check("blue" in (result := await call("recall", query="sky")), result)
+        result = await call("delegate", task="slow", task_id=task)
+        check("SLOW" in result, result)
+        result = await call("delegate", task="nobody can", skill="fly", wait_s=0)
+        check("task_id" in result, result)
+        check("painter" in (result := await call("overview")), result)
 
 
 async def mcp_newer(urls):
@@ -107,10 +108,10 @@ async def mcp_stdio(urls, program):
             check(not result.is_error, result)
             return result.content[0].text
         await call("remember", key="sea", value="deep")
-        await lose()
-        check("deep" in (said := await call("recall", query="sea")), said)
-        said = await call("delegate", task="swim", to="painter")
-        check("SWIM" in said, said)
+        await request_node_failure()
+        check("deep" in (result := await call("recall", query="sea")), result)
+        result = await call("delegate", task="swim", to="painter")
+        check("SWIM" in result, result)
 
 
 async def langgraph(urls):
@@ -132,7 +133,7 @@ async def langgraph(urls):
         return str(state["messages"][-1].content)
 
     if len(urls) == 1:
-        # A part of a longer story: see test_adapters.py.
+        # One step of a longer scenario in test_adapters.py.
         print(await delegate(urls[0], **json.loads(await asyncio.to_thread(sys.stdin.readline))), flush=True)
         return
     await delegate_twice(urls, delegate)
@@ -176,9 +177,9 @@ async def crewai(urls):
 
 
 async def delegate_twice(urls, delegate):
-    check("HANG IT" in (said := await delegate(urls[0], task="hang it", to="painter")), said)
-    await lose()
-    check("HANG ON" in (said := await delegate(urls[1], task="hang on", to="painter")), said)
+    check("HANG IT" in (result := await delegate(urls[0], task="hang it", to="painter")), result)
+    await request_node_failure()
+    check("HANG ON" in (result := await delegate(urls[1], task="hang on", to="painter")), result)
 
 
 # A2A
@@ -195,18 +196,18 @@ async def a2a_newer(urls):
             check([skill.id for skill in card.skills] == ["paint"], card)
             return ClientFactory(ClientConfig(streaming=streaming, httpx_client=http)).create(card)
 
-        async def say(client, text, **more):
+        async def send_text(client, text, **more):
             message = Message(message_id=str(uuid4()), role=Role.ROLE_USER, parts=[Part(text=text)], **more)
             return [answer async for answer in client.send_message(SendMessageRequest(message=message))]
 
         first = await at(urls[0], streaming=True)
-        seen = await say(first, "ask for it")
+        seen = await send_text(first, "ask for it")
         task = next(answer.task.id for answer in seen if answer.HasField("task"))
         states = [answer.status_update.status.state for answer in seen if answer.HasField("status_update")]
         check(states[-1:] == [TaskState.TASK_STATE_INPUT_REQUIRED], seen)
-        await lose()
+        await request_node_failure()
         second = await at(urls[1], streaming=False)
-        await say(second, "green", task_id=task)
+        await send_text(second, "green", task_id=task)
         for _ in range(100):
             done = await second.get_task(GetTaskRequest(id=task))
             if done.status.state == TaskState.TASK_STATE_COMPLETED:
@@ -226,15 +227,15 @@ async def a2a_older(urls):
             card = await A2ACardResolver(http, f"{url}/a2a/painter").get_agent_card()
             return ClientFactory(ClientConfig(streaming=streaming, httpx_client=http)).create(card)
 
-        async def say(client, text, **more):
+        async def send_text(client, text, **more):
             message = Message(message_id=str(uuid4()), role=Role.user, parts=[Part(root=TextPart(text=text))], **more)
             return [task async for task, _ in client.send_message(message)]
 
-        seen = await say(await at(urls[0], streaming=True), "ask for it")
+        seen = await send_text(await at(urls[0], streaming=True), "ask for it")
         check(seen[-1].status.state == "input-required", seen[-1])
-        await lose()
+        await request_node_failure()
         second = await at(urls[1], streaming=False)
-        await say(second, "green", task_id=seen[-1].id)
+        await send_text(second, "green", task_id=seen[-1].id)
         for _ in range(100):
             done = await second.get_task(TaskQueryParams(id=seen[-1].id))
             if done.status.state == "completed":
@@ -244,7 +245,7 @@ async def a2a_older(urls):
 
 
 async def a2a_ask(urls):
-    """Asks `painter`, and prints what comes of it, whoever answers its question."""
+    """Sends a task to `painter` and prints the result. Another client answers the agent's question."""
     import httpx
     from a2a.client import A2ACardResolver, ClientConfig, ClientFactory
     from a2a.types import GetTaskRequest, Message, Part, Role, SendMessageRequest, TaskState
@@ -276,12 +277,12 @@ async def nats(urls):
 
     ada, bob = await client.connect(urls[0], name="ada", reconnect_time_wait=0.1), await client.connect(urls[1], name="bob")
     check(len(ada.servers) == 3, ada.servers)
-    heard = []
+    received = []
 
-    async def hear(message):
-        heard.append((message.subject, message.data))
+    async def on_message(message):
+        received.append((message.subject, message.data))
     for subject in ("jobs.>", "jobs.one"):
-        await ada.subscribe(subject, cb=hear)
+        await ada.subscribe(subject, cb=on_message)
 
     async def double(message):
         await message.respond(str(int(message.data) * 2).encode())
@@ -290,7 +291,7 @@ async def nats(urls):
         await server.flush()
     await asyncio.sleep(0.2)
     await bob.publish("jobs.one", b"1")
-    await until(lambda: len(heard) == 2, lambda: heard)
+    await until(lambda: len(received) == 2, lambda: received)
     check([(await bob.request("double", str(n).encode())).data for n in range(5)] == [b"0", b"2", b"4", b"6", b"8"], "")
     try:
         await bob.request("nobody", b"")
@@ -314,14 +315,14 @@ async def nats(urls):
     except ServiceUnavailableError as error:
         check("JetStream not enabled" in str(error), error)
 
-    await lose()
+    await request_node_failure()
     await until(lambda: ada.is_connected and str(ada.connected_url.netloc) not in urls[0], lambda: ada.connected_url)
-    heard.clear()
+    received.clear()
     await until(lambda: ada.is_connected, lambda: "ada is not connected")
     await ada.flush()
     await asyncio.sleep(0.2)
     await bob.publish("jobs.two", b"2")
-    await until(lambda: heard == [("jobs.two", b"2")], lambda: heard)
+    await until(lambda: received == [("jobs.two", b"2")], lambda: received)
     check((await bucket.get("door")).value == b"ada", "the lock is lost")
     check(await bucket.update("door", b"free", last=held) > held, "")
     await until(lambda: watcher._updates.qsize() >= 2, lambda: "the watcher has seen nothing")
@@ -348,23 +349,23 @@ async def synadia(urls):
     await service.start()
 
     async def ask_all(text):
-        said = {}
+        result = {}
         for agent in await Agents(nc=ada).discover():
-            parts = said.setdefault(agent.info.metadata["session"], [])
+            parts = result.setdefault(agent.info.metadata["session"], [])
             async for message in agent.prompt(text):
                 if hasattr(message, "reply"):
                     await message.reply("green")
                 elif hasattr(message, "text"):
                     parts.append(message.text)
-        return {name: "".join(parts) for name, parts in said.items()}
+        return {name: "".join(parts) for name, parts in result.items()}
     await asyncio.sleep(0.5)
     wanted = {"docs": "written: ask for it green", "painter": "on it. ASK FOR IT GREEN"}
-    check((said := await ask_all("ask for it")) == wanted, said)
-    await lose()
+    check((result := await ask_all("ask for it")) == wanted, result)
+    await request_node_failure()
     await until(lambda: ada.is_connected and str(ada.connected_url.netloc) not in urls[0], lambda: ada.connected_url)
-    check((said := await ask_all("hello")) == {"docs": "written: hello", "painter": "on it. HELLO"}, said)
+    check((result := await ask_all("hello")) == {"docs": "written: hello", "painter": "on it. HELLO"}, result)
     # The agent stays, so that others can give it tasks.
-    await lose()
+    await request_node_failure()
     await service.stop()
 
 
@@ -376,8 +377,8 @@ async def answer(urls):
     async for message in (await connection.subscribe("hypha.tasks.*.output")).messages:
         if message.headers["ce-type"] == "question":
             task = json.loads(message.data)["task_id"]
-            told = {"method": "POST", "path": f"/api/tasks/{task}/input", "body": {"text": "green"}}
-            await connection.request("$HYPHA.api", json.dumps(told).encode())
+            call = {"method": "POST", "path": f"/api/tasks/{task}/input", "body": {"text": "green"}}
+            await connection.request("$HYPHA.api", json.dumps(call).encode())
 
 
 # Soorma
@@ -394,8 +395,8 @@ async def soorma(urls):
     async def write(task, context):
         asked = await asyncio.create_subprocess_exec(
             urls[1], "-P", __file__, "ask", urls[0], f"ask about {task.data['text']}", stdout=asyncio.subprocess.PIPE)
-        said, _ = await asked.communicate()
-        await task.complete({"text": said.decode().splitlines()[0]})
+        result, _ = await asked.communicate()
+        await task.complete({"text": result.decode().splitlines()[0]})
     await worker.start()
     print("ready", flush=True)
     await asyncio.sleep(80)

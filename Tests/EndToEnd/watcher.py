@@ -1,4 +1,4 @@
-"""A subscriber that comes back: whatever a peer has shown on `/ws` must be true afterwards, however often it was killed."""
+"""A subscriber that checks that every event a node delivers on `/ws` survives crashes of that node."""
 
 import json
 import threading
@@ -8,7 +8,7 @@ from websockets.sync.client import connect
 
 
 class Watcher:
-    """A client of one peer's `/ws` that connects again and again while the peer is gone."""
+    """Records the events from one node's `/ws` in a background thread, and reconnects whenever the node restarts."""
 
     def __init__(self, node):
         self.node = node
@@ -52,7 +52,7 @@ class Watcher:
                 self.seen[event["id"]] = event
 
     def check(self, stored: dict[str, dict]):
-        """Asserts that what it was shown is what is stored, and came at most once over each connection."""
+        """Asserts that every delivered event is stored, and was delivered at most once per connection."""
         assert not self.twice, f"{self.node.name} sent {self.twice[:3]} twice over one connection"
         lost = self.seen.keys() - stored.keys()
         assert not lost, f"{self.node.name} has shown {len(lost)} events that are gone, e.g. {self.seen[min(lost)]}"

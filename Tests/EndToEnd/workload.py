@@ -1,6 +1,6 @@
-"""Agents at work: events of all five types from many agents that hop between the peers.
+"""A load generator: many agents post events of all five types to random nodes.
 
-Everything is drawn from one seed, so that a failure can be repeated with the same events (not the same timing).
+All randomness comes from one seed, so a failure can be repeated with the same events, though not the same timing.
 """
 
 import http.client
@@ -20,7 +20,7 @@ ALPHAS = [0.4, 0.77, 1.0, 1.3, 2.5]
 
 @dataclass
 class Acknowledged:
-    """One post that a peer answered with 200 or 201."""
+    """A post that a node acknowledged with 200 or 201."""
 
     id: str
     peer: str
@@ -29,7 +29,7 @@ class Acknowledged:
 
 @dataclass
 class Outcome:
-    """What the agents saw, all together."""
+    """The combined results of all agents."""
 
     acknowledged: list[Acknowledged] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
@@ -40,7 +40,7 @@ class Outcome:
 
 
 class Agent:
-    """One agent with its own dice and its own keep-alive connection to each peer."""
+    """An agent with its own random generator and one keep-alive connection per node."""
 
     def __init__(self, name: str, seed: str, nodes):
         self.name, self.nodes, self.rng = name, nodes, random.Random(seed)
@@ -77,8 +77,8 @@ class Agent:
         self.known = self.known[-30:] + [id]
 
     def request(self, node, method: str, path: str, body: dict | None = None):
-        """One request, answered with the status and the JSON; raises OSError or HTTPException when the peer is not
-        there (any more)."""
+        """Returns the status and the JSON of the response. Raises OSError or HTTPException if the node is unreachable.
+        """
         connection = self.connections.pop(node.name, None)
         if connection is None:
             connection = http.client.HTTPConnection(node.host, node.http, timeout=20)
@@ -88,7 +88,7 @@ class Agent:
         connection.request(method, path, encoded, {} if body is None else {"Content-Type": "application/json"})
         reply = connection.getresponse()
         response = json.loads(reply.read())
-        # Kept only after a whole answer: a connection that failed is not used again.
+        # Reuse the connection only after a complete response.
         self.connections[node.name] = connection
         return reply.status, response
 
@@ -101,10 +101,10 @@ class Agent:
 
 
 class Load:
-    """`agents` agents posting `count` events over `nodes`, `twice` of them under one id at two peers at once.
+    """`agents` agents post `count` events to `nodes`. `twice` of the events are posted to two nodes concurrently.
 
-    `always_own_ids` and a `gone` set of names make agents retry elsewhere: a failure of a peer in `gone` is expected,
-    any other is recorded.
+    If the connection to a node named in `gone` fails, an event with a client-chosen id is retried at a random node. Any
+    other failure is recorded. With `always_own_ids`, every event has such an id.
     """
 
     def __init__(self, nodes, count: int, agents: int = 50, twice: int = 0, seed: str = "hypha",
@@ -143,7 +143,7 @@ class Load:
                 act()
 
     def post_twice(self, agent: Agent, event: dict):
-        """One id, one body, two peers, at the same time."""
+        """Posts the same event to two nodes concurrently."""
         first, second = agent.rng.sample(self.nodes, 2)
         other = Agent(agent.name, f"{agent.name}-{event['id']}", self.nodes)
         start = threading.Barrier(2)
