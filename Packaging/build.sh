@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes what people install, in .build/packages or the folder that is named: a Debian package and an archive for other
-# Linux systems. The same commit, compiler and machine give the same bytes. Needs Swift, dpkg-deb and xz.
+# Builds a Debian package and an archive for other Linux systems, in .build/packages or the folder given as argument.
+# The build is reproducible for the same commit, compiler and machine. Needs Swift, dpkg-deb and xz.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 packages="${1:-.build/packages}"
@@ -15,12 +15,12 @@ work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$packages"
 
-# put MODE FROM TO: copies a file, and makes its folder.
+# put MODE FROM TO: copies a file, and creates its folder.
 put() { install -D -m "$1" "$2" "$3"; }
-# squeeze FILE TO: a compressed file without the time of its making.
+# squeeze FILE TO: compresses a file, without a timestamp.
 squeeze() { mkdir -p "$(dirname "$2")" && gzip -9 -n <"$1" >"$2"; }
 
-# What both packages have.
+# The files that both packages contain.
 strip -o "$work/hypha" "$program"
 "$program" man >"$work/hypha.1"
 for shell in bash zsh fish; do "$program" completions "$shell" >"$work/hypha.$shell"; done
@@ -46,7 +46,7 @@ put 644 "$work/hypha.fish" "$root/usr/share/fish/vendor_completions.d/hypha.fish
 squeeze "$work/hypha.1" "$root/usr/share/man/man1/hypha.1.gz"
 for file in Packaging/monitoring/*; do put 644 "$file" "$root/usr/share/doc/hypha/monitoring/$(basename "$file")"; done
 squeeze CHANGELOG.md "$root/usr/share/doc/hypha/changelog.gz"
-# Whoever builds the package maintains it.
+# The person who builds the package is named as its maintainer.
 maintainer="${DEBFULLNAME:-The Hypha authors} <${DEBEMAIL:-hypha@lists.example.org}>"
 {
     printf 'hypha (%s-1) unstable; urgency=medium\n\n  * See changelog.gz.\n\n' "$version"

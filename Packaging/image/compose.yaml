@@ -7,7 +7,7 @@ x-node: &node
   environment: &settings
     HYPHA_JOIN: hypha-1:7946,hypha-2:7946,hypha-3:7946
     HYPHA_CLUSTER_SIZE: "3"
-    # Whoever reaches a port may do everything. The ports below are open to this machine alone.
+    # Any client that reaches a port has full access, so the ports below are published only to this machine.
     HYPHA_INSECURE: "true"
   healthcheck:
     test: ["CMD", "/usr/bin/hypha", "health"]

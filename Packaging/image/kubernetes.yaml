@@ -10,7 +10,7 @@ spec:
   ports:
     - {name: http, port: 5000}
 ---
-# The names of the single nodes. Nodes find each other here before they are ready.
+# DNS names for the individual pods. They resolve before a pod is ready, so that the nodes can find each other.
 apiVersion: v1
 kind: Service
 metadata:
@@ -68,13 +68,13 @@ spec:
             - {name: HYPHA_CLUSTER_SIZE, value: "3"}
             - {name: HYPHA_PUBLIC_URL, value: "http://$(HYPHA_NAME).hypha-nodes:5000"}
             - {name: HYPHA_HOST, value: "hypha"}
-            # Whoever reaches a port may do everything: keep others out with a NetworkPolicy.
+            # Any client that reaches a port has full access. Restrict access with a NetworkPolicy.
             - {name: HYPHA_INSECURE, value: "true"}
           ports:
             - {name: http, containerPort: 5000}
             - {name: gossip, containerPort: 7946}
             - {name: gossip-udp, containerPort: 7946, protocol: UDP}
-          # Ready: the node serves everything. Alive: it answers at all; a node that copies the state must not be restarted.
+          # Liveness needs only a reachable node, so that a node is not restarted while it copies the cluster's state.
           readinessProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 5

@@ -9,7 +9,7 @@ struct Pair: ~Copyable {
     final class Node {
         var core: NodeCore
         var wake: Instant?
-        /// The requests that have their response.
+        /// The requests that have received a response.
         var answered: Set<RequestID> = []
 
         init(_ number: Int, now: Instant) {

@@ -95,7 +95,7 @@ enum Parsers {
         }
     }
 
-    /// Whatever the scanner accepts can be parsed, written and parsed again, and used as a schema and as a patch.
+    /// Any JSON that the scanner accepts must survive a round trip, and be safe to use as a schema and as a patch.
     static func json(_ input: [UInt8]) {
         var scanner = JSONScanner(input.span.bytes)
         let isAccepted = (try? scanner.document(input.span.bytes)) != nil

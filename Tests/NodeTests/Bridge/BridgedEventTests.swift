@@ -15,7 +15,7 @@ struct BridgedEventTests {
         let shared = try #require(BridgedEvent.make(of: event, from: "a", to: "b"))
         let wanted = #"{"id":"i","topic":"t","data":{"seq":1},"cell":{"name":"a","timestamp":"then"}}"#
         #expect(shared == (try Self.value(wanted)))
-        // A node of b has added what it adds.
+        // Add the fields that a node of cluster b adds when it stores the event.
         guard case .object(let members) = shared else { return }
         let stored = JSONValue.object(members + [("timestamp", "later"), ("origin", "n2"), ("seq", .number(3))])
         #expect(BridgedEvent.make(of: stored, from: "b", to: "c") == BridgedEvent.make(of: event, from: "a", to: "c"))

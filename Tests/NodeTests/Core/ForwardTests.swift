@@ -74,7 +74,7 @@ struct ForwardTests {
         CompactVector.encode(world.nodes[1].engine.replica, sequence: head, into: &place)
         #expect(response?.clock == String(decoding: place, as: UTF8.self))
         #expect(response?.stamp.hasSuffix("\(world.nodes[1].engine.replica)") == true)
-        // A level counts the decision, and a refusal has no clock.
+        // The acknowledgement level applies to the coordinator's decision. An error response carries no clock.
         #expect(world.write(0, as: 9, .post("/api/tasks/t/claim"), "mem:2", claim("ada")) == nil)
         for _ in 0..<100 where world.responses(0, to: 9).isEmpty { world.run(milliseconds: 20) }
         #expect(world.responses(0, to: 9).last?.ack == "mem:2")
@@ -109,7 +109,7 @@ struct ForwardTests {
     @Test("A request is decided once, however often it is sent")
     func once() {
         var world = pair()
-        // The answer is late, so it is asked again and again.
+        // The coordinator's response is delayed, so the request is forwarded repeatedly.
         world.silent = [1]
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada")) == nil)
         for _ in 0..<20 { world.run(milliseconds: 50) }
@@ -151,7 +151,7 @@ struct ForwardTests {
         let response = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("ada"))
         #expect(response.status == 200 && response.object["decided_by"] as? String != "n2")
         #expect(response.object["token"] as? Int == 2 << 32 | 1, "the node of the task would have begun with term 1")
-        // The side of the node that decides goes on, too; what it lets happen is revoked, visibly, when it has healed.
+        // The old coordinator's side also grants a claim. That claim is visibly revoked after the partition heals.
         let there = world.taskResponse(2, .post("/api/tasks/t/claim"), claim("bob"))
         #expect(there.status == 200 && there.object["token"] as? Int == 1 << 32 | 1)
         world.cutOff = []
@@ -177,7 +177,7 @@ struct ForwardTests {
         var world = NodeWorld.linked(3)
         for agent in ["boss", "ada"] { world.registerAgent(agent, at: 0) }
         _ = world.postTask(2)
-        // n0 believes that n1 decides.
+        // n0 believes that n1 is the coordinator.
         world.receive(
             .forwarding(.post("/api/tasks/t/claim"), claim("ada"), as: 77), at: 1,
             from: world.nodes[0].engine.replica)

@@ -15,7 +15,7 @@ import Testing
 @testable import Tasks
 @testable import Transport
 
-/// A family of metrics: what the page says of it, or what a node shows.
+/// A metric family, either from the documentation or from a node's output.
 private struct Family: Hashable, Comparable, CustomStringConvertible {
     let name: String
     let kind: String
@@ -42,7 +42,7 @@ private func documented() throws -> [Family] {
     }
 }
 
-/// What a text shows; labels are those of the samples.
+/// The families in the output of `/metrics`, with the labels of their samples.
 private func shown(_ text: String) -> [Family] {
     var kinds: [(name: String, kind: String)] = []
     var labels: [String: [String]] = [:]
@@ -59,7 +59,7 @@ private func shown(_ text: String) -> [Family] {
 
 @Suite("Metrics")
 struct MetricsTests {
-    /// All that the shell can measure, with at least one sample of everything that has labels.
+    /// A server status with at least one sample of every labelled metric.
     private func everything(_ links: [LinkID]) -> ServerStatus {
         var shell = ServerMetrics()
         shell.disk = DiskHealth()
@@ -75,7 +75,7 @@ struct MetricsTests {
     @Test("The docs list exactly the metric families that a node exports, with their types and labels")
     func page() throws {
         var store = try StoreWorld()
-        // A member with a link: what is told by peer needs one.
+        // Per-peer metrics appear only if there is a linked peer.
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         world.deliver()

@@ -202,7 +202,7 @@ struct AcceptTests {
     @Test("accepts arrays and objects 128 deep, and not 129", arguments: [(128, 201), (129, 400)])
     func depth(levels: Int, status: UInt16) {
         var world = NodeWorld()
-        // The event and its payload are two of them.
+        // The event and its payload account for two levels.
         let deep = String(repeating: "[", count: levels - 2) + String(repeating: "]", count: levels - 2)
         #expect(world.post(0, "test", "{\"deep\":\(deep)}").status == status)
     }

@@ -28,7 +28,7 @@ struct AckTests {
         #expect(world.metric(0, "ack_waiting") == 2)
         world.silent = [2]
         world.deliver()
-        // The peer's word comes at once, not with the next probe interval.
+        // The peer confirms immediately, without waiting for the next probe interval.
         let response = try #require(world.responses(0).first)
         #expect(response.status == 201 && response.id == id(2) && response.ack == "mem:2")
         #expect(response.clock == CompactVector(world.nodes[0].engine.replica, sequence: 2).text)
@@ -98,10 +98,10 @@ struct AckTests {
                 #"{"type":"error","ref":5,"code":"conflict","message":"ack=2 asks for 2"#) == true)
         #expect(world.written(0) == before)
         #expect(world.metric(0, "ack_refused_total") == 10)
-        // It does not wait for its clock either.
+        // The write is rejected without waiting for its `Hypha-Clock`.
         let far = CompactVector(ReplicaID(0xa2), sequence: 1 << 40)
         #expect(world.write(0, "2", after: far)?.status == 409)
-        // A read has nothing to be acknowledged.
+        // Reads ignore the acknowledgement level.
         #expect(world.write(0, .get("/api/graph/nodes?limit=1"), "2", "")?.status == 200)
     }
 
@@ -155,7 +155,7 @@ struct AckTests {
         let removal = try #require(world.responses(0, to: 9).first)
         #expect(removal.status == 504 && !removal.stamp.isEmpty && removal.object["written"] == nil)
         #expect(world.metric(0, "ack_timeouts_total") == 3 && world.metric(0, "ack_waiting") == 0)
-        // It stays, and repeating it waits on.
+        // The event remains stored, and a retry waits for the level again.
         #expect(world.send(2, .get("/api/events/\(id(1))")).status == 200)
         #expect(world.write(0, as: 10, "3", event(1)) == nil)
         world.silent = []
@@ -172,17 +172,17 @@ struct AckTests {
         world.deliver()
         let shown = world.send(0, .get("/api/events/\(id(1))"))
         let there = try #require(shown.object["seq"] as? Int)
-        // Node 2 has it, but has not said so yet: it is asked, and nothing need be written for that.
+        // Node 2 has the event but has not confirmed it. Requesting the confirmation writes no log entry.
         #expect(world.write(0, "mem:3", event(1)) == nil)
         world.deliver()
         let response = try #require(world.responses(0).first)
         #expect(response.status == 200 && response.ack == "mem:3")
         #expect(response.clock == CompactVector(ReplicaID(0xa2), sequence: UInt64(there)).text)
-        // Once they have said so, it is known.
+        // The confirmations are remembered, so a second retry returns at once.
         #expect(world.write(0, as: 8, "mem:3", event(1))?.ack == "mem:3")
         #expect(world.written(0) == 0)
 
-        // One that only reaches node 2 later.
+        // This event reaches node 2 only later.
         world.unlink(1, 2)
         _ = world.send(1, .postEvent, event(2))
         world.deliver()
@@ -230,7 +230,7 @@ struct AckTests {
     @Test("do not count a peer that holds the entry back, and count it as soon as the cause has arrived")
     func causes() {
         var world = NodeWorld.linked(3)
-        // Who has nothing would join the first peer that it meets.
+        // Give node 2 an entry of its own, because an empty node would join the first peer that it meets.
         _ = world.send(2, .postEvent, event(9))
         world.deliver()
         world.unlink(1, 2)

@@ -104,7 +104,7 @@ struct AckWaitTests {
         #expect(world.metric(0, "clock_waiting") == 1 && world.metric(0, "ack_waiting") == 0)
         world.deliver()
         #expect(world.responses(0).map(\.ack) == ["mem:2"])
-        // A clock that is not met lets the write through, which then waits for its level; both are told.
+        // A write whose clock is not reached still proceeds, and then waits for its level. The response reports both.
         let far = CompactVector(ReplicaID(0xa2), sequence: 9)
         #expect(world.write(0, as: 8, "mem:2", after: far, event(3)) == nil)
         world.tick(0, afterMs: 2_000)
@@ -116,7 +116,7 @@ struct AckWaitTests {
         world.tick(0, afterMs: 1)
         let late = try #require(world.responses(0, to: 8).first)
         #expect(late.status == 504 && late.behind == far.text)
-        // Where the members have gone meanwhile, nothing is written.
+        // If the level has become unreachable during the wait, nothing is written.
         #expect(world.write(0, as: 9, "mem:2", after: far) == nil)
         world.tamper(0) { $0.engine.settings.clusterSize = 9 }
         #expect(world.write(0, as: 10, "majority", after: far)?.status == 409)

@@ -14,15 +14,15 @@ import Testing
 @testable import SoormaMemory
 @testable import Tasks
 
-/// What clients of the bus are shown.
+/// Helpers that publish and receive bus events.
 extension NodeWorld {
-    /// Posts a bus event, and says under which id.
+    /// Posts a bus event and returns its id.
     @discardableResult
     mutating func publish(_ i: Int, _ topic: String, _ type: String = "done", source: String = "ada") -> String {
         post(i, #"{"topic":"\#(topic)","type":"\#(type)","source":"\#(source)","data":{"n":1}}"#).id
     }
 
-    /// The ids of the events that a session was shown.
+    /// The ids of the events that a session received.
     func shown(_ session: UInt64, at i: Int) -> [String] {
         messages(session, at: i).compactMap { ($0["data"] as? [String: Any] ?? $0)["id"] as? String }
     }
@@ -114,7 +114,7 @@ struct BusEventTests {
 struct CursorTests {
     private var world = NodeWorld(clocksAheadMs: [])
 
-    /// Ids that differ in what a cursor names of them, as random ones do.
+    /// Cursors hold only a prefix of each replica id, so the ids must differ in their first byte.
     init() { for i in 1...2 as ClosedRange<UInt64> { world.add(replica: ReplicaID(i << 56 | 0xa0)) } }
 
     @Test("comes with every event, and resumes at another node with nothing missed and nothing twice")
@@ -172,7 +172,7 @@ struct CursorTests {
         _ = world.post(1, id: id(5), "test", "{}")
         #expect(world.shown(2, at: 1) == [id(5)])
         #expect(world.tuned[1][SessionID(2)] == nil, "it is shown events by itself for now")
-        // Another client goes on from what this one was given: it has seen what both nodes had.
+        // Another client resumes from this client's cursor, which covers the logs of both nodes.
         let both = world.cursor(2, at: 1)
         world.link(0, 1)
         _ = world.post(0, id: id(6), "test", "{}")
@@ -201,7 +201,7 @@ struct CursorTests {
         _ = world.post(1, id: id(4), "test", "{}")
         world.run(milliseconds: 100)
         #expect(world.shown(2, at: 1) == [id(4)])
-        // What it was given there names what it had seen before.
+        // The cursor from that node also covers the events that the client had seen earlier.
         let both = world.cursor(2, at: 1)
         world.cutOff = []
         world.run(milliseconds: 10_000)
@@ -245,7 +245,7 @@ struct CursorTests {
         #expect(gap["replica"] as? String == "00000000000000a1" && gap["from"] as? Int == 2)
         let to = try #require(gap["to"] as? Int)
         #expect(to > 100 && to < 401)
-        // Who was told that the rest is there has missed nothing.
+        // A client that resumes from the cursor after the gap misses nothing more.
         world.subscribe(3, at: 0, #"{"scope":"a"}"#, cursor: world.cursor(2, at: 0))
         #expect(world.messages(3, at: 0).first { $0["type"] as? String == "resumed" }?["recovered"] as? Bool == true)
         world.subscribe(4, at: 0, "{}", cursor: "earliest")
@@ -315,7 +315,7 @@ struct DismissalTests {
     mutating func overrun() throws {
         world.open(1, at: 0)
         for n in 0..<5 { _ = world.post(0, id: id(n), "test", "{}") }
-        // It got the first three whole: their marks are their positions and one.
+        // The session received the first three events completely. An event's mark is its position plus one.
         world.feed(.sessionOverran(SessionID(1), mark: 3), [], to: 0)
         let message = try #require(world.messages(1, at: 0).last)
         #expect(message["type"] as? String == "overrun")

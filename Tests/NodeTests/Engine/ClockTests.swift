@@ -23,7 +23,7 @@ private func clock(_ text: String) -> CompactVector? {
 private let anyEvents = Request.get("/api/events?limit=100")
 
 extension NodeWorld {
-    /// Asks with a clock; nil while the request waits.
+    /// Sends a request with a `Hypha-Clock`. Returns nil if the response is still pending.
     fileprivate mutating func send(
         _ i: Int, as request: UInt64 = 7, _ what: Request = anyEvents, after clock: CompactVector?,
         _ body: String = ""
@@ -54,10 +54,10 @@ struct ClockTests {
             clock(world.send(0, .get("/api/signals")).clock)
                 == both)
 
-        // Posted again, at another node: where it stands.
+        // A retry at another node returns the clock of the original entry.
         let again = world.post(1, id: id(1), "test", "{}")
         #expect(again.status == 200 && clock(again.clock) == CompactVector(ReplicaID(0xa1), sequence: 1))
-        // That something is not there was seen too; a refusal has seen nothing.
+        // A 404 is the result of a read, so it carries a clock. The response to an invalid request does not.
         #expect(clock(world.send(0, .get("/api/events/\(id(99))")).clock) == both)
         #expect(world.post(0, "nonsense", "{}").clock.isEmpty)
         #expect(world.send(0, .get("/api/cluster")).clock.isEmpty)
@@ -86,7 +86,7 @@ struct ClockTests {
         world.deliver()
         let response = try #require(world.responses(1).first)
         #expect(response.status == 200 && response.id == id(1))
-        // The write was accepted after what its client had seen: its own entry depends on it.
+        // The new entry causally depends on everything in the client's clock.
         let accepted = try #require(world.responses(1, to: 8).first)
         #expect(accepted.status == 201 && accepted.behind.isEmpty)
         #expect(clock(accepted.clock) == CompactVector(ReplicaID(0xa2), sequence: 1))
@@ -124,7 +124,7 @@ struct ClockTests {
         let other = clock(world.post(2, "test", "{}").clock)
         both.merge(try #require(other))
         #expect(world.send(1, as: 9, after: both) == nil)
-        // Something else comes first, and is not enough.
+        // An unrelated entry does not release the request.
         _ = world.post(1, "test", "{}")
         #expect(world.responses(1, to: 9).isEmpty)
         world.deliver()
@@ -178,12 +178,12 @@ struct ClockTests {
         var all = try #require(read)
         all.merge(try #require(unheard))
 
-        // Its writer is a member still.
+        // The request waits, because the log's writer is still a member.
         #expect(world.send(0, after: all) == nil)
         world.tick(0, afterMs: 2_000)
         #expect(world.responses(0).map(\.status) == [503])
 
-        // Nobody hears of it any more, until it is dead.
+        // Run until the silent writer is declared dead.
         for _ in 0..<1_000 where world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa3))?.isPresent == true {
             for i in 0..<2 { world.tick(i, afterMs: 100) }
             world.deliver()
@@ -221,7 +221,7 @@ struct ClockTests {
         world.tick(0, afterMs: 2_000)
         #expect(world.responses(0, to: 8).map(\.lost).compactMap(clock) == [gone])
 
-        // Node 1 says that it has read a log of which node 0 has nothing yet.
+        // Node 1 reports that it has read a log that node 0 does not know yet.
         var vector = VersionVector()
         vector.advance(ReplicaID(0xdead), to: 3)
         var frame: [UInt8] = []
@@ -273,7 +273,7 @@ struct ClockTests {
         }
         #expect(waiting == 31)
         world.deliver()
-        // Nothing is left of them: as many may wait again.
+        // The finished requests have released their slots, so new ones can wait.
         let last = clock(world.post(0, "test", "{}").clock)
         #expect(world.send(1, as: 20_000, .postEvent, after: last, body) == nil)
     }
@@ -318,7 +318,7 @@ struct ClockTests {
         let written = clock(world.post(0, "test", "{}").clock)
         for request in 0..<UInt64(12) { #expect(world.send(1, as: 100 + request, after: written) == nil) }
         world.deliver()
-        // Four mebibytes each, so some have to wait for the next turn, which is asked for at once.
+        // The responses are 4 MiB each, so some are deferred to the next turn, which is scheduled immediately.
         let first = world.replies[1].count { $0.request >= 100 }
         #expect((1..<12).contains(first))
         #expect(world.wakes[1] == world.now)

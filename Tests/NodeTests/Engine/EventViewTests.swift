@@ -14,7 +14,7 @@ import Testing
 
 @Suite("The parsed view of an event")
 struct EventViewTests {
-    /// A text in JSON, in one of many spellings.
+    /// A random JSON string, with varying escapes.
     private static func text(_ dice: inout Dice) -> String {
         let pieces = [
             "a", "ü", "😀", #"\u0061"#, #"\""#, #"\\"#, #"\n"#, #"\ud83d\ude00"#, #"\u0000"#, "/", #"\/"#, " ", "{", "]",
@@ -85,7 +85,7 @@ struct EventViewTests {
             view.eachPattern(out.span.bytes) { touched.append($0.withUnsafeBytes { Array($0) }) }
             #expect(touched == signals)
 
-            // What the client said comes back when the event as it was answered is posted again.
+            // Posting the event from the response again must yield the client's original fields.
             let again = try SEMPDraft(SEMPFields(out.span.bytes), out.span.bytes)
             var second: [UInt8] = []
             _ = again.render(out.span.bytes, id: view.id, accepted: acceptance, into: &second)

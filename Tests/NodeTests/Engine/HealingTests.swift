@@ -13,7 +13,7 @@ import Testing
 @testable import NodeCore
 
 @Suite("Reports after a partition") struct HealingTests {
-    /// Three nodes that know each other; the third is cut off long enough that both sides call the other dead.
+    /// Three nodes, the third of which was partitioned until each side declared the other dead.
     private func divided(durable: Bool = false) -> (NodeWorld, node: String) {
         var world = NodeWorld(clocksAheadMs: [])
         world.hasNetwork = true
@@ -33,7 +33,7 @@ import Testing
         world.run(milliseconds: 6_000)
     }
 
-    /// The data of the events that tell of heals, as one node lists them; the newest first.
+    /// The data of a node's events about healed partitions, newest first.
     private func healed(_ world: inout NodeWorld, _ i: Int) -> [[String: Any]] {
         world.send(i, .get("/api/events/topic/hypha.cluster?limit=100")).list
             .filter { $0["type"] as? String == "cluster.healed" }.compactMap { $0["data"] as? [String: Any] }
@@ -105,13 +105,13 @@ import Testing
     @Test("Sequential writes and concurrent writes of the same value are no conflicts", arguments: [false, true])
     func causes(isOld: Bool) {
         var (world, node) = divided()
-        // The side of two writes twice; what the lost one wrote before the cut, all had read.
+        // The majority side writes twice. All nodes had read the third node's writes before the partition.
         _ = world.send(0, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2}}"#)
         _ = world.send(1, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3}}"#)
-        // The other side writes the same: both agree.
+        // The other side writes the same value, which is not a conflict.
         if isOld { _ = world.send(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3}}"#) }
         heal(&world)
-        // After the heal, one after the other.
+        // Writes after the partition has healed are sequential, not concurrent.
         _ = world.send(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":4}}"#)
         world.run(milliseconds: 1_000)
         let told = healed(&world, 1)
@@ -136,7 +136,7 @@ import Testing
         var (world, _) = divided()
         world.cutOff = []
         world.run(milliseconds: 50)
-        // Nothing of the first one's arrives any more.
+        // Hold back all frames from node 0.
         world.silent = [0]
         world.run(milliseconds: 6_000)
         #expect(healed(&world, 2).count >= 1)

@@ -23,7 +23,7 @@ struct StampOrderTests {
         var model: [StampOrder.Key] = []
         var floor = 0
         for position in 0..<6_000 {
-            // The stamps of each log rise, some of them much later than those of others.
+            // Stamps increase within each log, but some logs are far ahead of others.
             let slot = Int(dice.below(5))
             // The last log was forked: its stamps go back twice.
             let time = UInt64(position) * 10 + [0, 0, 35, 4_000, 60_000 - UInt64(position / 2_000) * 3_001][slot]
@@ -90,7 +90,7 @@ struct EventIndexTests {
         var isEvent = false
     }
 
-    /// Which copies of one id are events: each is opened by its lowest stamp and takes ten minutes.
+    /// The model of deduplication: the copy with the lowest stamp is canonical, and absorbs copies for ten minutes.
     private static func openers(_ copies: [Copy]) -> Set<Int> {
         var found: Set<Int> = []
         var opened: UInt64?
@@ -118,7 +118,7 @@ struct EventIndexTests {
             let ms = 1_740_000_000_000 + UInt64(step) * 1_000 + UInt64(slot - slots[0]) * 450_000
             log.makeRoom()
             let position = log.append(slot: slot, time: ms << 16 | UInt64(step), entry: entry.span.bytes)
-            // As the core does before anything is looked up: what the log dropped is not listed any more.
+            // Like the core before a lookup, remove the entries that the log has dropped.
             index.drop(held: log.start, remembered: log.remembered)
             model.removeAll { $0.position < log.remembered }
             if dice.below(10) == 0 {
@@ -177,7 +177,7 @@ struct EventIndexTests {
         }
     }
 
-    /// What the index is told of an event, and the bytes that it points into.
+    /// An event view for the index, and the bytes that it refers to.
     private static func event(_ id: UUID, scope: String, trace: String) -> (EventView, [UInt8]) {
         let json = Array((scope + trace).utf8)
         let view = EventView(
@@ -262,7 +262,7 @@ struct BoundTests {
         for number in 1...4 {
             for node in 0..<2 { #expect(world.post(node, Self.event(number)).status == 200) }
         }
-        // Each acted once, as the copy with the lower stamp says.
+        // Each event affected the signals once, through its copy with the lower stamp.
         #expect(world.strengths(0) == world.strengths(1))
         #expect(world.nodes.map { $0.engine.signals.operationCount } == [20, 20])
         #expect(world.nodes[0].engine.cluster.log.digest == world.nodes[1].engine.cluster.log.digest)

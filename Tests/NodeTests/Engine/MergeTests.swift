@@ -24,7 +24,7 @@ extension NodeWorld {
     }
 }
 
-/// Three nodes that fold operations after a second and forget removals after two, in a fast cluster.
+/// Three nodes with the fast profile, which compact signal operations after one second and tombstones after two.
 private func trio() -> NodeWorld {
     var world = NodeWorld(clocksAheadMs: [], profile: .fast)
     world.hasNetwork = true
@@ -117,7 +117,7 @@ struct MergeTests {
         world.run(milliseconds: 2_000)
         world.cutOff = [2]
         world.run(milliseconds: 500)
-        // Both sides draw edges; node 2 does so first.
+        // Both sides add edges; node 2 does so first.
         _ = world.send(2, .post("/api/graph/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"early"}"#)
         world.run(milliseconds: 1_000)
         _ = world.send(0, .post("/api/graph/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"late"}"#)
@@ -138,7 +138,7 @@ struct MergeTests {
         for _ in 0..<2 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
         _ = world.post(0, id: id(1), "reward", #"{"pattern":"first","value":0.5}"#)
-        // A copied data directory: another process under node 0's id, elsewhere.
+        // Simulate a copied data directory: a second process with node 0's id at another address.
         world.add(profile: .fast, replica: world.nodes[0].engine.replica)
         world.tamper(2) { $0.engine.cluster.beginLog(ReplicaID(0xc1)) }
         _ = world.post(2, id: id(2), "reward", #"{"pattern":"second","value":0.5}"#)
@@ -180,7 +180,7 @@ struct ReadableTests {
             let response = world.send(0, request)
             #expect(response.status == 410 && response.message.contains("\(oldest)"), "\(response.text)")
         }
-        // Where both can still be read, both say the same; folding changes no reading.
+        // Compaction must not change signals: both nodes agree at all times that both can still evaluate.
         let at = max(oldest, world.nodes[1].engine.signals.oldestReadableMs)
         for ms in [at, at + 30_000, at + 59_000] {
             #expect(world.strengths(0, at: ms) == world.strengths(1, at: ms))

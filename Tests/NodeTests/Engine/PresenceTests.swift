@@ -49,7 +49,7 @@ struct PresenceTests {
         #expect(mine.remoteCount == 0)
         try hear(&mine, bob, [frames.last!])
         #expect(Set(agents(mine, at(0))) == Set(many))
-        // A part without the first one is out of turn.
+        // A later part of a session list is rejected if the first part is missing.
         mine.linked(bob, nonce: 1, now: at(0))
         #expect(throws: DecodeError.self) { try hear(&mine, bob, [frames.last!]) }
         #expect(mine.remoteCount == 3_000)
@@ -84,7 +84,7 @@ struct PresenceTests {
         mine.follow(now: at(1_000)) { $0 == cyd }
         #expect(agents(mine, at(5_999)) == ["x", "y"])
         #expect(agents(mine, at(6_000)) == ["y"])
-        // Word comes that it lives.
+        // The node turns out to be alive.
         mine.follow(now: at(5_500)) { _ in true }
         mine.expire(now: at(9_000))
         #expect(agents(mine, at(9_000)) == ["x", "y"])
@@ -124,7 +124,7 @@ struct PresenceTests {
         mine.linked(bob, nonce: 1, now: at(0))
         let good = node(bob, ["x", "y"]).whole()[0]
         for end in 1..<good.count where end != 1 {
-            // Cut between two sessions it is a shorter roster.
+            // A list that is truncated between two sessions decodes as a shorter list.
             let cut = Array(good[..<end])
             if (try? SessionList.decode(cut.span.bytes)) != nil { #expect(cut.count < good.count) }
         }

@@ -51,7 +51,7 @@ extension NodeWorld {
 
 @Suite("A snapshot of a node's state")
 struct SnapshotStateTests {
-    /// Two nodes that have done more than their logs hold.
+    /// Two nodes that have written more entries than their logs retain.
     private static func old(bytesPerMs: Int = 32 << 10, count: Int = 300) -> NodeWorld {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
@@ -161,7 +161,7 @@ struct SnapshotStateTests {
         if afterMs >= 60 {
             #expect(world.nodes[2].engine.documents.count == 0 && world.nodes[2].engine.signals.count == 0)
         }
-        // What it is told in between counts all the same.
+        // A write that the node accepts in the meantime is not lost.
         #expect(world.post(2, id: id(900), "proposal", #"{"action":"own"}"#).status == 201)
         world.run(milliseconds: 6_000)
         #expect(world.state(2) == world.state(0) && world.state(1) == world.state(0))
@@ -228,7 +228,7 @@ struct StateComparisonTests {
         #expect(world.strengths(0) == world.strengths(1))
         #expect(world.metric(0, "state_mismatches_total")! + world.metric(1, "state_mismatches_total")! > 0)
         #expect(world.lines.joined().contains { $0.contains("equal logs gave different states") })
-        // Once is enough.
+        // Further writes report no new mismatch.
         let mismatches = (0..<2).map { world.metric($0, "state_mismatches_total") }
         _ = world.post(1, "test", "{}")
         world.run(milliseconds: 2_000)

@@ -11,7 +11,7 @@ import Testing
 @testable import NodeCore
 
 @Suite("A flipped bit on disk") struct StoreFlipTests {
-    /// What a start on a directory came to.
+    /// The result of starting a node on a damaged directory.
     private enum Outcome: Equatable {
         case same
         case said
@@ -71,7 +71,7 @@ import Testing
                     Issue.record("bit \(bit) of byte \(at) of \(size) in \(file): \(why)")
                 }
                 outcomes["\(outcome)".prefix { $0 != "(" }.description, default: 0] += 1
-                // And with the loss accepted, it runs.
+                // With `acceptsLoss`, the node must start.
                 if outcome == .refused { try broken.restart { $0.acceptsLoss = true } }
             }
         }

@@ -21,7 +21,7 @@ import Testing
         fresh.directory = MemoryDirectory()
         try fresh.restart()
         #expect(fresh.kinds.contains("wake"))
-        // The same with a disk that does nothing.
+        // Repeat with a disk that does not complete its jobs.
         var silent = world
         silent.directory = MemoryDirectory()
         silent.settings.seeds = [Address(ipv4: 0x7f00_0002, port: 7946)]
@@ -46,7 +46,8 @@ import Testing
         world.feed(.turnEnded)
         #expect(world.replies.count == before)
         #expect(world.jobs.count == 1)
-        // While the disk is busy, more piles up for the next commit; a read waits for what it has seen.
+        // Writes queue for the next commit while the disk is busy. A read waits until the data that it returns is
+        // durable.
         world.feed(.request(RequestID(910), .postEvent, by: .local), StoreWorld.event(4))
         world.feed(.request(RequestID(911), .get("/api/events?limit=10"), by: .local))
         world.feed(.request(RequestID(912), .get("/health"), by: .local))
@@ -83,7 +84,7 @@ import Testing
         world.feed(.turnEnded)
         world.work()
         #expect([901, 902].map(statuses) == [[201, 400, 400], [201, 400]])
-        // Nothing of these connections is held any more.
+        // These connections have no more pending responses.
         post(904, StoreWorld.event(3))
         post(902, "{")
         #expect(statuses(902) == [201, 400, 400])
@@ -180,7 +181,7 @@ import Testing
             #expect(after[0].hasPrefix(before[0].dropLast()))
             #expect(after[1...] == before[1...])
         }
-        // What is no longer held is still known by its id.
+        // An event that has left the log is still deduplicated by its id.
         #expect(world.node.engine.cluster.log.start > 0)
         #expect(world.post(0, filler: 100) == 200)
         #expect(world.post(599, "reward", filler: 100) == 200)
@@ -213,7 +214,7 @@ import Testing
         var world = try StoreWorld()
         #expect(world.post(1) == 201)
         world.isFull = true
-        // The first one has been taken in before the disk said no: it is answered when there is room.
+        // The first write was accepted before the disk reported being full, so its response waits for free space.
         #expect(world.post(2) == nil)
         #expect(world.post(3) == 507)
         #expect(world.send(.get("/health"))?.text.contains("read-only") == true)
@@ -306,7 +307,7 @@ import Testing
 }
 
 extension StoreWorld {
-    /// A restart with a disk that does nothing yet.
+    /// Restarts the node with a disk that does not complete its jobs yet.
     mutating func restartSilently() throws {
         kinds.removeAll()
         node = RunningNode(

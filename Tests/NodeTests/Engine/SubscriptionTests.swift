@@ -130,7 +130,7 @@ struct SubscriptionTests {
         #expect(Set(tuned.values).count == 3)
         #expect(world.nodes[0].engine.sessions.channelCount == 3)
 
-        // Two wishes, both fitting, are still one frame.
+        // An event that matches two filters is still sent once.
         world.sendText(3, ui, to: 0)
         #expect(world.closedChannels[0] == [tuned[SessionID(3)]!])
         _ = world.post(0, id: id(1), "test", scope: "ui.x", "{}")

@@ -12,7 +12,7 @@ private let cyd = ReplicaID(0xc)
 
 private func token(_ term: Int, _ counter: Int) -> FencingToken { FencingToken(rawValue: term << 32 | counter)! }
 
-/// A decision by which somebody holds something until a time.
+/// A minimal lease: a holder and an expiry time.
 private struct Held: FencedDecision {
     let node: ReplicaID
     let token: FencingToken
@@ -89,7 +89,7 @@ struct FencingTests {
         timers.set("3", dueMs: 4_000, nowMs: 5_000, now: at(0))
         #expect(timers.wake == at(0), "what is over is due at once")
         #expect(timers.pop(at(0))?.key == "3" && timers.pop(at(0)) == nil)
-        // A clock that is set does not move what was seen already.
+        // A jump of the wall clock does not move a timer that is already set.
         timers.set("1", dueMs: 5_100, nowMs: 9_000, now: at(10))
         #expect(timers.wake == at(50))
         timers.set("2", dueMs: 5_500, nowMs: 5_000, now: at(10))

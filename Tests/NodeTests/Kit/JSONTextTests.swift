@@ -28,7 +28,7 @@ struct JSONTextTests {
     func canonical(text: String, expected: String) throws {
         let (value, bytes) = try value(text)
         #expect(String(decoding: JSONText.canonical(value, bytes.span.bytes), as: UTF8.self) == expected)
-        // What is canonical stays so, and a text from outside JSON has the same spelling.
+        // Canonicalisation is idempotent, and encoding a plain string gives the same result.
         let (again, same) = try NodeTests.value("\"\(expected)\"")
         #expect(JSONText.canonical(again, same.span.bytes) == Array(expected.utf8))
         #expect(JSONText.canonical(JSONText.text(value, bytes.span.bytes)) == Array(expected.utf8))

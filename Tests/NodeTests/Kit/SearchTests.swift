@@ -13,7 +13,7 @@ import Testing
 @testable import Search
 @testable import SoormaMemory
 
-/// The formula of `TextIndex`, said as plainly as can be.
+/// A naive implementation of the ranking formula of `TextIndex`.
 private struct NaiveRanking {
     var texts: [UInt32: String] = [:]
 
@@ -130,7 +130,7 @@ struct SearchTests {
             index.set(number, ["apple" + String(repeating: " pie", count: Int(number % 5))])
         }
         let hits = index.search(.init(words: "apple"), most: 12, where: { $0 != 10 }, isBefore: { $0 > $1 })
-        // Shorter ones are better; there are ten of each length, one of them unwanted.
+        // Shorter texts rank higher. There are ten of each length, and the filter excludes one of them.
         #expect(hits.map(\.number) == [45, 40, 35, 30, 25, 20, 15, 5, 0, 46, 41, 36])
         #expect(index.search(.init(words: "apple"), most: 0, where: { _ in true }, isBefore: { $0 > $1 }).isEmpty)
         #expect(index.search(.init(words: "..."), most: 5, where: { _ in true }, isBefore: { $0 > $1 }).isEmpty)

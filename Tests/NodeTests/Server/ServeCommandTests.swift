@@ -179,7 +179,7 @@ struct ServeCommandTests {
         #expect(refusal(["--config", "f"], files: ["f": "accept-loss = true"])?.contains("unknown key") == true)
     }
 
-    /// What is given, and the whole message for it.
+    /// Invalid settings, each with its complete error message.
     static let refusals: [(arguments: [String], environment: [String: String], file: String, message: String)] = [
         (["--htpp", "x"], [:], "", "--htpp is not a flag of hypha serve; did you mean --http?"),
         (["-join", "x"], [:], "", "-join is not a flag of hypha serve; did you mean --join?"),

@@ -8,11 +8,11 @@ import CRDT
 /// An event without an id.
 let anyEvent = #"{"type":"test","scope":"ui","trace_id":"t","agent_id":"a","payload":{"pattern":"p"}}"#
 
-/// The same under an id that a test can tell from others.
+/// `anyEvent` with the id `id(number)`.
 func event(_ number: Int) -> String { #"{"id":"\#(id(number))","# + anyEvent.dropFirst() }
 
 extension NodeWorld {
-    /// Asks for a level; nil while the write waits.
+    /// Sends a write with an acknowledgement level. Returns nil if the response is still pending.
     mutating func write(
         _ i: Int, as request: UInt64 = 7, _ what: Request, _ ack: String, after clock: CompactVector? = nil,
         _ body: String
@@ -20,21 +20,21 @@ extension NodeWorld {
         feed(.request(RequestID(request), what, by: .local, after: clock, ack: AckLevel(ack)!), Array(body.utf8), to: i)
     }
 
-    /// Posts an event and asks for a level; nil while the write waits.
+    /// Posts an event with an acknowledgement level. Returns nil if the response is still pending.
     mutating func write(
         _ i: Int, as request: UInt64 = 7, _ ack: String, after clock: CompactVector? = nil, _ body: String = anyEvent
     ) -> TestResponse? {
         write(i, as: request, .postEvent, ack, after: clock, body)
     }
 
-    /// So many nodes, each linked to each.
+    /// A full mesh of `count` nodes.
     static func linked(_ count: Int, durable: Set<Int> = []) -> NodeWorld {
         var world = NodeWorld(clocksAheadMs: Array(repeating: 0, count: count), durable: durable)
         for a in 0..<count { for b in 0..<a { world.link(b, a) } }
         return world
     }
 
-    /// Own entries that a node has written.
+    /// The sequence number of the last entry in the node's own log.
     func written(_ i: Int) -> UInt64 { nodes[i].engine.cluster.log.head(of: nodes[i].engine.cluster.log.me) }
 }
 

@@ -8,7 +8,7 @@ import CRDT
 @testable import Events
 
 extension NodeWorld {
-    /// Introduces an agent at a node as others read it.
+    /// Writes an active agent's manifest directly, and replicates it.
     mutating func registerAgent(_ agent: String, at i: Int, with capabilities: [String] = []) {
         let fields = capabilities.map {
             DocumentMap.Change.set(field: "capability/\($0)", value: Array("true".utf8))
@@ -18,7 +18,7 @@ extension NodeWorld {
         deliver()
     }
 
-    /// An agent is gone, and all have read it.
+    /// Removes an agent's manifest directly, and replicates the removal.
     mutating func removeAgent(_ agent: String, at i: Int) {
         put(DocumentKind.agent.name(Name(agent)), [.remove], at: i)
         feed(.tick, [], to: i)

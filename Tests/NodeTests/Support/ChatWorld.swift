@@ -12,10 +12,10 @@ import Testing
 @testable import NodeCore
 
 extension NodeWorld {
-    /// The messages that a session got, as objects, from the `start`th on.
+    /// The messages that a session received, parsed as JSON objects, starting at index `start`.
     func messages(_ session: UInt64, at i: Int, from start: Int = 0) -> [[String: Any]] {
         (received[i][SessionID(session)] ?? []).dropFirst(start).map { text in
-            // An event stream's data is the same as a message's, or the event itself.
+            // Server-Sent Events carry the JSON in a `data:` line; WebSocket messages are plain JSON.
             let line =
                 text.split(separator: "\n").last { $0.hasPrefix("data: ") }.map { $0.dropFirst(6) } ?? Substring(text)
             return (try? JSONSerialization.jsonObject(with: Data(line.utf8))) as? [String: Any] ?? ["text": text]
@@ -39,7 +39,6 @@ extension NodeWorld {
 
     func ids(_ response: TestResponse) -> [String] { response.list.compactMap { $0["id"] as? String } }
 
-    /// Introduces agents at a node.
     mutating func registerAgent(_ agents: [String], at i: Int = 0) {
         for agent in agents { registerAgent(agent, at: i) }
     }
@@ -54,12 +53,12 @@ extension NodeWorld {
         put(DocumentKind.agent.name(agent), [.remove], at: i)
     }
 
-    /// Asks about chats, as an agent or as an operator.
+    /// Sends a request as an agent, or as the operator if `agent` is nil.
     mutating func chats(_ i: Int, _ request: Request, by agent: String? = nil, _ body: String = "") -> TestResponse {
         send(i, request, by: agent.map { Name($0) }, body)
     }
 
-    /// Makes a group of these agents, the first its owner.
+    /// Creates a group chat of these agents. The first one is the owner.
     @discardableResult
     mutating func group(
         _ i: Int, _ id: String, _ agents: [String], roles: [String: String] = [:], join: String = "open"
@@ -74,7 +73,7 @@ extension NodeWorld {
         return response
     }
 
-    /// Says something in a chat.
+    /// Posts a chat message, with the id `id(number)` if a number is given.
     @discardableResult
     mutating func postMessage(
         _ i: Int, _ agent: String, _ number: Int? = nil, in chat: String = "c", _ more: String = ""
@@ -117,10 +116,10 @@ extension NodeWorld {
         chats(i, .delete("/api/chats/c/members/\(agent)"), by: asker)
     }
 
-    /// What was told on the topic of chats.
+    /// The data of the events on the topic `ChatEvents`, oldest first.
     mutating func chatEvents(_ i: Int = 0) -> [[String: Any]] { announced(i, "ChatEvents") }
 
-    /// The ids of the messages that a session was shown on the topic Messages.
+    /// The ids of the events that a session received on the topic `Messages`.
     func shownMessages(_ session: UInt64, at i: Int) -> [String] {
         messages(session, at: i).compactMap { message in
             let event = message["data"] as? [String: Any]

@@ -9,7 +9,7 @@ import Testing
 @testable import NodeCore
 @testable import Queues
 
-/// An event as a consumer got it.
+/// One delivery of an event to a consumer.
 struct ReceivedEvent: Equatable {
     let node: Int
     let session: UInt64
@@ -17,21 +17,21 @@ struct ReceivedEvent: Equatable {
     let attempt: Int
 }
 
-/// Nodes with a network and consumers of queue groups, who acknowledge what they get unless they are told not to.
+/// A connected cluster with queue group consumers. By default, consumers acknowledge every event at once.
 struct GroupWorld {
     var world = NodeWorld(clocksAheadMs: [])
-    /// Everything that consumers were given, in order.
+    /// All deliveries, in order.
     private(set) var got: [ReceivedEvent] = []
     /// Sessions that acknowledge nothing.
     var silent: Set<UInt64> = []
-    /// Nodes whose consumers are not heard any more.
+    /// Nodes whose consumers no longer read or acknowledge anything.
     var dead: Set<Int> = []
     private var seen: [Int] = []
     private(set) var posted: [String] = []
-    /// Other messages to consumers than events.
+    /// The messages to consumers that are not events.
     private(set) var said: [String] = []
 
-    /// So many nodes that know each other.
+    /// Starts the nodes and waits until they form a full mesh.
     init(nodes: Int, replication: Replication.Settings = .init()) {
         world.hasNetwork = true
         for _ in 0..<nodes { world.add(replication: replication, profile: .fast) }
@@ -42,7 +42,7 @@ struct GroupWorld {
 
     static let topic = #"{"topic":"work.>"}"#
 
-    /// A consumer connects; `options` are further members of its message.
+    /// Connects a consumer. `options` are extra JSON fields for its `subscribe` command.
     mutating func consume(
         _ session: UInt64, at node: Int, _ group: String = "g", filter: String = GroupWorld.topic,
         options: String = ""
@@ -70,7 +70,7 @@ struct GroupWorld {
         world.sendText(session, #"{"type":"\#(type)","group":"\#(group)","id":"\#(id)"\#(delay)}"#, to: node)
     }
 
-    /// Consumers read what came, and acknowledge it, until nothing more comes.
+    /// Lets the consumers read and acknowledge events until no more arrive.
     mutating func work() {
         var isBusy = true
         while isBusy {
@@ -104,9 +104,9 @@ struct GroupWorld {
         }
     }
 
-    /// How often each id was handed out.
+    /// The number of deliveries of each event id.
     var counts: [String: Int] { Dictionary(got.map { ($0.id, 1) }, uniquingKeysWith: +) }
-    /// Ids that were handed out more often than once although nothing explains it.
+    /// Duplicate deliveries that are not marked as such: the same event arrived more than once as attempt 1.
     var unexplained: [ReceivedEvent] {
         got.filter { counts[$0.id]! > 1 && $0.attempt == 1 }.filter { first in
             got.contains { $0.id == first.id && $0 != first && $0.attempt == 1 }
@@ -117,6 +117,6 @@ struct GroupWorld {
         world.send(node, .get("/api/groups/\(name)")).object
     }
 
-    /// How many entries of all logs are open, as a node knows.
+    /// The `open` count of the group `g`, as one node reports it.
     mutating func open(_ node: Int) -> Int { group(node)["open"] as? Int ?? -1 }
 }

@@ -7,6 +7,6 @@ final class Guarded<Value: Sendable>: @unchecked Sendable {
 
     init(_ value: Value) { self.value = value }
 
-    /// Reads or changes the value while nobody else does.
+    /// Runs `body` with exclusive access to the value.
     func withLock<Result>(_ body: (inout Value) -> Result) -> Result { lock.withLock { body(&value) } }
 }

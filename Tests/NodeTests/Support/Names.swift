@@ -1,5 +1,4 @@
 @testable import JSON
 
-/// NodeCore's UUID, for files that import Foundation and its own; the module's name cannot qualify it, for its main
-/// type has the same.
+/// Hypha's own `UUID`, for files that also import Foundation's.
 typealias EventID = UUID

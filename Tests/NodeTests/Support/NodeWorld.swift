@@ -14,7 +14,7 @@ import Testing
 @testable import SoormaEvents
 @testable import Tasks
 
-/// What a node answered.
+/// A node's response to a request.
 struct TestResponse {
     let status: UInt16
     let text: String
@@ -32,11 +32,11 @@ struct TestResponse {
     /// The cursor of the next page, if a list continues.
     var cursor: String?
 
-    /// The answer as an object; empty if it is none.
+    /// The body as a JSON object; empty if it is not one.
     var object: [String: Any] {
         (try? JSONSerialization.jsonObject(with: Data(text.utf8))) as? [String: Any] ?? [:]
     }
-    /// The answer as an array of objects; empty if it is none.
+    /// The body as an array of JSON objects; empty if it is not one.
     var list: [[String: Any]] {
         (try? JSONSerialization.jsonObject(with: Data(text.utf8))) as? [[String: Any]] ?? []
     }
@@ -45,37 +45,38 @@ struct TestResponse {
     var signals: [String] { object["signals"] as? [String] ?? [] }
 }
 
-/// A node that the test holds by reference, as a node cannot be copied.
+/// Holds a `NodeCore`, which is noncopyable, by reference.
 ///
-/// When the test is over, the node's services forget what they made while they followed the log, and make it again from the
-/// state. Then each question of the test must have the answer that it had before.
+/// It also checks that services derive their views from the replicated state alone: at the end of every test it
+/// rebuilds the services, and verifies that each read request of the test gets the same response before and after.
 final class RunningNode {
     var core: NodeCore
-    /// Every question that the test asked, by its text.
-    private var questions: [String: Request] = [:]
+    /// The read requests of the test, keyed by their description.
+    private var reads: [String: Request] = [:]
     private var now = Instant(milliseconds: 0)
 
     init(_ core: consuming NodeCore) { self.core = core }
 
     deinit {
         finishWork()
-        let before = questions.mapValues { core.look($0, now: now) }
+        let before = reads.mapValues { core.look($0, now: now) }
         var effects = Effects()
         core.rebuild(now: now, into: &effects)
         finishWork()
-        for (question, response) in before {
-            let after = core.look(questions[question]!, now: now)
-            // 503 says that the service is not ready yet, and a queue group looks through its logs little by little.
+        for (read, response) in before {
+            let after = core.look(reads[read]!, now: now)
+            // A 503 means that the service is not ready yet. `text` ignores `has_more`, because a queue group scans its
+            // logs incrementally.
             let text = (Self.text(response), Self.text(after))
             guard text.0 != text.1, after.status != 503 else { continue }
             Issue.record(
                 """
-                \(question) has another answer after a rebuild: \(text.0) became \(text.1)
+                \(read) has a different response after a rebuild: \(text.0) became \(text.1)
                 """)
         }
     }
 
-    /// Long work goes on in the next turns.
+    /// Runs up to 100 more turns, so that background work can finish.
     private func finishWork() {
         var effects = Effects()
         for _ in 0..<100 {
@@ -93,45 +94,48 @@ final class RunningNode {
     func note(_ input: NodeCore.Input, now: Instant) {
         self.now = now
         guard case .request(_, let request, _, _, _) = input, request.traits.kind == .read else { return }
-        questions["\(request)"] = request
+        reads["\(request)"] = request
     }
 
     var engine: Engine { _read { yield core.engine } }
     var isCatchingUp: Bool { core.engine.isCatchingUp }
 }
 
-/// A few nodes without a network: what one writes to another waits until the test delivers it, and time stands still
-/// until the test moves it.
+/// An in-memory cluster of node cores, with a network and a clock that the test controls.
+///
+/// Frames between nodes are queued until the test calls `deliver()` or `run(milliseconds:)`, and time advances only on
+/// request. After each input the node's invariants are checked, and each response is validated against its route's
+/// schema. The effects that tests inspect are recorded in arrays indexed by node.
 struct NodeWorld {
     private(set) var nodes: [RunningNode] = []
-    /// What was sent to sessions, per node.
+    /// Messages sent to single sessions, per node.
     private(set) var sent: [[(session: SessionID, text: String)]] = []
-    /// What was broadcast on channels, per node.
+    /// Messages broadcast on channels, per node.
     private(set) var broadcasts: [[(channel: ChannelID, text: String)]] = []
-    /// Which channel each session is tuned to, per node; no entry where it is tuned to none.
+    /// The current channel of each session that has one, per node.
     private(set) var tuned: [[SessionID: ChannelID]] = []
     /// Requests that became event streams, per node.
     private(set) var streams: [[UInt64]] = []
-    /// Everything that each session got, in order, by itself or on its channel, per node.
+    /// All messages that each session received, directly or through its channel, in order, per node.
     private(set) var received: [[SessionID: [String]]] = []
     /// Channels closed, per node.
     private(set) var closedChannels: [[ChannelID]] = []
     /// Log lines, per node.
     private(set) var lines: [[String]] = []
-    /// Every reply given, per node.
+    /// All responses, per node.
     private(set) var replies: [[(request: UInt64, response: TestResponse)]] = []
-    /// When each node last asked to be woken.
+    /// The wake-up time that each node last requested.
     private(set) var wakes: [Instant?] = []
     var now = Instant(milliseconds: 1_000)
-    /// Dials are carried out, and datagrams arrive.
+    /// Whether nodes can dial each other and exchange datagrams. Without it, tests create links with `link`.
     var hasNetwork = false
-    /// Nodes between which and the others nothing passes.
+    /// The nodes on one side of a partition. They reach each other, but none of the remaining nodes.
     var cutOff: Set<Int> = [] {
         didSet {
             for (link, ends) in ends where isCut(ends[0], ends[1]) { close(link, noticedBy: ends) }
         }
     }
-    /// Nodes whose frames do not leave for now, as if their disk were slow; their replies do.
+    /// Nodes whose outgoing frames are held back. They still respond to clients.
     var silent: Set<Int> = [] {
         didSet {
             inputs += held.filter { !silent.contains($0.from) }.map { ($0.to, $0.input, $0.bytes) }
@@ -144,7 +148,7 @@ struct NodeWorld {
     var fullDisks: Set<Int> = []
     /// Responses must conform to their schemas. Off for tests that forge events, which a node serves as they are stored.
     var checksResponses = true
-    /// What ended sessions, per node.
+    /// The sessions that each node closed, with the close code.
     private(set) var closedSessions: [[(session: SessionID, code: UInt16)]] = []
     private var inputs: [(to: Int, input: NodeCore.Input, bytes: [UInt8])] = []
     private var held: [(from: Int, to: Int, input: NodeCore.Input, bytes: [UInt8])] = []
@@ -159,8 +163,8 @@ struct NodeWorld {
     /// Milliseconds since the Unix epoch on an exact clock, when a test begins.
     static let startMs: UInt64 = 1_740_000_030_123
 
-    /// One node per clock, which is so many milliseconds ahead of the exact one. Replica ids are 0xa1, 0xa2…
-    /// Of those in `durable` the others believe that they are.
+    /// Creates one node per element of `clocksAheadMs`, which gives its clock offset. Replica ids are 0xa1, 0xa2 and so
+    /// on. The nodes in `durable` advertise themselves as durable, but have no journal.
     init(
         clocksAheadMs: [Int64] = [0], logBytes: Int = 1 << 30, replication: Replication.Settings? = nil,
         profile: Profile = .lan, clockWaitMs: UInt64 = 2_000, durable: Set<Int> = [], router: Router = .standard
@@ -173,7 +177,7 @@ struct NodeWorld {
         }
     }
 
-    /// One more node, which looks for the others if there is a network.
+    /// Adds a node. With `hasNetwork`, it uses node 0 as its seed.
     mutating func add(
         aheadMs: Int64 = 0, replication: Replication.Settings = .init(), profile: Profile = .lan,
         clockWaitMs: UInt64 = 2_000, replica: ReplicaID? = nil, isDurable: Bool = false, documentsBytes: Int = 1 << 30
@@ -216,14 +220,14 @@ struct NodeWorld {
         journaled.insert(i)
     }
 
-    // MARK: - Asking
+    // MARK: - Requests
 
-    /// The answers that a request got.
+    /// The responses that node `i` has sent for a request id.
     func responses(_ i: Int, to request: UInt64 = 7) -> [TestResponse] {
         replies[i].filter { $0.request == request }.map(\.response)
     }
 
-    /// Forgets the answers that a request got.
+    /// Discards the recorded responses for a request id.
     mutating func forget(_ i: Int, _ request: UInt64) { replies[i].removeAll { $0.request == request } }
 
     mutating func send(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: [UInt8]) -> TestResponse {
@@ -233,14 +237,14 @@ struct NodeWorld {
     mutating func send(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: String = "") -> TestResponse {
         send(i, request, by: agent, Array(body.utf8))
     }
-    /// Sends a request whose response may come later; `answers` returns it.
+    /// Sends a request whose response may come later; `responses` returns it.
     mutating func begin(_ request: Request, by agent: Name? = nil, _ body: String = "", at i: Int, id: UInt64 = 7) {
         feed(.request(RequestID(id), request, by: Claim(agent, .loopback)), Array(body.utf8), to: i)
     }
 
     mutating func post(_ i: Int, _ event: String) -> TestResponse { send(i, .postEvent, event) }
 
-    /// Posts an event with these members besides the three texts that every event needs.
+    /// Posts a SEMP event, with defaults for its required fields.
     mutating func post(
         _ i: Int, id: String? = nil, _ type: String, scope: String = "ui", trace: String = "t", parents: [String] = [],
         _ payload: String
@@ -272,7 +276,7 @@ struct NodeWorld {
     }
     mutating func close(_ session: UInt64, at i: Int) { feed(.sessionClosed(SessionID(session)), [], to: i) }
 
-    /// The ids of the events that a session was sent, in order, by what is broadcast on its channel now.
+    /// The ids of all events that were broadcast on the session's current channel, in order.
     func delivered(_ session: UInt64, at i: Int) -> [String] {
         guard let channel = tuned[i][SessionID(session)] else { return [] }
         return broadcasts[i].filter { $0.channel == channel }.map { frame in
@@ -283,7 +287,7 @@ struct NodeWorld {
 
     // MARK: - Links
 
-    /// Links two nodes and lets them say hello.
+    /// Opens a link between two nodes and completes their handshake.
     @discardableResult
     mutating func link(_ a: Int, _ b: Int) -> LinkID {
         let id = LinkID(nextLink)
@@ -298,7 +302,7 @@ struct NodeWorld {
     private func address(_ i: Int) -> Address { nodes[i].engine.settings.advertise }
     private func isCut(_ a: Int, _ b: Int) -> Bool { cutOff.contains(a) != cutOff.contains(b) }
 
-    /// The link between two nodes is gone, and both notice.
+    /// Closes the link between two nodes at both ends.
     mutating func unlink(_ a: Int, _ b: Int) {
         for (link, ends) in ends where Set(ends) == [a, b] { close(link, noticedBy: ends) }
     }
@@ -315,7 +319,7 @@ struct NodeWorld {
         for i in nodes { feed(.linkClosed(link), [], to: i) }
     }
 
-    /// Delivers all that is on its way, and all that this causes.
+    /// Delivers queued inputs until none are left, including those that the deliveries produce.
     mutating func deliver() {
         while !inputs.isEmpty {
             let next = inputs.removeFirst()
@@ -323,7 +327,7 @@ struct NodeWorld {
         }
     }
 
-    /// Time passes; whatever is sent arrives at once.
+    /// Advances the clock, wakes the nodes when they are due, and delivers frames without delay.
     mutating func run(milliseconds: UInt64) {
         let end = now.advanced(milliseconds: milliseconds)
         deliver()
@@ -338,13 +342,13 @@ struct NodeWorld {
         now = end
     }
 
-    /// Time passes for one node alone.
+    /// Advances the clock, but wakes only one node.
     mutating func tick(_ i: Int, afterMs: UInt64 = 0) {
         now = now.advanced(milliseconds: afterMs)
         feed(.tick, [], to: i)
     }
 
-    /// Breaks something inside a node.
+    /// Gives a test direct access to a node's core, for example to corrupt its state.
     mutating func tamper(_ i: Int, _ body: (inout NodeCore) -> Void) { body(&nodes[i].core) }
 
     mutating func metric(_ i: Int, _ name: String) -> Int? {
@@ -353,7 +357,7 @@ struct NodeWorld {
             .flatMap { Int($0.split(separator: " ")[1]) }
     }
 
-    /// Hands one input to a node, carries out what it wants, and returns its reply if there is one.
+    /// Passes one input to a node, executes the effects, and returns the response if there is one.
     @discardableResult
     mutating func feed(_ input: NodeCore.Input, _ bytes: [UInt8], to i: Int) -> TestResponse? {
         var effects = Effects()
@@ -365,7 +369,7 @@ struct NodeWorld {
         return carryOut(effects, of: i)
     }
 
-    /// Lets a node do something of its own accord.
+    /// Runs `body` on a node's core outside any request, and executes the effects.
     mutating func act(_ i: Int, _ body: (inout NodeCore, inout Reaction) throws -> Void) rethrows {
         var effects = Effects()
         var reaction = Reaction(now: now, taking: &effects)
@@ -375,7 +379,7 @@ struct NodeWorld {
         carryOut(effects, of: i)
     }
 
-    /// Lets the services of a node read everything again.
+    /// Makes a node's services rebuild their views.
     mutating func rebuild(_ i: Int) {
         var effects = Effects()
         nodes[i].core.rebuild(now: now, into: &effects)
@@ -438,7 +442,7 @@ struct NodeWorld {
                 sent[i].append((session, text(range)))
                 received[i][session, default: []].append(text(range))
             case .message(let session, let subscription, let range):
-                // The length of the first part stands before it.
+                // Skip the two-byte length prefix.
                 received[i][session, default: []].append("\(subscription): \(text(range.dropFirst(2)))")
             case .broadcast(let channel, let range, _):
                 broadcasts[i].append((channel, text(range)))
@@ -508,7 +512,7 @@ struct NodeWorld {
     }
 }
 
-/// A UUID that a test can tell from others.
+/// A deterministic UUID that ends in `number`, in hexadecimal.
 func id(_ number: Int) -> String {
     let digits = String(number, radix: 16)
     return "0190b5e2-7c1a-4d3e-9f00-" + String(repeating: "0", count: 12 - digits.count) + digits

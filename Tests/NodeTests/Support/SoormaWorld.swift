@@ -110,13 +110,13 @@ extension NodeWorld {
         return send(i, .make(request.method, request.url, headers: headers), body)
     }
 
-    /// A moment passes, so that stamps tell which write came first.
+    /// Delivers pending frames and advances the clock by 1 ms, so that the next write has a later stamp.
     mutating func advanceStamp() {
         deliver()
         now = now.advanced(milliseconds: 1)
     }
 
-    /// How far a node's documents would be written to if this were asked.
+    /// Runs a request that must return 200, and reports whether it appended to the node's log.
     mutating func isWritten(_ i: Int, _ body: (inout NodeWorld) -> TestResponse) -> Bool {
         let before = written(i)
         #expect(body(&self).status == 200)

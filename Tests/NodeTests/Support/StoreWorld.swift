@@ -23,21 +23,21 @@ struct MemoryDirectory: DataDirectory {
     mutating func quarantine(_ file: DataFile) { quarantined.insert(file) }
 }
 
-/// One durable node without peers, and its disk.
+/// A single durable node with an in-memory disk. Tests control when disk jobs complete, and can fill the disk.
 struct StoreWorld {
     var directory = MemoryDirectory()
     var node: RunningNode
     var now = Instant(milliseconds: 1_000)
-    /// Jobs that the disk was given and has not done.
+    /// Pending disk jobs, oldest first.
     var jobs: [DiskJob] = []
-    /// Commits that the disk did.
+    /// The number of completed commits.
     var commits = 0
-    /// The disk does what it is asked at once.
+    /// Whether disk jobs complete immediately. If not, the test calls `work()`.
     var isPrompt = true
-    /// The disk has no room for commits.
+    /// Whether commits fail for lack of space.
     var isFull = false
     var replies: [(request: UInt64, status: UInt16, text: String)] = []
-    /// What was sent to sessions.
+    /// Messages sent to sessions.
     var sent: [(session: UInt64, text: String)] = []
     var lines: [String] = []
     var kinds: [String] = []
@@ -71,7 +71,7 @@ struct StoreWorld {
             ) { _, _ in })
     }
 
-    /// The process ends, and another is started on what the disk has.
+    /// Simulates a crash and a restart: pending jobs are lost, and a new core recovers from the directory.
     mutating func restart(_ change: (inout Engine.Opening) -> Void = { _ in }) throws {
         starts += 1
         jobs.removeAll()
@@ -111,7 +111,7 @@ struct StoreWorld {
         node.core.follow(&reaction)
     }
 
-    /// The disk does one job.
+    /// Completes the oldest pending disk job.
     mutating func work() {
         guard !jobs.isEmpty else { return }
         switch jobs.removeFirst() {
@@ -136,7 +136,7 @@ struct StoreWorld {
         }
     }
 
-    /// Time passes, in turns of so many milliseconds.
+    /// Advances the clock, with one turn every `step` milliseconds.
     mutating func pass(milliseconds: UInt64, step: UInt64 = 1) {
         for _ in 0..<milliseconds / step {
             now = now.advanced(milliseconds: step)
@@ -145,7 +145,7 @@ struct StoreWorld {
         }
     }
 
-    /// Gives a request and ends the turn; the reply, if there is one by then.
+    /// Sends a request and ends the turn. Returns nil if the response is still pending.
     @discardableResult
     mutating func send(_ request: Request, _ body: String = "", ack: AckLevel = .local) -> (
         status: UInt16, text: String
@@ -170,7 +170,7 @@ struct StoreWorld {
             + "\"payload\":{\"action\":\"p\(number % 7)\",\"value\":0.1,\"text\":\"\(text)\"}}"
     }
 
-    /// All that a client can read.
+    /// The node's events, graph and signals, as response bodies that can be compared across restarts.
     mutating func everything() -> [String] {
         let at = Self.wallMs + 3_600_000
         return [

@@ -93,7 +93,7 @@ struct DatagramSealTests {
         // The receiver starts again: nobody answers its challenges.
         b = ends.seal()
         for datagram in recorded { #expect(ends.read(datagram, &b, answeredBy: &nobody) == nil) }
-        // The sender's next start has another salt, and its proofs do not serve the old one.
+        // After a restart the sender has a new salt, and its challenge responses are not valid for the old one.
         var later = ends.seal()
         #expect(ends.pass([7], from: &later, to: &b) == nil)
         #expect(ends.pass([7], from: &later, to: &b) == [7])
@@ -210,7 +210,7 @@ struct DatagramSealTests {
     @Test("Two starts from copies of one data directory never seal two datagrams alike")
     func copies() throws {
         let ends = try Ends()
-        // A counter that rises under its salt is never used twice.
+        // Counters increase strictly for each salt, so none is used twice.
         var last: [Salt: UInt64] = [:]
         var (bytes, repeated) = ([UInt8](), 0)
         let (text, address) = ([1] as [UInt8], Ends.address(2))

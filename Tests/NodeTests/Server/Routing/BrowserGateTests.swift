@@ -17,7 +17,7 @@ struct BrowserGateTests {
         var parser = HTTPParser()
         guard case .request = parser.read(text.span.bytes) else { throw Refusal(.invalidRequest, "unreadable") }
         do throws(Refusal) {
-            // Twice: the second request finds what the first one has left.
+            // Run twice, to cover the state that the first request leaves in the gate.
             for _ in 0..<2 {
                 _ = try gate.admit(
                     parser.head, text.span.bytes, isOverLoopback: { overLoopback },

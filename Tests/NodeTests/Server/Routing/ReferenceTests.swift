@@ -28,7 +28,7 @@ extension Schema {
         }
     }
 
-    /// The names of members that an object has twice.
+    /// The keys that occur twice in one object.
     fileprivate var repeated: [String] {
         switch self {
         case .array(let element, _): element.repeated
@@ -178,7 +178,7 @@ struct ReferenceTests {
         let docs = try FileManager.default.subpathsOfDirectory(atPath: root.appending(path: "docs").path())
             .filter { $0.hasSuffix(".md") }.map { "docs/\($0)" }
         let pattern = try NSRegularExpression(
-            // A path in running text, or behind the port of a `curl` command.
+            // A path in running text, or after the port of a `curl` command.
             pattern: #"(?:\b(GET|POST|PUT|PATCH|DELETE) )?(?:(?<![\w.\]…*-])|(?<=:500\d))"#
                 + #"(/(?:api|agents|health|metrics|ws|docs|openapi\.json)(?:/[A-Za-z0-9_{}.%~-]+)*)(?![\w/…*]|\.[a-z])"#
         )

@@ -50,7 +50,7 @@ private final class NodeOnDisk {
 
     var replica: ReplicaID { core.engine.replica }
 
-    /// Posts events and returns the last answer.
+    /// Posts events and returns the last response.
     func post(_ count: Int) -> String? {
         for number in 0..<count {
             let body = """

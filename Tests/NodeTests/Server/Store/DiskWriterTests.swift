@@ -26,7 +26,7 @@ private struct Bench {
         dice = Dice(seed: seed)
     }
 
-    /// So many bytes, none of them zero.
+    /// Generates `count` non-zero bytes.
     mutating func bytes(_ count: Int) -> [UInt8] {
         var bytes: [UInt8] = []
         while bytes.count < count {
@@ -194,8 +194,7 @@ struct DiskWriterTests {
         #expect(bench.holdsExactlyWhatWasCommitted())
     }
 
-    /// Some segments and commits. If there is no space, the same job is repeated. Ends at the first result that
-    /// `proceed` refuses.
+    /// Writes some segments and commits, repeating a job if the disk is full. Stops when `proceed` returns false.
     private static func day(_ bench: inout Bench, _ proceed: (Bench, DiskResult?) -> Bool) {
         for step in [nil, 300, 2_000, 5_000, 1, nil, 600, 4_000] as [Int?] {
             var result: DiskResult?
