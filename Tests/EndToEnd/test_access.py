@@ -1,4 +1,4 @@
-"""Tokens, roles and grants: whoever has none gets nothing, and what is denied is denied by every way there is."""
+"""Tokens, roles and grants: a client without a token gets no data, and a denial holds on every route and protocol."""
 
 import base64
 import contextlib
@@ -21,15 +21,15 @@ from cluster import Cluster, poll
 from test_cli import hypha, succeeded
 
 SECRET = "rhododendron"
-# What anybody may see: how the node is, and pages without anything from the cluster in them.
-# Whoever asks for models is sent to a gateway, which checks who it is.
+# Public paths: health checks, and pages without cluster data. Model requests are redirected to a gateway, which
+# authenticates them.
 MODELS = {f"/v1/{path}" for path in ("models", "chat/completions", "embeddings", "responses", "completions")}
 OPEN = {"/health", "/api/health", "/", "/docs", "/openapi.json", "/authority.pem", "/clients/hypha.py", "/clients/hypha.mjs",
         "/.well-known/oauth-protected-resource", "/.well-known/oauth-protected-resource/mcp"} | MODELS
 
 
 class Guarded(Cluster):
-    """Three peers that answer nobody without a token, and the operator's commands."""
+    """Three nodes that require a token, with helpers for the operator's commands."""
 
     def __init__(self, directory, **options):
         key = directory / "cluster.key"
@@ -93,7 +93,7 @@ def plant(cluster) -> dict[str, str]:
 
 
 def values(name: str, path: str, names: dict[str, str]) -> list[str]:
-    """What may stand in a part of a path: everything that was planted and could fit."""
+    """The planted names that could fill a path parameter."""
     if name == "id":
         return [names[kind] for kind in ("id", "event", "task", "message", "chat", "node")] + ["secret-agent"]
     if name == "name" and "groups" in path:
@@ -102,7 +102,7 @@ def values(name: str, path: str, names: dict[str, str]) -> list[str]:
 
 
 def ways(document, names):
-    """Every way to read: each GET of the reference, with all that was planted in its path and its query."""
+    """Yields every GET request of the API reference, with the planted names in its path and query."""
     for path, methods in document["paths"].items():
         if "get" not in methods or path in OPEN or path.endswith("/ws"):
             continue
@@ -124,7 +124,7 @@ def ways(document, names):
 
 
 def ask(node, method: str, target: str, headers, query=None, body=None) -> tuple[int, str]:
-    """The status and up to 64 KiB of the answer, of streams what comes at once."""
+    """Returns the status and up to 64 KiB of the body. For a stream, returns only the data that arrives immediately."""
     with requests.Session() as session:
         session.trust_env = False
         with session.request(method, node.url + target, headers=headers, params=query, json=body, stream=True,
@@ -136,7 +136,7 @@ def ask(node, method: str, target: str, headers, query=None, body=None) -> tuple
                     if len(text) > 65536:
                         break
             except requests.RequestException:
-                pass  # a stream goes on
+                pass  # a stream does not end
             return reply.status_code, text.decode(errors="replace")
 
 
@@ -158,13 +158,13 @@ def test_what_is_denied_is_denied_by_every_way(guarded):
         assert ask(node, "GET", target, {}, query)[0] in (401, 400, 422), f"{target} answers nobody"
         user = {"X-User-ID": "secret-user"} if path.startswith("/v1") else {}
         status, text = ask(node, "GET", target, eve | user, query)
-        # Errors name what was asked for, and callers may know what they may not do.
+        # Skip errors, which echo the request, and /api/access/me, which lists the caller's own denials.
         if status < 300 and path != "/api/access/me" and (SECRET in text or "secret-" in text):
             found.append((target, query, text[:300]))
         if SECRET in ask(node, "GET", target, dict(guarded[0].session.headers) | user, query)[1]:
             seen.add(path)
     assert not found, json.dumps(found, indent=1)
-    # The operator sees it by these ways, so the test looks where there is something.
+    # As a control, the operator must find the secret through the same requests.
     assert len(seen) >= 25, seen
     print(f"{asked} ways asked, {len(seen)} routes that show the secret to the operator")
 
@@ -195,7 +195,7 @@ def test_nobody_and_readers_change_nothing(guarded):
             count += 1
             assert ask(guarded[count % 3], method.upper(), target, {}, None, body)[0] in (400, 401, 415, 422), (method, path)
             status, text = ask(guarded[count % 3], method.upper(), target, reader, None, body)
-            # A session of MCP, which no node keeps, may be ended by everybody; A2A refuses with 200.
+            # Anyone may end an MCP session, because nodes store none. A2A reports errors with status 200.
             assert (status >= 400 or (method, path) == ("delete", "/mcp")
                     or path.startswith("/a2a") and '"error"' in text), f"{method} {path}: {status} {text}"
             if path in bodies:
@@ -289,7 +289,7 @@ def test_a_false_token_is_refused_with_its_reason(guarded, header, reason):
 
 @pytest.fixture(scope="module")
 def trusting(tmp_path_factory):
-    """A node that trusts the tokens of others, and keys of each kind by their algorithm."""
+    """A node that accepts externally signed tokens, and a signing key for each algorithm."""
     directory = tmp_path_factory.mktemp("trusting")
     keys = {"HS256": b"s" * 32, "RS256": rsa.generate_private_key(65537, 2048),
             "ES256": ec.generate_private_key(ec.SECP256R1()), "EdDSA": ed25519.Ed25519PrivateKey.generate()}
@@ -361,7 +361,7 @@ def test_a_key_that_is_taken_out_ends_its_tokens(trusting):
     token = bearer(jwt.encode(claims(), trusting.keys["EdDSA"], "EdDSA"))
     assert ask(trusting[0], "GET", "/api/access/me", token)[0] == 200
     keys = json.loads(trusting.path.read_text())
-    # Keys for other purposes may stand beside ours.
+    # The key set may contain keys that the node does not support.
     other = {"kty": "EC", "crv": "P-384", "kid": "p", "x": "AA", "y": "AA"}
     trusting.path.write_text(json.dumps({"keys": [key for key in keys["keys"] if key["kid"] != "EdDSA"] + [other]}))
     assert ask(trusting[0], "GET", "/api/access/me", token)[0] == 401

@@ -1,4 +1,4 @@
-"""Ways around a caller's grants that were open once, each as it was found."""
+"""Regression tests for ways in which a caller could once bypass its grants."""
 
 import json
 
@@ -21,7 +21,7 @@ def cluster(tmp_path_factory):
 
 
 def listen(node, headers, *commands, query="", seconds=1.0) -> list[dict]:
-    """What a socket gets after these commands, until it has been quiet for a while or was closed."""
+    """Sends commands on /ws, and returns all messages until the connection is idle for `seconds` or closes."""
     heard = []
     with connect(node.ws_url + query, additional_headers=headers, proxy=None) as socket:
         for command in commands:
@@ -72,7 +72,7 @@ def test_a_user_of_a_tenant_sees_only_its_own_memory(cluster):
     for path in ("/v1/memory/plans", "/v1/memory/plans/p1", "/v1/memory/working/p1/k", "/v1/memory/sessions"):
         status, text = ask(node, "GET", path, eu)
         assert "of alice" not in text and status in (403, 404, 405), (path, status, text)
-    # A dot in a name begins no segment of a grant.
+    # A dot inside a name must not act as a segment separator in a grant.
     status, _ = ask(node, "GET", "/v1/memory/semantic/search?q=a", eu | {"X-Tenant-ID": "acme.eu", "X-User-ID": "x"})
     assert status in (403, 405, 422)
 
@@ -98,7 +98,7 @@ def test_a_reader_takes_and_settles_no_work(cluster):
             assert ask(node, "POST", f"/api/groups/crew/{verb}", reader, None, {"id": event["id"]})[0] == 403
         heard = listen(node, reader, {"type": "subscribe", "group": "crew", "ref": 7}, {"type": "ack", "group": "crew", "id": event["id"], "ref": 8})
         assert [m["ref"] for m in heard if m["type"] == "error"] == [7, 8], heard
-        # What the group's filter lets through is given to readers of it alone.
+        # A group delivers events only to consumers that may read them.
         some = cluster.token("sam", "--can", "act agent sam,write group work,read topic other.>")
         heard = listen(node, some, {"type": "subscribe", "group": "crew", "ref": 9})
         assert [m["ref"] for m in heard if m["type"] == "error"] == [9], heard
@@ -127,7 +127,7 @@ def test_what_is_hidden_stays_hidden_in_what_tells_of_it(cluster):
     for path in ("/api/events/topic/dead-letters", "/api/events", "/v1/tracker/plans/c-77/timeline",
                  "/v1/tracker/plans/c-77/actions", "/api/traces/c-77"):
         assert "salaries" not in ask(node, "GET", path, dan)[1], path
-    # An answer names the patterns that a reward goes to: those of events and scopes that the caller may read.
+    # The response lists a reward's patterns only if they come from events and scopes that the caller may read.
     parent = node.emit({"type": "reward", "scope": "pay.out", "trace_id": "t", "agent_id": "ada",
                         "payload": {"pattern": "gold", "value": 1}})
     for scope in ("pay.out", "open"):
@@ -195,7 +195,7 @@ def test_a_dropped_key_ends_its_operators_token(cluster):
     with requests.Session() as session:
         session.trust_env = False
         session.headers.update(dict(node.session.headers))
-        # Requests with the same head are read once.
+        # Repeat the request, because the node caches the parsing of identical request heads.
         for _ in range(3):
             assert session.post(f"{node.url}/api/events", json=event).status_code == 201
         made = json.loads(cluster.operate("key", "rotate", "--json"))

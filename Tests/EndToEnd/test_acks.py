@@ -1,5 +1,6 @@
-"""`?ack=` and `Hypha-Ack`: a write is answered once so many nodes have it. Nodes in memory; test_acks_on_disk.py has
-those with --data.
+"""`?ack=` and `Hypha-Ack`: the response to a write waits until enough nodes have it.
+
+These tests use in-memory nodes. test_acks_on_disk.py covers durable ones.
 """
 
 import json
@@ -23,7 +24,7 @@ TIMEOUT_MS = 1_500
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
-    """Three peers on which no write waits for long."""
+    """Three nodes with a short acknowledgement timeout."""
     cluster = Cluster(3, tmp_path_factory.mktemp("acks"), extra=("--ack-timeout", f"{TIMEOUT_MS}ms"))
     try:
         yield cluster.start()
@@ -33,7 +34,7 @@ def three(tmp_path_factory):
 
 @contextmanager
 def stopped(node):
-    """The process stands still meanwhile: its peers wait for it."""
+    """Pauses a node with SIGSTOP for the duration of the block."""
     node.child.send_signal(signal.SIGSTOP)
     try:
         yield
@@ -47,7 +48,7 @@ def metrics(node) -> dict[str, int]:
 
 
 def whole(cluster, size=3):
-    """Every node talks to every other again."""
+    """Waits until every node is linked to all others."""
     for node in cluster:
         poll(lambda: node.get("/health").json()["peers_linked"] == size - 1, 20, f"{node.name} is linked to all")
         poll(lambda: node.reachable() == size, 20, f"{node.name} reaches all")
@@ -160,12 +161,12 @@ def test_a_level_that_is_not_reached_in_time_says_what_was_and_the_write_stays(t
         for part in "2 of 3 nodes", "n1, this node", f"{TIMEOUT_MS} ms", "do not send it again under another id":
             assert part in said["message"]
         assert b.get("/api/events/" + sent["id"]).json() == said["written"]
-        # Two of them go on acknowledging each other.
+        # The two running nodes can still acknowledge each other's writes.
         assert a.post("/api/events?ack=mem:2", event()).status_code == 201
         other = a.post("/api/graph/nodes?ack=mem:3", graph)
         assert other.status_code == 504 and other.headers["Hypha-Stamp"]
         assert metrics(a)["ack_timeouts_total"] == 2 and metrics(a)["ack_waiting"] == 0
-    # It spreads by itself; to wait on, it is sent again under its id.
+    # The write still replicates. To wait for the level again, the client retries with the same id.
     again = poll(lambda: (reply := a.post("/api/events?ack=mem:3", sent)).status_code == 200 and reply, 30, "n3 has it")
     assert again.json() == said["written"] and again.headers["Hypha-Ack"] == "mem:3"
     assert c.get("/api/events/" + sent["id"]).json() == said["written"]

@@ -1,4 +1,4 @@
-"""Levels that count disks: what is acknowledged by N durable nodes survives the loss of all but one of their disks."""
+"""Durable acknowledgement levels: a write that N durable nodes acknowledged survives the loss of N - 1 disks."""
 
 import shutil
 import signal
@@ -14,7 +14,7 @@ from test_ws import Client
 
 @pytest.fixture
 def durable(make_cluster, tmp_path):
-    """Makes clusters of which these nodes (all, unless told) have a data directory each: `node.data`."""
+    """A factory for clusters in which the given nodes, by default all, have a data directory at `node.data`."""
 
     made = 0
 
@@ -51,7 +51,7 @@ def test_what_two_disks_have_survives_the_loss_of_either(durable):
         ids[number % 3].append(reply.json()["id"])
     for node in three:
         node.kill()
-    # The disk of the node that took a third of them is gone; what it acknowledged with one other is there.
+    # Delete the disk of the node that accepted a third of the writes. Each of them has a copy on another disk.
     shutil.rmtree(three[0].data)
     for node in three:
         node.start()

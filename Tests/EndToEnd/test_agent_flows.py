@@ -1,5 +1,7 @@
-"""Agents, chats, turns, attention, tasks and shared context over three peers: the flows of a whole agent network, section
-by section, each step at another peer, and what happened told on the bus over SSE and `/ws`. Every refusal says why.
+"""Complete flows of agents, chats, turns, attention, tasks and shared context on three nodes.
+
+Each step goes to a different node. The tests also check the resulting events over Server-Sent Events and `/ws`, and the
+message of every error.
 """
 
 import time
@@ -23,12 +25,12 @@ def scenario(three):
 
 
 def everywhere(three, path: str, check, what: str):
-    """Waits until all peers answer a path as it should be."""
+    """Waits until the response for `path` satisfies `check` at every node."""
     for node in three:
         poll(lambda: check(node.get(path).json()), 10, f"{what} at {node.name}")
 
 
-# Introduction
+# Registration
 
 
 def test_an_agent_is_introduced_at_one_peer_and_known_at_all(three, scenario):
@@ -59,7 +61,7 @@ def test_an_agent_is_introduced_at_one_peer_and_known_at_all(three, scenario):
 
 
 def test_what_is_refused_has_not_happened(three, scenario):
-    """Nothing is half done: what is told on the bus has the same limits as what is written."""
+    """A request has no partial effect: the events that it publishes are subject to the same limits as its writes."""
     def deep(levels: int):
         return [deep(levels - 1)] if levels else []
 
@@ -122,7 +124,7 @@ def test_who_is_not_introduced_is_told_how(three, scenario):
     scenario.refused(404, *hint, path=f"/api/agents/{nobody}/heartbeat")
     task = scenario.post("/api/tasks", {"description": "x"}, by=ada, expect=201)["id"]
     scenario.refused(404, *hint, path=f"/api/tasks/{task}/claim", by=nobody)
-    # Somebody else's manifest is not one's own, and two names are one too many.
+    # An agent can neither change another agent's manifest nor send a message in its name.
     scenario.refused(403, ada, bob, method="PATCH", path=f"/api/agents/{ada}", body={"status": "idle"}, by=bob)
     scenario.refused(403, ada, bob, path=f"/api/chats/{chat}/messages", by=bob,
                   body={"from": ada, "message_type": "text", "content": "forged"})
@@ -160,7 +162,7 @@ def test_a_retired_agent_leaves_everything_behind_in_order(three, scenario):
     assert scenario.get(f"/api/tasks/{task['id']}")["status"] == "open"
     assert [m["content"] for m in scenario.get(f"{room}/messages", by=ada)] == ["mine stays"]
     scenario.refused(404, bob, path=f"{room}/messages", body=TEXT, by=bob)
-    # Introduced anew it is a new agent.
+    # Registering the id again creates a new agent.
     scenario.request("PUT", f"/api/agents/{bob}", {"status": "idle"}, by=bob, expect=201)
     assert scenario.get(f"/api/agents/{bob}").get("available_resources", []) == []
 
@@ -207,7 +209,7 @@ def test_a_group_has_roles_and_tells_who_comes_and_goes(three, scenario):
             fields = {"chat_id": chat["id"], "change": change} | ({"agent_id": agent} if agent else {})
             return chats.expect_event("ChatUpdated", **fields)
 
-        # Who may not, is told what it is and what it would have to be.
+        # The error names the caller and the role that it would need.
         scenario.refused(403, "admins", ada, method="PUT", path=f"{room}/members/{eve}", by=eve)
         scenario.refused(403, bob, "member", method="PUT", path=f"{room}/members/{bob}", body={"role": "admin"}, by=bob)
         scenario.refused(403, bob, method="PATCH", path=room, body={"topic": "mine"}, by=bob)
@@ -230,7 +232,7 @@ def test_a_group_has_roles_and_tells_who_comes_and_goes(three, scenario):
         scenario.request("DELETE", f"{room}/members/{bob}", by=eve, expect=204)
         assert told("member_removed", bob)["by"] == eve
         scenario.refused(403, bob, "member", path=f"{room}/messages", by=bob, body=TEXT)
-        # Without an admin, the longest member counts as one.
+        # If no admin remains, the longest-standing member acts as one.
         scenario.request("DELETE", f"{room}/members/{ada}", by=ada, expect=204)
         told("member_left", ada)
         scenario.request("DELETE", f"{room}/members/{eve}", by=eve, expect=204)
@@ -340,7 +342,7 @@ def test_agents_take_turns_to_speak(three, scenario):
         waiting = scenario.post(f"{room}/speaker/request", by=ada)
         told("speaker_requested", eve)
         assert [entry if isinstance(entry, str) else entry["agent_id"] for entry in waiting["queue"]] == [eve, ada]
-        # Out of turn: who has it, and until when.
+        # The error for a message out of turn names the speaker and the end of its turn.
         message = scenario.refused(409, bob, "until", path=f"{room}/messages", by=eve,
                                 body={"message_type": "text", "content": "me!"})
         assert "T" in message and "Z" in message, message
@@ -350,7 +352,7 @@ def test_agents_take_turns_to_speak(three, scenario):
         scenario.post(f"{room}/speaker/release", {"token": old}, by=bob)
         told("speaker_released", bob), told("speaker_granted", eve)
         assert scenario.get(f"{room}/speaker")["current_speaker"] == eve
-        # Too late: the token is stale, whatever it is for.
+        # Every use of the old fencing token is rejected as stale.
         scenario.refused(409, "stale", path=f"{room}/messages", by=bob,
                       body={"message_type": "text", "content": "still me", "token": old})
         scenario.refused(409, path=f"{room}/speaker/release", body={"token": old}, by=bob)
@@ -434,7 +436,7 @@ def test_the_registry_finds_who_can_and_who_is_least_busy(three, scenario):
     scenario.post(f"/compat/registry/agents/{names[0]}/status", {"status": "busy"})
     scenario.post(f"/compat/registry/agents/{names[1]}/heartbeat")
     assert [a["name"] for a in scenario.get("/compat/registry/agents", capability=skill, status="busy")] == names[:1]
-    # All peers name the same one, and never the busy one.
+    # All nodes choose the same agent, and never the busy one.
     least = {scenario.get("/compat/registry/least-busy", capability=skill)["name"] for _ in range(3)}
     assert len(least) == 1 and least < set(names[1:])
     several = {scenario.get("/compat/registry/least-busy", capability=skill, key=str(n))["name"] for n in range(20)}
@@ -502,7 +504,7 @@ def test_a_task_is_claimed_once_and_done(three, scenario):
         scenario.request("PATCH", f"/api/agents/{eve}", {"available_resources": ["data_analysis"]}, by=eve)
         scenario.refused(409, bob, "until", path=f"{path}/claim", by=eve)
         assert scenario.post(f"{path}/claim", by=bob)["token"] == token, "claimed again, the lease is renewed"
-        # It fails, and is open again for whoever comes next; the old token is worth nothing then.
+        # After a failure the task can be claimed again, and the old token is invalid.
         scenario.post(f"{path}/fail", {"token": token, "reason": "no data"}, by=bob)
         tasks.expect_event("TaskFailed", task_id=task["id"])
         poll(lambda: scenario.get(path)["status"] == "open", 10, "open again")
@@ -551,8 +553,11 @@ def test_a_claim_whose_lease_ends_is_open_again(three, scenario):
 
 
 def test_what_two_sides_of_a_partition_did_comes_together_visibly(hosts, make_cluster):
-    """n3 is cut off. Under `strict` it says how many it reaches and needs; else both sides go on, and what cannot both
-    stay is settled the same everywhere and told."""
+    """n3 is partitioned from the other nodes.
+
+    In strict mode it rejects decisions, and reports how many nodes it reaches and needs. Otherwise both sides continue.
+    After the partition heals, all nodes resolve conflicts in the same way and report them as events.
+    """
     three = make_cluster(3, profile="fast", hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses,
                          wrap=hosts.on, extra=("--cluster-size", "3")).start(40)
     scenario = Scenario(three)
@@ -566,17 +571,18 @@ def test_what_two_sides_of_a_partition_did_comes_together_visibly(hosts, make_cl
 
     hosts.cut(2)
     poll(lambda: [node.reachable() for node in three] == [2, 2, 1], 30, "each side knows that it is alone")
-    # Strict: the majority goes on, the minority says why it does not.
+    # Strict mode: the majority continues, and the minority returns an error with the reason.
     message = few.refused(503, "1", "2", path=f"/api/chats/{strict['id']}/speaker/request", by=bob)
     assert "strict" in message, message
     assert many.post(f"/api/chats/{strict['id']}/speaker/request", by=ada)["current_speaker"] == ada
-    # Not strict: both grant, both let a task be claimed.
+    # Default mode: both sides grant the turn and the task.
     tokens = {agent: side.post(f"/api/chats/{loose['id']}/speaker/request", by=agent)["token"]
               for side, agent in ((many, ada), (few, bob))}
     for side, agent in ((many, ada), (few, bob)):
         side.send_message(loose, agent, "I have the floor")
         side.post(f"/api/tasks/{task}/claim", by=agent)
-    # One field at both sides; one side removes whom the other gives a role, and who goes on talking there.
+    # Both sides write the same field. One side removes a participant, who gets a new role and keeps posting on the
+    # other.
     many.request("PATCH", f"/api/agents/{ada}", {"status": "busy", "metadata": {"mood": 1}}, by=ada)
     few.request("PATCH", f"/api/agents/{ada}", {"status": "idle", "metadata": {"weather": 2}}, by=ada)
     many.request("DELETE", f"/api/chats/{tidy['id']}/members/{eve}", by=ada, expect=204)
@@ -597,7 +603,7 @@ def test_what_two_sides_of_a_partition_did_comes_together_visibly(hosts, make_cl
         assert healing.event()["type"] == "cluster.healed"
     everywhere(three, f"/api/chats/{loose['id']}/speaker", lambda t: t["current_speaker"] != loser, "one turn")
     everywhere(three, f"/api/agents/{ada}", lambda m: m["metadata"] == {"mood": 1, "weather": 2}, "both new fields")
-    # Which write is the later one, the stamps say; clocks of different nodes may be some milliseconds apart.
+    # Either write may win, because the nodes' clocks can differ by a few milliseconds.
     statuses = {node.get(f"/api/agents/{ada}").json()["status"] for node in three}
     assert len(statuses) == 1 and statuses < {"busy", "idle"}, statuses
     everywhere(three, f"/api/chats/{tidy['id']}", lambda c: eve not in c["participants"], "removed, whatever its role")

@@ -1,4 +1,4 @@
-"""Bad input: each with its status, a message that helps, and a node that goes on as if nothing had been."""
+"""Invalid input gets the right status and a helpful message, and has no effect on the node."""
 
 import json
 import re
@@ -14,8 +14,10 @@ MIB = 1 << 20
 
 
 @pytest.fixture(autouse=True)
-def goes_on(one):
-    """After every bad input the node is well and takes good input, and the bad one has left no event."""
+def node_is_unaffected(one):
+    """Checks after each test that the node is healthy, accepts valid input, and has stored no event for the invalid
+    input.
+    """
     before = one.events()
     yield
     assert one.alive()
@@ -64,7 +66,7 @@ def test_invalid_json_is_refused_with_its_position(one, body, position):
     reply = post(one, body.encode())
     assert reply.status == 400, reply
     numbers = [int(number) for number in re.findall(r"\d+", reply.message)]
-    # Whether counted from 0 or 1, and whether a bad token is named by its start or by the byte that breaks it.
+    # Allow for positions that count from 0 or 1, and that point to the start of a token or to its first invalid byte.
     near = range(position, position + 5)
     assert any(number in near for number in numbers), f"{reply.message!r} does not say where, about {position}"
     assert "json" in reply.message.lower()
@@ -192,7 +194,7 @@ def test_a_payload_field_of_the_wrong_shape_is_named(one, kind, payload, field):
 # HTTP
 
 
-def answer_to(node, data: bytes, then_ends=False):
+def response_to(node, data: bytes, then_ends=False):
     with Wire(node.host, node.http) as wire:
         wire.send(data)
         reply = wire.response()
@@ -210,18 +212,18 @@ def test_a_body_over_1_mib_is_refused(one):
 
 
 def test_a_body_over_1_mib_is_refused_before_it_comes(one):
-    reply = answer_to(one, HEAD + b"Content-Length: 999999999999\r\n\r\n")
+    reply = response_to(one, HEAD + b"Content-Length: 999999999999\r\n\r\n")
     assert reply.status == 413, reply
 
 
 def test_a_chunked_body_over_1_mib_is_refused(one):
-    reply = answer_to(one, HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + (b"10000\r\n" + b" " * 65_536 + b"\r\n") * 17)
+    reply = response_to(one, HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + (b"10000\r\n" + b" " * 65_536 + b"\r\n") * 17)
     assert reply.status == 413, reply
 
 
 @pytest.mark.parametrize("path", ["/api", "/api/nothing", "/api/event", "/api/events/x/y/z", "/ws/x", "/../etc"])
 def test_an_unknown_route_is_not_found(one, path):
-    reply = answer_to(one, request("GET", path))
+    reply = response_to(one, request("GET", path))
     assert reply.status == 404 and reply.message, reply
 
 
@@ -232,7 +234,7 @@ def test_an_unknown_route_is_not_found(one, path):
     ("GET", f"/api/graph/nodes/{uuid.UUID(int=1)}/edges", {"POST"}), ("POST", "/ws", {"GET"}),
 ])
 def test_a_wrong_method_is_told_the_right_ones(one, method, path, allowed):
-    reply = answer_to(one, request(method, path, b"{}" if method in ("POST", "PUT", "PATCH") else b""))
+    reply = response_to(one, request(method, path, b"{}" if method in ("POST", "PUT", "PATCH") else b""))
     assert reply.status == 405 and reply.message, reply
     offered = {name.strip() for name in reply.headers["allow"].split(",")}
     assert allowed <= offered and method not in offered, offered
@@ -277,24 +279,24 @@ SIZE = str(len(BODY)).encode()
         "no-colon", "no-name", "nul", "bare-cr", "leading-space", "no-version", "two-spaces", "four-words",
         "no-slash", "nul-in-method", "control-in-path", "no-host", "two-hosts", "tls"])
 def test_a_request_that_two_readers_could_read_differently_is_refused(one, data):
-    reply = answer_to(one, data, then_ends=True)
+    reply = response_to(one, data, then_ends=True)
     assert reply.status == 400 and reply.message, reply
 
 
 @pytest.mark.parametrize("coding", ["gzip", "identity", "gzip, chunked", "chunked, chunked"])
 def test_a_transfer_coding_we_do_not_speak_is_refused(one, coding):
-    reply = answer_to(one, HEAD + f"Transfer-Encoding: {coding}\r\n\r\n0\r\n\r\n".encode(), then_ends=True)
+    reply = response_to(one, HEAD + f"Transfer-Encoding: {coding}\r\n\r\n0\r\n\r\n".encode(), then_ends=True)
     assert reply.status in (400, 501) and reply.message, reply
 
 
 @pytest.mark.parametrize("size", ["fffffffff", "f" * 16, "f" * 40, "0" * 30 + "100001"])
 def test_a_chunk_over_1_mib_is_refused_by_its_size(one, size):
-    reply = answer_to(one, HEAD + f"Transfer-Encoding: chunked\r\n\r\n{size}\r\n".encode(), then_ends=True)
+    reply = response_to(one, HEAD + f"Transfer-Encoding: chunked\r\n\r\n{size}\r\n".encode(), then_ends=True)
     assert reply.status in (400, 413) and reply.message, reply
 
 
 def test_a_version_we_do_not_speak_is_refused(one):
-    assert answer_to(one, b"GET /health HTTP/3.0\r\nHost: localhost\r\n\r\n", then_ends=True).status in (400, 505)
+    assert response_to(one, b"GET /health HTTP/3.0\r\nHost: localhost\r\n\r\n", then_ends=True).status in (400, 505)
 
 
 @pytest.mark.parametrize("data", [
@@ -303,18 +305,18 @@ def test_a_version_we_do_not_speak_is_refused(one):
     b"GET /health HTTP/1.1\r\nHost: localhost\r\nX: " + b"x" * 17_000,
 ], ids=["one-long", "many", "without-an-end"])
 def test_a_header_over_16_kib_is_refused(one, data):
-    reply = answer_to(one, data, then_ends=True)
+    reply = response_to(one, data, then_ends=True)
     assert reply.status == 431 and "16" in reply.message, reply
 
 
 def test_a_path_over_16_kib_is_refused(one):
-    reply = answer_to(one, b"GET /" + b"x" * 17_000 + b" HTTP/1.1\r\nHost: localhost\r\n\r\n", then_ends=True)
+    reply = response_to(one, b"GET /" + b"x" * 17_000 + b" HTTP/1.1\r\nHost: localhost\r\n\r\n", then_ends=True)
     assert reply.status in (414, 431) and reply.message, reply
 
 
 @pytest.mark.parametrize("path", ["/api/events/%", "/api/events/%zz", "/api/events/scope/%ff", "/api/events?limit=%4"])
 def test_a_percent_that_decodes_to_nothing_is_refused(one, path):
-    reply = answer_to(one, request("GET", path))
+    reply = response_to(one, request("GET", path))
     assert reply.status == 400 and reply.message, reply
 
 

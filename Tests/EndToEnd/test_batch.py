@@ -1,6 +1,6 @@
-"""`POST /api/batch` at three peers: clients at other nodes see all of a batch or nothing of it.
+"""`POST /api/batch` on three nodes: clients of other nodes see either the whole batch or none of it.
 
-HYPHA_BATCH_KILLS is how often a node is killed while it writes batches, HYPHA_KILL_SEED repeats the dice of an earlier run.
+HYPHA_BATCH_KILLS sets how often a node is killed while it writes batches. HYPHA_KILL_SEED repeats an earlier run.
 """
 
 import os
@@ -18,13 +18,13 @@ KILLS = int(os.environ.get("HYPHA_BATCH_KILLS", "40"))
 
 
 def write(number: int) -> list[dict]:
-    """Writes that set every key of one namespace to the same number, and say so."""
+    """A batch that sets every key of one namespace to the same number, and publishes an event."""
     keys = [{"context": {"namespace": "whole", "key": f"k{key}", "value": number}} for key in range(KEYS)]
     return keys + [{"event": {"id": str(uuid.UUID(int=number + 1)), "topic": "whole", "type": "t", "source": "s"}}]
 
 
 def values(node) -> set[int]:
-    """What one list shows of the namespace; an empty list is the state before the first batch."""
+    """The distinct values in one listing of the namespace. It is empty before the first batch."""
     entries = node.get("/api/context/whole", params={"limit": 100}).json()
     assert len(entries) in (0, KEYS), entries
     return {entry["value"] for entry in entries}
@@ -58,13 +58,14 @@ def test_readers_at_every_node_see_whole_batches(three):
 
 
 def test_a_kill_leaves_all_of_a_batch_or_nothing(make_cluster, tmp_path):
-    """A node with a disk is killed again and again while it writes batches. Neither that node, once it is back, nor its peer
-    shows a part of one."""
+    """A durable node is killed repeatedly while it writes batches. Neither it nor its peer ever returns a partial
+    batch.
+    """
     cluster = make_cluster(2, data=lambda index: tmp_path / "data" if index == 0 else None)
     rng, number, interrupted = random.Random(seed_of("HYPHA_KILL_SEED")), 0, 0
     victim, peer = cluster.start()
     for _ in range(KILLS):
-        # The node dies while it is at one of the batches that a client sends without a pause.
+        # Kill the node while a client sends batches continuously.
         threading.Timer(rng.uniform(0.001, 0.03), victim.kill).start()
         while victim.running:
             number += 1
@@ -89,7 +90,7 @@ def test_a_refused_batch_leaves_nothing_anywhere(three):
     writes = [{"node": {"id": node_id, "type": "t"}}, {"method": "PATCH", "node": {"id": str(uuid.uuid4()), "type": "u"}}]
     reply = three[0].post("/api/batch", {"writes": writes})
     assert reply.status_code == 404 and reply.json()["message"].startswith("writes[1].node: "), reply.text
-    # What is written next is read after all that was written before.
+    # A node that has read this last write has also read all earlier ones.
     written = three[0].post("/api/batch", {"writes": write(1_000)})
     for node in three:
         gone = node.get(f"/api/graph/nodes/{node_id}", headers={"Hypha-Clock": written.headers["Hypha-Clock"]})

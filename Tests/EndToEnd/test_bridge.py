@@ -39,7 +39,7 @@ def jobs(node) -> list[str]:
 
 
 def write(cells, count: int, about: str):
-    """Each cluster writes so many events on the shared topic, and one signal."""
+    """Each cluster writes `count` events on the shared topic, and one signal."""
     for name, cluster in cells.items():
         for start in range(0, count, 500):
             batch = [{"topic": "jobs.build", "type": about, "source": name, "data": number} for number in range(start, min(count, start + 500))]
@@ -65,7 +65,7 @@ def test_three_clusters_in_a_ring_share_each_event_once_also_after_an_outage(cel
     poll(lambda: all(len(cluster[0].get("/api/context/bridges").json()) == 2 for cluster in cells.values()), 10, "all bridges stand")
     write(cells, 10, "before")
     all_have(cells, 30, 20)
-    # All are cut, one of them in the middle of something, while everybody goes on.
+    # Stop all bridges, one of them with SIGKILL, while the clusters keep writing.
     write(cells, 700, "cut")
     bridges[0].stop(signal.SIGKILL), bridges[1].stop(), bridges[2].stop()
     write(cells, 2_000, "later")
@@ -87,7 +87,7 @@ def test_three_clusters_in_a_ring_share_each_event_once_also_after_an_outage(cel
 
 
 def test_bridges_without_a_network_go_on_where_they_were(hosts, make_cluster):  # noqa: F811
-    """The bridges live on while the network between the cells is gone: for HYPHA_BRIDGE_CUT_SECONDS."""
+    """The bridges keep running while the network between the clusters is down for HYPHA_BRIDGE_CUT_SECONDS."""
     nodes, bridges = [], []
     for index, name in enumerate("abc"):
         cell = make_cluster(1, hosts=["0.0.0.0"], gossip_hosts=[hosts.peer_addresses[index]],

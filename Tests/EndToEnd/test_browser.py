@@ -1,4 +1,4 @@
-"""A page of another site in a real browser: it can neither read nor write a node, nor take a job away."""
+"""In a real browser, a page from another origin cannot read from a node, write to it, or consume a queued event."""
 
 import socket
 
@@ -8,7 +8,7 @@ from browser import Page, Site
 from cluster import LOOPBACK, Node, free_ports, poll
 from test_stream import bus, topic
 
-# Everything that a page may try without being asked. Each attempt ends as "no", or with what it got.
+# The cross-origin requests that the page attempts. Each yields "no" or the data that it obtained.
 ATTACK = """
 Promise.all([
   fetch(`${node}/api/events`).then((reply) => reply.text(), () => "no"),
@@ -82,7 +82,7 @@ def test_a_foreign_page_reads_writes_and_steals_nothing(tmp_path, place):
         assert node.get("/api/context/a/b").status_code == 404
         state = node.get(f"/api/groups/{group}").json()
         assert state["acked"] == 0 and state["delivered"] == 0, f"{job['id']} is still there"
-        # Its own pages may ask it.
+        # The node's own pages may call it.
         own = Page(f"{node.url}/health")
         try:
             assert own.run("fetch('api/events').then((reply) => reply.status)") == 200

@@ -36,7 +36,7 @@ def succeeded(done: subprocess.CompletedProcess) -> str:
 
 
 class Terminal:
-    """A command that goes on, with its lines of output as they come."""
+    """A long-running command whose output is read line by line."""
 
     def __init__(self, *arguments: str, **variables: str):
         self.child = subprocess.Popen([hypha_binary(), *arguments], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
@@ -350,7 +350,7 @@ def test_watch(three):
     with Terminal("watch", "--node", three[2].url, "--scope", f"{scope}.>", "--json") as watch, \
             Terminal("watch", "--node", three[2].url, "--topic", f"{scope}.*") as topics, \
             Terminal("watch", "--node", three[2].url) as everything:
-        # Posted until seen: when a watcher has subscribed is its own business.
+        # The test cannot tell when the watcher has subscribed, so it posts until the watcher prints an event.
         stored, seen = [], set()
 
         def arrives():
@@ -418,7 +418,7 @@ def children_of(parent: int) -> list[int]:
     return found
 
 
-# The end of a node
+# Shutdown
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -426,7 +426,7 @@ def test_a_node_that_is_asked_to_end_says_goodbye(make_cluster, number):
     cluster = make_cluster(3).start()
     leaver = cluster[2]
     subscriber = WebSocketWire(leaver.host, leaver.http)
-    # A keep-alive client that has asked once, and one in the middle of a request, must not hold up the end.
+    # Neither an idle keep-alive connection nor an incomplete request may delay the shutdown.
     assert leaver.get("/health").status_code == 200
     stored = leaver.emit(event(scope="last.words"))
     began = time.monotonic()

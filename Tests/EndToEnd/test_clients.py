@@ -1,4 +1,4 @@
-"""The clients for Python and JavaScript that every node serves: what they do goes on when their node dies."""
+"""The Python and JavaScript clients that every node serves fail over when their node dies."""
 
 import shutil
 import subprocess

@@ -1,4 +1,4 @@
-"""`Hypha-Clock`: a client that hops between peers reads its own writes, and no wait is without a bound."""
+"""`Hypha-Clock`: a client that switches nodes reads its own writes, and every wait has a timeout."""
 
 import base64
 import json
@@ -22,7 +22,7 @@ WAIT_MS = 400
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
-    """Three peers on which nobody waits for long."""
+    """Three nodes with a short `--clock-wait`."""
     cluster = Cluster(3, tmp_path_factory.mktemp("clock"), extra=("--clock-wait", f"{WAIT_MS}ms"))
     try:
         yield cluster.start()
@@ -31,7 +31,7 @@ def three(tmp_path_factory):
 
 
 def token(*logs: tuple[str, int]) -> str:
-    """A clock, made as README and source say: version, then length, bytes and number of each log."""
+    """Encodes a clock: a version byte, and then the id length, id and sequence number of each log."""
     raw = b"\x01"
     for replica, number in sorted(logs):
         raw += bytes([len(replica) // 2]) + bytes.fromhex(replica)
@@ -96,7 +96,7 @@ def test_a_request_waits_until_what_its_client_saw_has_come(make_cluster):
     a, b, _ = make_cluster(3, extra=("--clock-wait", "30s")).start()
     last = a.emit(event())
     with Wire(b.host, b.http) as reader, Wire(b.host, b.http) as writer:
-        # The clock of a write that is still to come: whoever shows it has to wait for sure.
+        # This clock names a future write, so a request that carries it must wait.
         ahead = (f"Hypha-Clock: {token((last['replica'], last['seq'] + 1))}",)
         reader.send(request("GET", "/api/events?limit=1", headers=ahead))
         writer.send(request("POST", "/api/events", json.dumps(event()).encode(), headers=ahead))
@@ -119,7 +119,7 @@ def test_several_clocks_count_together(three):
             reply = wire.send(request("GET", "/api/events?limit=10", headers=tuple(headers))).response()
         assert reply.status == 200
         assert {stored["id"] for stored in json.loads(reply.body)} >= set(ids)
-    # One of several that cannot be met is enough to wait, whichever header it stands in.
+    # The request waits if any of its clocks is not reached, in whichever header that clock appears.
     far = token((replica(a), 1 << 40))
     for headers in [f"Hypha-Clock: {clocks[0]},{far}"], [f"Hypha-Clock: {far}", f"Hypha-Clock: {clocks[0]}"]:
         with Wire(c.host, c.http) as wire:
@@ -201,7 +201,7 @@ def test_clients_that_go_away_while_they_wait_leave_nothing_behind(three):
     for wire in wires:
         wire.send(request("POST", "/api/events", json.dumps(event()).encode(), headers=(f"Hypha-Clock: {far}",)))
     for wire in wires:
-        # A reset and not an orderly end, after which an answer could still be wanted.
+        # Reset the connection. After a normal close, the client might still be waiting for the response.
         wire.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         wire.socket.close()
     poll(lambda: metrics(node)["clock_waiting"] == 0, 10, "nobody waits any more")

@@ -1,5 +1,7 @@
-"""10,000 events of all five types by 50 agents hopping over three peers: each client receives each exactly once, and
-three peers and the oracle read the same signals to the last digit."""
+"""50 agents post 10,000 events of all five types to three nodes.
+
+Every subscriber receives each event exactly once, and all nodes compute exactly the same signals as the oracle.
+"""
 
 import time
 from collections import Counter
@@ -47,7 +49,7 @@ def same(cluster, ids) -> dict[str, dict]:
 
 
 def check_doubles(stored, outcome):
-    """An id that two peers accepted is one event: at least one said 201, and each later repeat says 200."""
+    """An id that was posted to two nodes is one event: at least one response is 201, and later retries get 200."""
     statuses: dict[str, list[int]] = {}
     for ack in outcome.acknowledged:
         statuses.setdefault(ack.id, []).append(ack.status)
@@ -60,7 +62,7 @@ def check_doubles(stored, outcome):
 
 
 def check_signals(cluster, stored):
-    """In the past, now, and when much has decayed: three peers and the oracle agree to the last digit."""
+    """Checks that all nodes and the oracle agree exactly on the signals in the past, now, and after long decay."""
     events = sorted(stored.values(), key=lambda event: event["stamp"])
     oldest, newest = oracle.stamp_ms(events[0]), oracle.stamp_ms(events[-1])
     assert any(event["type"] in ("reward", "penalty") and len(event["signals"]) > 1 for event in events)

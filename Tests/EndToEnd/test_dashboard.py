@@ -1,5 +1,7 @@
-"""What dashboards read, with the calls and shapes of Aethermind's (its `lib/api.ts` and `useWebSocket.ts` of November 2025), and the three
-strategies of an orchestrator that runs agents in a row, side by side, or as each result says."""
+"""The dashboard API, called as Aethermind's `lib/api.ts` and `useWebSocket.ts` (November 2025) call it.
+
+Also covers its three orchestration strategies: sequential, parallel and conditional.
+"""
 
 import json
 import re
@@ -22,7 +24,7 @@ def cluster(tmp_path_factory):
 
 
 class Dashboard:
-    """Reads as the dashboard's pages do: what they format or go through has to be there."""
+    """Reads the API as the dashboard's pages do, and requires every field that they format or iterate over."""
 
     def __init__(self, node):
         self.node = node

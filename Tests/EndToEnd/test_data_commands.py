@@ -1,4 +1,4 @@
-"""`hypha data check | show | backup | restore`, as an operator uses them, beside running nodes and without."""
+"""`hypha data check | show | backup | restore`, on the directories of running and stopped nodes."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from durable import (Writers, check_kept, check_numbers, data_command, draw_grap
 
 @pytest.fixture
 def filled(make_cluster):
-    """One durable peer, running, with two segments and a little of everything."""
+    """A running durable node with two segments and some data of every kind."""
     node = make_cluster(1, durable=True).start()[0]
     for round in range(2):
         if round:
@@ -39,11 +39,13 @@ def refused(done: subprocess.CompletedProcess) -> str:
     return done.stderr
 
 
-# Looking
+# Check and show
 
 
 def test_check_finds_a_whole_directory_whole(filled):
-    """Beside the running node and after it: one line for each file, "whole", exit code 0, and nothing is changed."""
+    """With the node running or stopped, `check` prints one line per file and "whole", exits with 0, and changes
+    nothing.
+    """
     for _ in range(2):
         before = contents(filled.data)
         text = succeeded(data_command("check", filled.data))
@@ -57,7 +59,7 @@ def test_check_finds_a_whole_directory_whole(filled):
 
 @pytest.mark.parametrize("which", [0, -1])
 def test_check_names_the_damaged_file(filled, which):
-    """A flipped bit in the middle of a segment: exit code 1, and the file is named with what is wrong."""
+    """After a bit flip in the middle of a segment, `check` exits with 1 and names the file and the damage."""
     filled.end()
     victim = files(filled.data)[which]
     record = records(victim)[len(records(victim)) // 2]
@@ -68,8 +70,8 @@ def test_check_names_the_damaged_file(filled, which):
 
 
 def test_show_tells_whose_data_it_is_and_how_much(filled):
-    """The id, the cluster, the starts, how far each log is there and the numbers of things are those that the node
-    shows itself, running or not."""
+    """`show` reports the same id, cluster, starts, log positions and counts as the node, whether it is running or not.
+    """
     me, now, read = replica(filled), shown(filled), own_read(filled)
     for _ in range(2):
         found = json.loads(succeeded(data_command("show", "--json", filled.data)))
@@ -97,8 +99,11 @@ def test_there_must_be_something_to_look_at(tmp_path, verb):
 
 
 def test_a_backup_of_a_running_node_holds_all_that_was_acknowledged(make_cluster, tmp_path):
-    """Backups are taken of one of three peers under load. The last one, restored, has at least everything that was
-    acknowledged before the backup began, under a new id; started beside the three it joins them, and all four agree."""
+    """One of three nodes is backed up repeatedly under load.
+
+    The last backup, once restored, has a new id and every write that was acknowledged before the backup began. The
+    restored node joins the cluster, and all four nodes converge.
+    """
     seed = seed_of("HYPHA_BACKUP_SEED")
     cluster = make_cluster(3, durable=True).start()
     node = cluster[0]
@@ -117,7 +122,7 @@ def test_a_backup_of_a_running_node_holds_all_that_was_acknowledged(make_cluster
     succeeded(data_command("restore", backup, restored))
     assert contents(backup) == kept, "the backup stays as it is"
 
-    # While the others are gone, so that what it has is from the backup.
+    # Stop the other nodes first, so that the restored node's data can come only from the backup.
     replicas = {replica(peer) for peer in cluster}
     for peer in cluster:
         peer.kill()
@@ -151,8 +156,7 @@ def test_a_backup_of_a_running_node_holds_all_that_was_acknowledged(make_cluster
 
 
 def test_a_restored_directory_shows_what_the_node_showed(filled, tmp_path):
-    """Backup and restore of a node that does not run: the same events, signals and graph, and a new id, which it keeps
-    from then on."""
+    """Restoring the backup of a stopped node gives the same events, signals and graph under a new, stable id."""
     me, before = replica(filled), shown(filled)
     filled.end()
     succeeded(data_command("backup", filled.data, tmp_path / "backup"))
@@ -169,7 +173,7 @@ def test_a_restored_directory_shows_what_the_node_showed(filled, tmp_path):
 
 
 def test_a_backup_is_not_run(filled, tmp_path):
-    """A node started on a backup is refused with the command that makes a node's directory of it."""
+    """A node refuses to start on a backup, and prints the command that restores it."""
     filled.end()
     backup = tmp_path / "backup"
     succeeded(data_command("backup", filled.data, backup))
@@ -183,8 +187,7 @@ def test_a_backup_is_not_run(filled, tmp_path):
 
 @pytest.mark.parametrize("verb", ["backup", "restore"])
 def test_a_target_that_is_not_empty_is_refused(filled, tmp_path, verb):
-    """Nothing is ever copied over something: a target with a file in it is refused and stays as it is, an empty one is
-    taken."""
+    """A target that contains a file is refused and left unchanged. An empty target is accepted."""
     filled.end()
     target = tmp_path / "target"
     target.mkdir()
@@ -198,8 +201,10 @@ def test_a_target_that_is_not_empty_is_refused(filled, tmp_path, verb):
 
 
 def test_a_damaged_source_is_not_copied_as_if_it_were_whole(filled, tmp_path):
-    """Neither backup nor restore makes a silent copy of damage: both name the file and leave nothing behind. What is
-    left is restored on demand, and says what it lacks."""
+    """Backup and restore both refuse a damaged source, name the file, and leave no output.
+
+    The intact part can be restored on request, with a report of the loss.
+    """
     before = shown(filled)
     filled.end()
     victim = files(filled.data)[0]
@@ -221,8 +226,7 @@ def test_a_damaged_source_is_not_copied_as_if_it_were_whole(filled, tmp_path):
 
 
 def test_a_copy_that_broke_off_is_not_taken_for_a_whole_one(filled, tmp_path):
-    """`kill -9` of a backup half-way, at whatever point: what is there is either refused by a restore and by a node, or
-    whole."""
+    """A backup that is killed at any point is either complete, or refused by both `restore` and `serve`."""
     fill(filled, 400, "large", padding=20_000)
     filled.end()
     broken = 0

@@ -1,5 +1,7 @@
-"""Damaged, missing, foreign and copied data directories: a peer serves what is right or says what is wrong, and what it
-tells its user to type works."""
+"""Damaged, missing, foreign and copied data directories.
+
+A node either serves correct data or reports the problem, and the recovery commands that it suggests work.
+"""
 
 import os
 import random
@@ -17,7 +19,7 @@ from cluster import LOOPBACK, clean_environment, free_ports, hypha_binary, poll
 from durable import (ENTRY, Directory, check_kept, check_numbers, crc32c, draw_graph, files, fill, flip, overwrite,
                      records, replica, seed_of, shown)
 
-# Snapshots come with every MiB of records, and nothing is old enough to leave.
+# With this log size, the node takes a snapshot after each MiB of records, and drops no entries during the test.
 SNAPSHOTS = ("--log-bytes", "8MiB")
 FLIPS = int(os.environ.get("HYPHA_FLIPS", "60"))
 
@@ -30,12 +32,12 @@ def alone(make_cluster):
 
 @pytest.fixture
 def trio(make_cluster):
-    """Three durable peers, running, with a little of everything and in several segments."""
+    """Three running durable nodes, each with several segments and some data of every kind."""
     return populated(make_cluster(3, durable=True).start())
 
 
 def populated(cluster):
-    """Fills each peer, and starts each one anew, so that it begins another segment."""
+    """Fills each node and restarts it, so that it begins a new segment."""
     for round in range(2):
         for index, node in enumerate(cluster):
             fill(node, 25, f"{node.name}-{round}")
@@ -48,7 +50,7 @@ def populated(cluster):
 
 
 def fill_segments(node, count: int = 3):
-    """Three starts, a segment each, with a little of everything in it."""
+    """Writes `count` segments with some data of every kind, with one start of the node for each."""
     for round in range(count):
         fill(node, 25, f"round-{round}")
         draw_graph(node, 6, f"round-{round}")
@@ -57,14 +59,14 @@ def fill_segments(node, count: int = 3):
 
 
 def again(node):
-    """`kill -9`, and back."""
+    """Kills a node and restarts it."""
     node.kill()
     node.start()
     poll(node.alive, 20, f"{node.name} is back")
 
 
 def refused(node) -> str:
-    """Starts a peer that must not start, and returns why it says it did not."""
+    """Starts a node that must refuse to run, and returns its output."""
     node.start()
     return node.refused()
 
@@ -82,14 +84,14 @@ def spoil(path):
 
 
 def command_in(text: str, words: str) -> list[str]:
-    """The command that a message tells the user to type, with the program under test for its first word."""
+    """Extracts the command that a message suggests, with `hypha` replaced by the binary under test."""
     match = re.search(rf"hypha {words}[^\n]*", text)
     assert match, f"no command `hypha {words}` in {text!r}"
     return [hypha_binary(), *shlex.split(match.group())[1:]]
 
 
 def check_as_before(cluster, before):
-    """All peers have all that there was, and the same."""
+    """Checks that all nodes have identical data, equal to `before`."""
     def same():
         stored = cluster.same_events()
         missing = before.by_id().keys() - stored.keys()
@@ -129,8 +131,10 @@ def make_snapshots(node):
     (make_segments, (), 0.4), (make_segments_in_good_order, (), 0.3), (make_snapshots, SNAPSHOTS, 0.3),
 ], ids=["killed", "ended", "with snapshots"])
 def test_a_flipped_bit_is_harmless_or_said(make_cluster, make, options, share):
-    """One bit of one file of a directory is flipped, drawn at random: the peer shows exactly what it did before, or
-    names what is damaged, whether it starts or not. It never crashes, and never shows anything else in silence."""
+    """After a random bit flip, a node either returns exactly the same data or reports the damage.
+
+    It may refuse to start, but it never crashes and never silently returns different data.
+    """
     rng = random.Random(seed_of("HYPHA_FLIP_SEED"))
     node = make_cluster(1, durable=True, extra=options).start()[0]
     make(node)
@@ -149,7 +153,7 @@ def test_a_flipped_bit_is_harmless_or_said(make_cluster, make, options, share):
 
 
 def outcome(node, before, where: str) -> str:
-    """Starts a peer on a damaged directory and judges what it does."""
+    """Starts a node on a damaged directory and classifies the result."""
     node.start()
 
     def settled():
@@ -169,7 +173,7 @@ def outcome(node, before, where: str) -> str:
         f"{where}: {len(now.events)} events instead of {len(before.events)}, the same signals: "
         f"{now.signals == before.signals}, the same graph: {now.graph == before.graph}, and nothing was said:\n"
         f"{node.output()}")
-    # What is still shown is as it was.
+    # The remaining events must be unchanged.
     whole = before.by_id()
     for event in now.events:
         assert event == whole.get(event["id"]), f"{where}: shows {event}, which was {whole.get(event['id'])}"
@@ -177,8 +181,7 @@ def outcome(node, before, where: str) -> str:
 
 
 def test_with_peers_a_flipped_bit_costs_nothing(trio):
-    """A random bit of one of three peers' directories is flipped while it is down, again and again: with its peers'
-    help it has everything back each time."""
+    """A stopped node repeatedly gets a random bit flip, and recovers all its data from its two peers each time."""
     rng = random.Random(seed_of("HYPHA_FLIP_SEED"))
     cluster = trio
     before = shown(cluster[0])
@@ -202,8 +205,9 @@ def test_with_peers_a_flipped_bit_costs_nothing(trio):
 
 
 def test_damage_in_the_middle_is_mended_by_peers(trio):
-    """A peer whose log is damaged in the middle says so, keeps the damaged bytes aside, goes on under a new id, and has
-    everything back from its peers."""
+    """A node with damage in the middle of its log reports it, quarantines the file, and recovers from its peers under a
+    new id.
+    """
     cluster = trio
     victim = cluster[1]
     before, me = shown(cluster[0]), replica(victim)
@@ -221,7 +225,7 @@ def test_damage_in_the_middle_is_mended_by_peers(trio):
     kept = fill(victim, 10, "late")
     check_as_before(cluster, before)
     check_kept(kept, poll(cluster.same_events, 20, "all peers store the same"))
-    # It is whole again, and no start later on says otherwise.
+    # Later restarts report no damage.
     before = shown(victim)
     again(victim)
     cluster.wait_ready(30)
@@ -230,8 +234,10 @@ def test_damage_in_the_middle_is_mended_by_peers(trio):
 
 
 def test_damage_in_the_middle_without_peers_is_refused_with_the_way_on(alone):
-    """A lone peer whose log is damaged in the middle does not start: it names the file and the command that goes on
-    without what is lost. That command works: it serves all that is left, under a new id, and takes writes."""
+    """A single node with damage in the middle of its log refuses to start, and prints the file and a recovery command.
+
+    With that command, it serves the remaining data under a new id and accepts writes.
+    """
     node = alone
     fill_segments(node)
     before, me = shown(node), replica(node)
@@ -242,7 +248,7 @@ def test_damage_in_the_middle_without_peers_is_refused_with_the_way_on(alone):
     assert segment.name in text and "--join" in text
     command = command_in(text, "serve")
     assert "--accept-loss" in command and str(node.data) in command, f"not the command for {node.data}: {command}"
-    # Refusing changed nothing: the same again.
+    # The refusal changed nothing on disk, so a second start fails in the same way.
     assert segment.name in refused(node)
 
     node.command = command
@@ -257,7 +263,7 @@ def test_damage_in_the_middle_without_peers_is_refused_with_the_way_on(alone):
     kept = fill(node, 10, "after")
     again(node)
     check_kept(kept, shown(node).by_id())
-    # What was accepted once need not be accepted again.
+    # `--accept-loss` is needed only once.
     node.command.remove("--accept-loss")
     now = shown(node)
     again(node)
@@ -265,7 +271,7 @@ def test_damage_in_the_middle_without_peers_is_refused_with_the_way_on(alone):
 
 
 def add_missing(node):
-    """A command may leave out what was told by variables: the addresses of this test's peer."""
+    """Adds the node's name, addresses and profile to a suggested command that omits them."""
     for flag, value in (("--name", node.name), ("--http", f"{node.host}:{node.http}"),
                         ("--gossip", node.gossip_address), ("--profile", "fast")):
         if flag not in node.command:
@@ -274,8 +280,7 @@ def add_missing(node):
 
 @pytest.mark.parametrize("which", [0, 1])
 def test_a_missing_segment_is_refused_alone(alone, which):
-    """A segment that is gone from the beginning or the middle of a log is missed: a lone peer does not start without
-    it."""
+    """A single node refuses to start if the first or a middle segment of its log is missing."""
     fill_segments(alone)
     alone.kill()
     gone = files(alone.data, "log-")[which]
@@ -292,7 +297,7 @@ def test_a_missing_segment_is_refused_alone(alone, which):
 
 @pytest.mark.parametrize("which", [0, 1, -1])
 def test_with_peers_a_missing_segment_costs_nothing(trio, which):
-    """Whichever segment is gone, the newest too: its peers give back everything."""
+    """A node recovers any missing segment from its peers, including the newest."""
     cluster, victim = trio, trio[2]
     before = shown(cluster[0])
     victim.kill()
@@ -308,7 +313,7 @@ def test_with_peers_a_missing_segment_costs_nothing(trio, which):
 
 
 def test_an_older_snapshot_takes_the_place_of_a_missing_or_damaged_one(make_cluster):
-    """Two snapshots are kept so that one may go bad: without the newest, and with a damaged one, the same is shown."""
+    """A node keeps two snapshots, so it recovers the same data if the newest is missing or damaged."""
     node = make_cluster(1, durable=True, extra=SNAPSHOTS).start()[0]
     make_snapshots(node)
     directory = Directory(node.data)
@@ -334,7 +339,7 @@ def test_an_older_snapshot_takes_the_place_of_a_missing_or_damaged_one(make_clus
 
 
 def test_without_any_snapshot_what_left_the_log_is_missed(make_cluster):
-    """Where the log's beginning was trimmed and no snapshot is left, a lone peer refuses to start."""
+    """A single node refuses to start if its log was trimmed and no snapshot remains."""
     node = make_cluster(1, durable=True, extra=("--log-bytes", "1MiB")).start()[0]
     fill(node, 500, "large", padding=8_000)
     poll(lambda: int(files(node.data, "log-")[0].name[-16:], 16) > 1, 20, "the first segment is gone")
@@ -345,7 +350,7 @@ def test_without_any_snapshot_what_left_the_log_is_missed(make_cluster):
     assert "snapshot" in text and files(node.data, "log-")[0].name in text and "--accept-loss" in text
 
 
-# What is not a directory of this node
+# Unusable directories
 
 
 def test_a_newer_format_is_refused_by_its_version(alone):
@@ -378,14 +383,14 @@ def test_a_directory_of_version_0_1_is_refused_unchanged(alone):
 
 
 def second(node, data=None) -> subprocess.CompletedProcess:
-    """Another node on a directory, with ports of its own; it must end by itself."""
+    """Runs a second node on a directory, with its own ports. It must exit by itself."""
     command = [hypha_binary(), "serve", "--name", "second", "--http", f"{LOOPBACK}:{free_ports(1)}",
                "--gossip", f"{LOOPBACK}:{free_ports(1)}", "--profile", "fast", "--data", str(data or node.data)]
     return subprocess.run(command, capture_output=True, text=True, timeout=20, stdin=subprocess.DEVNULL, env=clean_environment())
 
 
 def test_a_second_process_on_a_directory_is_refused(alone):
-    """One directory, one process: the second one ends and names the first one's process id. The first one goes on."""
+    """A second process on a directory exits and reports the pid of the first, which keeps running."""
     kept = fill(alone, 10, "first")
     done = second(alone)
     assert done.returncode == 1 and str(alone.pid) in done.stderr and str(alone.data) in done.stderr, done
@@ -395,8 +400,10 @@ def test_a_second_process_on_a_directory_is_refused(alone):
 
 
 def test_a_copied_directory_is_refused_and_restored(trio, tmp_path):
-    """`cp -a` of a peer's directory makes no second peer: it is refused, with the command that makes one of it. That
-    works: the new peer has an id of its own and the same data, joins the cluster, and all four agree."""
+    """A node refuses a `cp -a` copy of another node's directory, and prints the command that restores it.
+
+    The restored node has its own id and the same data. It joins the cluster, and all four nodes converge.
+    """
     cluster, original = trio, trio[0]
     before = shown(original)
     original.kill()

@@ -1,5 +1,5 @@
-"""A full disk: the peer is read-only, says so, loses nothing that it acknowledged, and takes writes again by itself once
-there is room."""
+"""A node with a full disk reports that it is read-only, loses no acknowledged write, and recovers once space is free.
+"""
 
 import contextlib
 import os
@@ -19,7 +19,7 @@ BALLAST = 8 << 20
 
 @pytest.fixture
 def small_disk(tmp_path):
-    """A file system of its own with little room, and a ballast file that can be taken away."""
+    """A small file system with a ballast file that a test can delete to free space."""
     if os.geteuid() != 0:
         pytest.skip("mounting needs root")
     there = tmp_path / "disk"
@@ -30,7 +30,7 @@ def small_disk(tmp_path):
         assert not os.environ.get("HYPHA_REQUIRE_NAMESPACES"), mounted.stderr
         pytest.skip(f"`mount` is not permitted: {mounted.stderr.strip()}")
     with contextlib.ExitStack() as stack:
-        # Lazily: a test that failed may have left a process there for a moment.
+        # Unmount lazily, because a failed test may have left a process running there.
         stack.callback(subprocess.run, ["umount", "--lazy", there], check=True)
         (there / "ballast").write_bytes(bytes(BALLAST))
         yield there
@@ -56,9 +56,11 @@ def is_full(node, writers) -> bool:
 
 
 def test_a_full_disk_makes_read_only_until_there_is_room(make_cluster_there, small_disk):
-    """Writers fill the disk: their writes are answered with 507 and a message, /health says read-only, reads and /ws go
-    on. The ballast is removed: writes come back without a restart. Every acknowledged event is there and came once over
-    /ws, also after kill -9, and an event that was refused is there once, from when it was accepted."""
+    """On a full disk, writes get 507 and /health reports read-only, while reads and /ws keep working.
+
+    Writes resume without a restart once the ballast is deleted. Every acknowledged event was delivered once over /ws
+    and survives a kill. An event that was rejected and then retried is stored once.
+    """
     node = make_cluster_there(1).start()[0]
     with Listeners([node], per_node=2) as listeners:
         with Writers([node], agents=4, seed="full", pause_s=0, padding=16_000) as writers:
@@ -66,7 +68,7 @@ def test_a_full_disk_makes_read_only_until_there_is_room(make_cluster_there, sma
             assert "full" in writers.messages[507]
             assert "read-only" in poll(lambda: health(node), 10, "the node answers /health")
             assert shutil.disk_usage(small_disk).free < BALLAST // 2
-            # Reads go on, of all kinds.
+            # All kinds of reads still work.
             acknowledged = writers.so_far()
             stored = {event["id"]: event for event in node.events()}
             check_kept(acknowledged, stored)
@@ -74,7 +76,7 @@ def test_a_full_disk_makes_read_only_until_there_is_room(make_cluster_there, sma
             assert node.request("POST", "/api/graph/nodes", json={"type": "idea", "data": {}}).status_code == 507
             listeners.wait_for(set(acknowledged), [node], seconds=20)
 
-            # From here on slowly, so that the room is not used up before it was seen.
+            # Slow the writers down, so that they do not refill the disk before the test sees the recovery.
             writers.pause_s = 0.05
             (small_disk / "ballast").unlink()
             poll(lambda: len(writers.so_far()) > len(acknowledged) + 20, 60, "writes come back by themselves")
@@ -95,10 +97,10 @@ def test_a_full_disk_makes_read_only_until_there_is_room(make_cluster_there, sma
 
 
 def check_all(node, writers, last):
-    """Exactly what was acknowledged is there, as the oracle reads it."""
+    """Checks that the node stores the acknowledged events, and that its signals match the oracle."""
     stored = {event["id"]: event for event in node.events()}
     unanswered = stored.keys() - writers.acknowledged.keys() - {last["id"]}
-    # The last event of each writer may have been under way when it stopped.
+    # Each writer may have had one request in flight when it stopped.
     assert len(unanswered) <= len(writers.agents), f"{len(unanswered)} events are there that nobody was told of"
     check_kept(writers.acknowledged, stored)
     check_numbers(writers.acknowledged, stored)
@@ -107,13 +109,14 @@ def check_all(node, writers, last):
 
 
 def test_a_peer_killed_on_a_full_disk_comes_back_with_everything(make_cluster_there, small_disk):
-    """Killed while its disk is full and started again there: nothing acknowledged is lost, and once there is room it
-    takes writes, whether or not it could serve before."""
+    """A node that is killed and restarted on a full disk loses no acknowledged write, and accepts writes once space is
+    free.
+    """
     node = make_cluster_there(1).start()[0]
     with Writers([node], agents=4, seed="killed", pause_s=0, padding=16_000) as writers:
         poll(lambda: is_full(node, writers), 60, "a write is refused as the disk is full")
         writers.stopping.set()
-    # What room is left is taken too: not one block for the next start.
+    # Use up the remaining space, so that the next start has no free block.
     with open(small_disk / "more", "wb", buffering=0) as more, contextlib.suppress(OSError):
         for _ in range(64 << 10):
             more.write(bytes(1 << 10))
@@ -129,8 +132,11 @@ def test_a_peer_killed_on_a_full_disk_comes_back_with_everything(make_cluster_th
 
 
 def test_one_of_three_disks_is_full(make_cluster_there, small_disk):
-    """Writers go to the two peers that have room; the full one stays a member, refuses reads, and catches up by
-    itself when there is room again. All three show the same then, and the oracle's signals."""
+    """Writers fail over to the two nodes with free space.
+
+    The full node stays a member, refuses reads, and catches up once space is free. All nodes then agree with each other
+    and with the oracle.
+    """
     cluster = make_cluster_there(3).start()
     full = cluster[0]
     with Writers(cluster, agents=4, seed="three", pause_s=0, padding=16_000) as writers:

@@ -1,7 +1,6 @@
-"""`kill -9` of durable peers under load, again and again: whatever a peer acknowledged is there afterwards, at every
-peer, once, and means the same.
+"""Durable nodes are killed repeatedly under load. Every acknowledged write survives, exactly once, at every node.
 
-HYPHA_KILL_ROUNDS is the number of rounds, HYPHA_KILL_SEED repeats the dice of an earlier run.
+HYPHA_KILL_ROUNDS sets the number of rounds. HYPHA_KILL_SEED repeats an earlier run.
 """
 
 import contextlib
@@ -19,8 +18,8 @@ from graph_writer import GraphWriter
 from watcher import Watcher
 
 ROUNDS = int(os.environ.get("HYPHA_KILL_ROUNDS", "25"))
-# How often all three are killed at once, how often a killed peer stays away for a while, and how often the next round
-# does not wait until this one's peers are back: then a peer may be killed while it reads its log.
+# The probabilities that all nodes are killed at once, that a node stays down for a while, and that the next round
+# starts without waiting for the restart. In the last case a node may be killed during recovery.
 ALL_AT_ONCE, STAYS_AWAY, NOT_AWAITED = 0.15, 0.4, 0.25
 
 
@@ -37,11 +36,12 @@ def kill_at_once(nodes):
     (max(1, ROUNDS // 3), ("--log-bytes", "16MiB"), 4_000, 0.02),
 ], ids=["small events", "large ones, with snapshots"])
 def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, padding, pause_s):
-    """Three durable peers under load are killed one at a time, sometimes all at once, at random moments, and started
-    again. Afterwards every acknowledged event is at every peer exactly once, as it was posted and in the same order,
-    every acknowledged change of the graph too, and whatever a subscriber was shown. The signals are those of one broker
-    to the last bit, no number of any log was used twice, and a last start of all three from their disks alone shows the
-    very same."""
+    """Three durable nodes under load are killed at random times, singly or all at once, and restarted.
+
+    Afterwards every node has each acknowledged event exactly once, unchanged and in the same order. Acknowledged graph
+    changes and delivered events have survived too. The signals equal the oracle's, no sequence number was reused, and a
+    final restart of all nodes recovers the same state from disk.
+    """
     seed = seed_of("HYPHA_KILL_SEED")
     rng = random.Random(seed)
     cluster = make_cluster(3, durable=True, extra=options).start()
@@ -87,11 +87,13 @@ def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, 
 
 
 def kill_again_and_again(cluster, rounds: int, rng, writers, limit: int) -> int:
-    """The rounds, the first ones with each peer in turn; ends early once so many events are acknowledged. How many peers
-    were killed."""
+    """Runs the rounds, or fewer once `limit` events are acknowledged. The first rounds kill each node in turn.
+
+    Returns the number of kills.
+    """
     kills = 0
     for number in range(rounds):
-        # A moment drawn at random, not a wait for something.
+        # This sleep randomises the time of the kill. It does not wait for a condition.
         time.sleep(rng.uniform(0, 0.4))
         alone = cluster.nodes[number] if number < len(cluster.nodes) else rng.choice(cluster.nodes)
         victims = list(cluster) if rng.random() < ALL_AT_ONCE else [alone]
@@ -110,7 +112,7 @@ def kill_again_and_again(cluster, rounds: int, rng, writers, limit: int) -> int:
 
 
 def check_same(cluster, acknowledged):
-    """All peers have read equally far, have every acknowledged event, and read the oracle's signals."""
+    """Checks that all nodes have equal version vectors, every acknowledged event, and the oracle's signals."""
     def vectors():
         found = [own_read(node) for node in cluster]
         assert all(read == found[0] for read in found), found

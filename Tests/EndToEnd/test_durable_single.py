@@ -1,5 +1,6 @@
-"""One durable peer alone: what it acknowledged is on its disk, a torn end of its log costs that end only, and a restart
-in good order changes nothing."""
+"""A single durable node: acknowledged writes survive, a torn tail loses only that tail, and a clean restart loses
+nothing.
+"""
 
 import random
 import subprocess
@@ -13,14 +14,15 @@ from durable import (Writers, check_kept, check_numbers, draw_graph, epoch, file
 from graph_writer import GraphWriter
 
 KILLS = 8
-# Three times what is read at once.
+# Three times the size of one read during recovery.
 LONG = 12 << 20
 
 
 def test_acknowledged_writes_of_all_kinds_survive_kill_9(make_cluster):
-    """Events, and nodes of the graph that are made, patched, linked, unlinked and removed, by several clients at once,
-    while their only peer is killed again and again: every acknowledged write is there afterwards, and no removal is
-    undone."""
+    """Several clients post events and edit the graph while their only node is killed repeatedly.
+
+    Every acknowledged write survives, and no removal is undone.
+    """
     seed = seed_of("HYPHA_SINGLE_SEED")
     rng = random.Random(seed)
     node = make_cluster(1, durable=True).start()[0]
@@ -54,8 +56,7 @@ def test_acknowledged_writes_of_all_kinds_survive_kill_9(make_cluster):
 
 
 def test_a_long_log_is_read_back(make_cluster):
-    """Many clients at once make commits of many records, and a log of many times what is read at once: after kill -9
-    all of it is shown as before."""
+    """A log with large commits, several times the size of one read, is recovered completely after a kill."""
     node = make_cluster(1, durable=True).start()[0]
     for _ in range(60):
         done = subprocess.run([hypha_binary(), "bench", "post", "--node", node.url, "--connections", "64", "--seconds",
@@ -92,8 +93,11 @@ def garble_its_end(path, start, end):
 
 @pytest.mark.parametrize("tear", [cut_in_the_middle, cut_its_last_byte, lose_its_middle, garble_its_end])
 def test_a_torn_tail_costs_what_was_torn_and_nothing_else(make_cluster, tear):
-    """After a crash that tore the last commit (by hand, as a power failure would) the node says so, serves everything
-    before it, takes writes again, gives no number twice, and shows the same after a further start."""
+    """The last commit is torn, as by a power failure.
+
+    The node reports it, serves all earlier data, accepts writes, reuses no sequence number, and is unchanged by another
+    restart.
+    """
     node = make_cluster(1, durable=True).start()[0]
     kept = fill(node, 40, "before")
     draw_graph(node, 10, "graph")
@@ -112,7 +116,7 @@ def test_a_torn_tail_costs_what_was_torn_and_nothing_else(make_cluster, tear):
     fresh = {**fill(node, 20, "after"), **kept}
     all_of_it = shown(node)
     check_kept(fresh, all_of_it.by_id())
-    # The torn event left the node once, under a number that must not name another one.
+    # The torn event was once visible to clients, so its sequence number must not be reused.
     check_numbers(fresh, {**all_of_it.by_id(), torn["id"]: torn})
     node.kill()
     node.start()
@@ -121,7 +125,7 @@ def test_a_torn_tail_costs_what_was_torn_and_nothing_else(make_cluster, tear):
 
 
 def test_garbage_behind_the_last_commit_is_said_and_costs_nothing(make_cluster):
-    """What a crash may leave behind the last whole commit is no data: the node says so and has lost nothing."""
+    """Garbage after the last complete commit is reported and ignored."""
     node = make_cluster(1, durable=True).start()[0]
     fill(node, 40, "before")
     whole = shown(node)
@@ -140,8 +144,7 @@ def test_garbage_behind_the_last_commit_is_said_and_costs_nothing(make_cluster):
 
 
 def test_a_restart_in_good_order_keeps_the_id_and_raises_the_epoch(make_cluster):
-    """SIGTERM and a new start: the same node id, the same data, a new log for each start, and an epoch that counts the
-    starts."""
+    """After SIGTERM and a restart, a node has the same id and data, a new log, and a higher epoch."""
     node = make_cluster(1, durable=True).start()[0]
     me, kept, epochs = replica(node), {}, [epoch(node)]
     for start in range(3):

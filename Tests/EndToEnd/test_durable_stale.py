@@ -1,7 +1,7 @@
-"""A peer whose disk forgot something that its peers have: after a power failure whose last syncs were a lie, or from an
-old image of its disk. Nobody loses anything by it, and no number of a log comes to mean two events.
+"""A node's disk loses data that its peers still have, through a failed sync or a restore from an old disk image.
 
-HYPHA_STALE_ROUNDS is the number of rounds under load, HYPHA_STALE_SEED repeats the dice of an earlier run.
+No data is lost, and no sequence number is reused. HYPHA_STALE_ROUNDS sets the number of rounds under load.
+HYPHA_STALE_SEED repeats an earlier run.
 """
 
 import os
@@ -19,7 +19,7 @@ ROUNDS = int(os.environ.get("HYPHA_STALE_ROUNDS", "8"))
 
 @pytest.fixture
 def trio(make_cluster):
-    """Three durable peers, running, that hold a few events of each."""
+    """Three running durable nodes, each of which has written a few events."""
     cluster = make_cluster(3, durable=True).start()
     for node in cluster:
         fill(node, 10, node.name)
@@ -27,7 +27,7 @@ def trio(make_cluster):
 
 
 def settled(cluster, count: int):
-    """Until all peers hold so many events."""
+    """Waits until every node has `count` events."""
     poll(lambda: {len(node.events()) for node in cluster} == {count}, 20, f"all peers hold {count} events")
 
 
@@ -43,7 +43,7 @@ def check_all(cluster, acknowledged):
 
 
 def cut_commits(node, count: int):
-    """Cuts the last few commits off the end of the newest segment, and the room behind them."""
+    """Truncates the newest segment before its last `count` commits."""
     newest = files(node.data, "log-")[-1]
     for _ in range(count):
         start, end = last_batch(newest)
@@ -70,9 +70,10 @@ def lose_and_tear(node):
 
 @pytest.mark.parametrize("lose", [tear_commit, lose_the_end, lose_and_tear])
 def test_an_end_that_only_the_peers_have_comes_back(trio, lose):
-    """The last commits of a killed peer are gone from its disk, and its peers have them. It is started and written to at
-    once, before it can know: everything is at all peers afterwards, what was acknowledged before and after, no number was
-    used twice, and the node has kept its id."""
+    """A killed node loses its last commits, which its peers have. It is restarted and receives writes immediately.
+
+    All acknowledged writes end up at all nodes, no sequence number is reused, and the node keeps its id.
+    """
     cluster, victim = trio, trio[0]
     kept = fill(victim, 30, "before")
     settled(cluster, 60)
@@ -91,8 +92,9 @@ def test_an_end_that_only_the_peers_have_comes_back(trio, lose):
 
 
 def test_an_old_image_of_a_disk_takes_nothing_back(trio):
-    """All three are killed, one is put back to an hour ago (as an image of its disk would be), and all are started and
-    written to at once: all that was ever acknowledged is at all peers."""
+    """All nodes are killed, and one is reset to an old disk image. After a restart, every node has every acknowledged
+    write.
+    """
     cluster, victim = trio, trio[2]
     victim.kill()
     image = Directory(victim.data)
@@ -123,8 +125,10 @@ def test_an_old_image_of_a_disk_takes_nothing_back(trio):
 
 @pytest.mark.soak
 def test_old_images_again_and_again(trio):
-    """Under load, one peer after the other is killed and started on an old image of its own disk, or with its end cut
-    off. Whatever was acknowledged is at all peers in the end: two of three had it whenever one forgot."""
+    """Under load, the nodes are restarted in turn from an old disk image or with a truncated log.
+
+    No acknowledged write is lost, because two nodes have each write before one of them loses it.
+    """
     seed = seed_of("HYPHA_STALE_SEED")
     rng = random.Random(seed)
     cluster = trio
@@ -137,7 +141,7 @@ def test_old_images_again_and_again(trio):
         cluster.wait_ready(30)
         with Writers(cluster, agents=4, seed=f"{seed}-{round}", pause_s=0.005) as writers:
             poll(lambda: len(writers.so_far()) > 60, 30, "there is something to forget")
-        # Acknowledged by one disk only, it would be lost with it: that is what `local` promises.
+        # The level `local` guarantees only one disk, so wait for replication before the next disk loses data.
         acknowledged |= writers.acknowledged
         check_all(cluster, acknowledged)
         victim.kill()

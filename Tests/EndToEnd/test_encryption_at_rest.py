@@ -1,4 +1,4 @@
-"""Disks and backups show messages to nobody without a key of the cluster."""
+"""Messages on disks and in backups cannot be read without a cluster key."""
 
 import pytest
 
@@ -38,9 +38,9 @@ def test_messages_are_sealed_and_outlive_their_key(cluster, tmp_path):
     assert cluster[0].post("/api/events?ack=3", event).status_code == 201
     data = [node.data for node in cluster]
     assert not [path for directory in data for path in found(directory)]
-    # What is public is not sealed, so the search finds what there is.
+    # As a control, the search must find public data, which is not encrypted.
     assert any(WORD[::-1].encode() in path.read_bytes() for path in data[0].rglob("*") if path.is_file())
-    # The key goes, and its messages stay.
+    # Messages stay readable after their key is rotated out.
     old = cluster[0].get("/api/cluster/keys").json()[0]["id"]
     cluster.operate("key", "rotate")
     poll(lambda: not cluster[0].get("/api/cluster/keys").json()[0]["missing"], 10, "all have the new key")
@@ -60,7 +60,7 @@ def test_messages_are_sealed_and_outlive_their_key(cluster, tmp_path):
     cluster.wait_ready()
     assert [read(index) for index in range(3)] == [4, 4, 4]
     assert not found(backup) and "is whole" in succeeded(hypha("data", "check", str(backup)))
-    # A node without any key says what is missing, and loses nothing.
+    # A node without a key reports the missing key and loses no data.
     restored = tmp_path / "restored"
     succeeded(hypha("data", "restore", str(backup), str(restored)))
     refused = hypha("serve", "--data", str(restored), "--http", "127.0.0.1:0", "--gossip", "127.0.0.1:0")

@@ -1,4 +1,4 @@
-"""Many events in one request: all or none as an array, each on its own as lines."""
+"""Posting several events in one request: a JSON array is atomic, while NDJSON lines are handled independently."""
 
 import json
 import uuid
@@ -56,7 +56,7 @@ def test_rewards_of_one_array_raise_their_signal_together(one):
     scope = f"lists.{uuid.uuid4().hex}"
     reward = event("reward", scope, {"pattern": "p", "value": 0.1})
     proposal = event("proposal", scope, {"pattern": "p"})
-    # The last one names no pattern: it raises what the first ones have made.
+    # The last reward has no pattern, so it applies to the signal that the earlier events created.
     nameless = event("reward", scope, {"value": 0.1})
     assert one.post("/api/events", [proposal, reward, nameless]).status_code == 200
     strength = one.get(f"/api/signals?scope={scope}").json()[0]["strength"]

@@ -1,5 +1,6 @@
-"""The examples of docs/examples, run as their readers would: each goes on at another node when its node is killed, and
-when it leaves, with nothing missed and nothing twice."""
+"""Runs the clients in docs/examples. Each fails over when its node is killed or leaves, without losing or repeating
+events.
+"""
 
 import json
 import shutil
@@ -20,7 +21,7 @@ EXAMPLES = ROOT / "docs" / "examples"
 
 
 def node_js() -> list[str]:
-    """The command of Node.js; version 20 has WebSockets behind a flag."""
+    """The command that runs Node.js. Version 20 needs a flag for WebSockets."""
     if not (found := shutil.which("node") or shutil.which("nodejs")):
         pytest.skip("Node.js is missing: apt-get install nodejs")
     version = int(subprocess.run([found, "--version"], capture_output=True, text=True).stdout[1:].partition(".")[0])
@@ -83,7 +84,7 @@ def check_failover(cluster, name, site):
             sent.append(len(sent))
             nodes[n % len(nodes)].emit(bus(on, data={"n": sent[-1]}))
 
-    # It knows two of the three, and hears of the third when one leaves.
+    # The client starts with two of the three URLs, and learns the third when a node leaves.
     example = start(name, on, [cluster.url(0), cluster.url(1)], site)
     try:
         def hears():
@@ -102,7 +103,7 @@ def check_failover(cluster, name, site):
         cluster[0].kill()
         emit(20, cluster.nodes[1:])
         poll(has_all, 30, "it goes on after a kill", every=0.1)
-        # Now it is at the second, which leaves; only the third is there.
+        # The client is now connected to the second node. When that leaves, only the third remains.
         cluster[1].end()
         emit(20, cluster.nodes[2:])
         poll(has_all, 30, "it goes on after a farewell", every=0.1)

@@ -1,7 +1,7 @@
-"""Clients that hop at random between three durable peers, which are killed, cut off from each other and asked to leave
-all the while: each has every event that its filter wants once, and causes before effects.
+"""Clients switch at random between three durable nodes, which are continually killed, partitioned and shut down.
 
-`HYPHA_HOPPING_SECONDS` is how long the faults go on, `HYPHA_HOPPING_SEED` draws them.
+Each client receives every matching event once, in causal order. `HYPHA_FAILOVER_SECONDS` sets the duration of the
+faults, and `HYPHA_FAILOVER_SEED` seeds them.
 """
 
 import collections
@@ -13,7 +13,7 @@ from cluster import poll
 from durable import seed_of
 from failover_clients import ProcessConfig, ClientProcesses, Posted, matches
 
-SECONDS = float(os.environ.get("HYPHA_HOPPING_SECONDS", "25"))
+SECONDS = float(os.environ.get("HYPHA_FAILOVER_SECONDS", "25"))
 FILTERS = [
     {}, {"scope": "ui.>"}, {"scope": "*.login"}, {"types": ["reward", "test"]}, {"agents": ["w0", "w3"]},
     {"topic": ">"}, {"topic": "tasks.*.asked"}, {"topic": "tasks.>", "types": ["ask", "answer"]},
@@ -21,10 +21,10 @@ FILTERS = [
 ]
 
 
-def crews(cluster, seed: str) -> ClientProcesses:
-    """30 clients, three with each filter and both forms among them, and six writers, in two processes."""
+def client_processes(cluster, seed: str) -> ClientProcesses:
+    """Two processes with six writers and 30 subscribers: three per filter, on both transports."""
     clients = [{"form": ["stream", "socket"][(n + n // 10) % 2], "filter": FILTERS[n % 10]} for n in range(30)]
-    # Two of those who see what is asked answer it.
+    # Two of the subscribers that receive `ask` events publish replies.
     clients[6]["answers"], clients[15]["answers"] = "answerer-1", "answerer-2"
     peers = [(node.host, node.http) for node in cluster]
     return ClientProcesses([ProcessConfig(peers, clients[n::2], [f"w{w}" for w in range(n, 6, 2)], f"{seed}-{n}", pause_s=0.08)
@@ -32,7 +32,7 @@ def crews(cluster, seed: str) -> ClientProcesses:
 
 
 class Faults:
-    """One after the other, drawn at random, until a moment; afterwards all peers run and are joined."""
+    """Injects random faults one at a time until a deadline. Afterwards all nodes are running and connected."""
 
     def __init__(self, cluster, hosts, seed: str):
         self.cluster, self.hosts, self.rng = cluster, hosts, random.Random(seed)
@@ -51,7 +51,7 @@ class Faults:
         self.cluster.wait_ready(60)
 
     def pause(self, least: float, most: float):
-        # Moments drawn at random, not waits for something.
+        # This sleep randomises the timing of the faults. It does not wait for a condition.
         time.sleep(self.rng.uniform(least, most))
 
     def node(self):
@@ -80,7 +80,7 @@ class Faults:
             self.hosts.join(index)
 
     def cut_and_kill(self):
-        """A peer falls on one side of a cut, the same or another one."""
+        """Partitions one node, and kills that node or another during the partition."""
         index = self.rng.randrange(3)
         self.hosts.cut(index)
         try:
@@ -98,11 +98,11 @@ class Faults:
 
 
 def test_clients_that_hop_get_everything_once_and_causes_first(hosts, make_cluster):
-    seed = seed_of("HYPHA_HOPPING_SEED")
+    seed = seed_of("HYPHA_FAILOVER_SEED")
     cluster = make_cluster(3, durable=True, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses,
                            wrap=hosts.on).start(40)
-    with crews(cluster, seed) as running:
-        clients = [client for crew in running.crews for client in crew.clients]
+    with client_processes(cluster, seed) as running:
+        clients = [client for crew in running.client_processes for client in crew.clients]
         faults = Faults(cluster, hosts, seed)
         faults.run(SECONDS)
         posted = {posted["event"]["id"]: Posted(**posted) for posted in running.ask("rest")}
@@ -114,7 +114,7 @@ def test_clients_that_hop_get_everything_once_and_causes_first(hosts, make_clust
             return True
 
         poll(complete, 60, "every client has every event", every=0.25)
-        # Some more hops, at which nothing may come again.
+        # Let the clients switch nodes a few more times, which must not repeat any event.
         time.sleep(3)
         found = running.ask("dump")
     print(f"{SECONDS:.0f} s with {dict(faults.counts)}: {len(posted)} events, "
@@ -131,15 +131,16 @@ def test_clients_that_hop_get_everything_once_and_causes_first(hosts, make_clust
 
 
 def check(client: dict, wanted: set[str], received: list, posted: dict[str, Posted]) -> int:
-    """Asserts that a client got what its filter wants, once, causes first; how many second copies of one event it got.
+    """Asserts that a client received each matching event once, in causal order. Returns the number of allowed
+    duplicates.
 
-    An event whose writer tried again elsewhere may stand in two logs. A peer that knows of one copy only cannot know
-    that the client has seen the other: that, and nothing else, may be shown twice.
+    An event that was retried at another node may be in two logs. A node that has only one copy cannot know that the
+    client has seen the other, so this is the only duplicate that is allowed.
     """
     entries = collections.Counter((replica, seq) for _, replica, seq in received)
     twice = [entry for entry, count in entries.items() if count > 1]
     assert not twice, f"{client} got {len(twice)} entries twice, e.g. {twice[:3]}"
-    # What nodes tell of their own accord (cluster.healed), nobody posted.
+    # Ignore the events that nodes publish themselves, such as cluster.healed.
     received = [delivery for delivery in received if delivery[0] in posted]
     times = collections.Counter(id for id, _, _ in received)
     missing, beyond = wanted - times.keys(), times.keys() - wanted

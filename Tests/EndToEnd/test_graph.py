@@ -1,4 +1,4 @@
-"""The graph over HTTP at three peers: nodes, members of their data and edges that are changed and removed."""
+"""The graph API on three nodes: changing and removing vertices, their data fields and edges."""
 
 import threading
 import uuid
@@ -7,7 +7,7 @@ import pytest
 
 from cluster import poll
 from rawsocket import request
-from test_bad_input import answer_to
+from test_bad_input import response_to
 
 
 def make(node, **data) -> dict:
@@ -17,7 +17,7 @@ def make(node, **data) -> dict:
 
 
 def everywhere(three, path: str, seen, what: str):
-    """Until every peer answers `path` with what satisfies `seen`, and all with the same bytes."""
+    """Waits until all nodes return identical responses for `path` that satisfy `seen`."""
     def same():
         replies = [peer.get(path) for peer in three]
         return all(seen(reply) for reply in replies) and len({reply.content for reply in replies}) == 1 and replies[0]
@@ -37,7 +37,7 @@ def test_a_node_removed_at_one_peer_is_gone_at_all_and_can_be_made_anew(three):
     removed = three[1].request("DELETE", path)
     assert (removed.status_code, removed.content) == (204, b"")
     assert "Content-Length" not in removed.headers and "Content-Type" not in removed.headers
-    # Whoever shows the clock of the removal sees it done, wherever it asks.
+    # A request with the removal's clock sees the removal at every node.
     clock = {"Hypha-Clock": removed.headers["Hypha-Clock"]}
     for peer in three:
         gone = peer.get(path, headers=clock)
@@ -139,6 +139,6 @@ def test_the_methods_of_the_graph_are_named(one):
     for path, methods in ((f"/api/graph/nodes/{node_id}", {"GET", "HEAD", "PATCH", "DELETE", "OPTIONS"}),
                           (f"/api/graph/nodes/{node_id}/edges", {"POST", "OPTIONS"}),
                           (f"/api/graph/nodes/{node_id}/edges/{node_id}", {"DELETE", "OPTIONS"})):
-        reply = answer_to(one, request("PUT", path, b"{}"))
+        reply = response_to(one, request("PUT", path, b"{}"))
         assert reply.status == 405, reply
         assert {name.strip() for name in reply.headers["allow"].split(",")} == methods

@@ -1,7 +1,8 @@
-"""Queue groups over three peers: each event to one consumer; and, where peers are killed and cut off from each other, to
-at least one, a second time only where somebody had reason to think that the first was in vain.
+"""Queue groups on three nodes.
 
-`HYPHA_GROUP_EVENTS` is how many events each of the two large tests posts, `HYPHA_GROUP_SEED` draws the faults.
+Without faults, each event goes to exactly one consumer. With kills and partitions, it goes to at least one, and every
+redelivery must have a cause. `HYPHA_GROUP_EVENTS` sets the number of events in the two large tests, and
+`HYPHA_GROUP_SEED` seeds the faults.
 """
 
 import collections
@@ -30,7 +31,7 @@ EVENTS = int(os.environ.get("HYPHA_GROUP_EVENTS", "4000"))
 DEADLINE_MS = 5_000
 
 
-def shifts(cluster, group: str, on: str, options: dict, seed: str = "s", stay_s: float = 0) -> ClientProcesses:
+def consumer_processes(cluster, group: str, on: str, options: dict, seed: str = "s", stay_s: float = 0) -> ClientProcesses:
     """Twelve consumers in two processes, four at each peer to begin with, three of them on event streams."""
     consumers = [{"name": f"c{n}", "form": "stream" if n % 4 == 3 else "socket", "at": n % 3} for n in range(12)]
     peers = [(node.host, node.http) for node in cluster]
@@ -60,7 +61,7 @@ class Consumer(Client):
         self.send({"type": "ack", "group": self.group, "ids": ids(events)})
 
     def taken(self, count: int) -> list[dict]:
-        """So many deliveries, each acknowledged."""
+        """Receives and acknowledges `count` deliveries."""
         found = [self.next("event") for _ in range(count)]
         self.ack(*(message["data"] for message in found))
         return found
@@ -76,7 +77,7 @@ def name() -> str:
     return f"g-{uuid.uuid4()}"
 
 
-# One at a time
+# Single features
 
 
 def test_every_group_gets_a_copy_and_each_event_goes_to_one_of_it(three):
@@ -209,7 +210,7 @@ def test_a_deleted_group_tells_its_consumers(three):
 
 
 def test_what_a_stream_was_sent_is_not_done_before_it_says_so(one):
-    """One of two workers dies with the events in its socket: the other one gets them."""
+    """If a stream consumer dies with unacknowledged events, the other consumer receives them."""
     on, group = topic(), name()
     dead, worker = (EventStream(one, {"topic": on}, group=group) for _ in range(2))
     with worker:
@@ -221,11 +222,11 @@ def test_what_a_stream_was_sent_is_not_done_before_it_says_so(one):
             one.post(f"/api/groups/{group}/ack", {"ids": list(done)})
 
 
-# All at once
+# Under load
 
 
 def deliveries(running: ClientProcesses) -> dict[str, list[Delivery]]:
-    """What was handled, by event, each in the order of the moments."""
+    """The deliveries of each event, in chronological order."""
     found = collections.defaultdict(list)
     for delivery in sorted((Delivery(**d) for d in running.ask("dump")), key=lambda d: d.moment):
         found[delivery.id].append(delivery)
@@ -239,7 +240,7 @@ def handled(running: ClientProcesses) -> set[str]:
 def test_without_faults_every_event_is_handled_exactly_once(make_cluster):
     cluster = make_cluster(3).start()
     on, group = topic(), name()
-    with shifts(cluster, group, on, {"ack_deadline_ms": 60_000}) as running:
+    with consumer_processes(cluster, group, on, {"ack_deadline_ms": 60_000}) as running:
         wait_for_consumers(cluster, group, 12)
         began = time.monotonic()
         with ThreadPoolExecutor(3) as pool:
@@ -258,9 +259,9 @@ def test_without_faults_every_event_is_handled_exactly_once(make_cluster):
     assert all(len(of_one) == 1 and of_one[0].attempt == 1 for of_one in found.values()), "exactly once, at first try"
     counts = collections.Counter(d.consumer for of_one in found.values() for d in of_one)
     print(f"{EVENTS} events in {seconds:.1f} s, by consumer {dict(sorted(counts.items()))}")
-    # Who acknowledges sooner is given more, so how much each one gets depends on the machine.
+    # Faster consumers receive more events, so the distribution depends on the machine.
     assert len(counts) == 12, "somebody is left out"
-    # What was assigned to a consumer that had no room is no delivery.
+    # An assignment to a consumer without free capacity does not count as a delivery.
     totals = collections.Counter()
     for node in cluster:
         totals.update({key: state(node, group)[key] for key in ("delivered", "acked", "redelivered", "dead_lettered")})
@@ -268,7 +269,7 @@ def test_without_faults_every_event_is_handled_exactly_once(make_cluster):
 
 
 class Faults:
-    """Kills and cuts, one after the other, until told to stop; each with when it began and was over."""
+    """Injects kills and partitions one at a time until it is stopped, and records when each began and ended."""
 
     def __init__(self, cluster, hosts, seed: str):
         self.cluster, self.hosts, self.rng = cluster, hosts, random.Random(seed)
@@ -353,7 +354,7 @@ def test_with_kills_and_partitions_every_event_is_handled_and_a_second_time_for_
     on, group = topic(), name()
     options = {"ack_deadline_ms": DEADLINE_MS, "max_attempts": 100}
     posters = Posters(cluster, seed)
-    with shifts(cluster, group, on, options, seed, stay_s=10) as running:
+    with consumer_processes(cluster, group, on, options, seed, stay_s=10) as running:
         wait_for_consumers(cluster, group, 12)
         with Faults(cluster, hosts, seed) as faults, ThreadPoolExecutor(4) as pool:
             for future in [pool.submit(posters.run, hosts, n, on, EVENTS // 4, 0.02) for n in range(4)]:
@@ -378,13 +379,14 @@ def test_with_kills_and_partitions_every_event_is_handled_and_a_second_time_for_
 
 
 def check_reason(earlier: Delivery, later: Delivery, is_posted_again: bool, faults: Faults):
-    """Asserts that there was a reason to hand out an event again: the consumer or the decider was gone or cut off while
-    it was held, its time was over, or its id stands in two logs."""
+    """Asserts that a redelivery had a cause: a fault while the event was in flight, a timeout, or a copy in a second
+    log.
+    """
     both = f"{earlier} and then {later}"
     if (earlier.replica, earlier.seq) != (later.replica, later.seq):
         assert is_posted_again, f"two entries of an event that was posted once: {both}"
         return
     assert later.attempt != earlier.attempt or later.attempt >= 1_000 or is_posted_again, f"the same attempt: {both}"
     is_late = later.moment - earlier.moment >= DEADLINE_MS / 1_000 * 0.9
-    # Consumers move on, too: what one has acknowledged while it went may not have been heard.
+    # Consumers also switch nodes, and an acknowledgement may be lost with the old connection.
     assert is_late or faults.overlap(earlier.moment - 1, later.moment) or later.attempt % 1_000 > 1, both

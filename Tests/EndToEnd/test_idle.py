@@ -1,4 +1,4 @@
-"""What costs nothing: thousands of clients that listen, and a peer with nothing to do."""
+"""The cost of idleness: memory for thousands of subscribers, and CPU time for a node without load."""
 
 import json
 import os
@@ -34,7 +34,7 @@ def resident_bytes(pid: int) -> int:
 
 
 def cpu_seconds(pid: int) -> float:
-    """Time on a core over all threads, in nanoseconds' resolution."""
+    """The CPU time of all threads of a process, with nanosecond resolution."""
     total = 0
     for thread in os.listdir(f"/proc/{pid}/task"):
         with open(f"/proc/{pid}/task/{thread}/schedstat") as stat:
@@ -47,7 +47,7 @@ def test_5_000_listeners_cost_at_most_6_kb_each(many_files, make_cluster):
     before = resident_bytes(node.pid)
     clients = [WebSocketWire(node.host, node.http) for _ in range(CLIENTS)]
     try:
-        # All of them are really connected: each answers to its name before the memory counts, and hears an event after.
+        # Verify that all clients are connected: each gets a pong before the measurement, and an event after it.
         for client in clients:
             client.text({"type": "ping"})
         for client in clients:
@@ -68,7 +68,7 @@ def test_a_peer_with_nothing_to_do_does_next_to_nothing(make_cluster):
     cluster = make_cluster(3, profile="lan").start(40)
     before = [cpu_seconds(node.pid) for node in cluster]
     began = time.monotonic()
-    # The span of the measurement, not a wait for something to happen.
+    # This sleep is the measurement interval. It does not wait for a condition.
     time.sleep(IDLE_S)
     elapsed = time.monotonic() - began
     shares = [(cpu_seconds(node.pid) - start) / elapsed for node, start in zip(cluster, before)]

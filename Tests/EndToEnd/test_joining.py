@@ -56,7 +56,7 @@ def test_who_cannot_join_says_why_at_both_ends(one, started, tmp_path):
 
 
 def test_a_name_is_looked_up_with_every_attempt(one, started, tmp_path):
-    """Its address is known later, or has changed: containers and laptops do that."""
+    """A seed's name may resolve only later, or to a new address, as happens with containers and laptops."""
     if os.geteuid() != 0 or subprocess.run(["unshare", "-m", "true"]).returncode:
         pytest.skip("another /etc/hosts takes a mount namespace")
     hosts = tmp_path / "hosts"
@@ -121,7 +121,7 @@ def test_clients_are_told_addresses_that_work(started, tmp_path):
 
 
 def test_a_stranger_gets_little_and_changes_nothing(make_cluster):
-    """Datagrams of nobody: garbage, and a real one that was recorded."""
+    """Sends unauthenticated datagrams: garbage, and a replay of a recorded one."""
     cluster = make_cluster(2).start()
     node, rng = cluster[0], random.Random(1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
@@ -131,7 +131,7 @@ def test_a_stranger_gets_little_and_changes_nothing(make_cluster):
             stranger.sendto(rng.randbytes(size), (node.host, node.gossip))
         with pytest.raises(TimeoutError):
             stranger.recv(65_536)
-    # A silent connection holds no place of a peer's, and only so many come from one address.
+    # Idle connections do not occupy the slots of peers, and their number per address is limited.
     silent = [Wire(node.host, node.gossip) for _ in range(64)]
     poll(lambda: node.metric("hypha_link_connections_refused_total") >= 48, 10, "most are refused")
     on = topic()

@@ -1,4 +1,4 @@
-"""One key keeps strangers out of a cluster: on a LAN of namespaces, with everything that goes over its wire written down."""
+"""The cluster key keeps other machines out. The tests run on a LAN of network namespaces and capture its traffic."""
 
 import contextlib
 import json
@@ -23,7 +23,7 @@ SECRET_WORD = "rhododendron"
 
 
 class Machine(Process):
-    """A host with a node that serves clients on its own loopback alone; commands run beside it."""
+    """A host whose node serves clients only on its loopback. Commands run in the same namespace."""
 
     def __init__(self, hosts, index: int, directory, *arguments: str, key: str | None = None):
         self.wrap, self.data = hosts.on(index), directory / f"m{index}"
@@ -91,7 +91,7 @@ def machines(hosts, tmp_path):
 
 
 class Wire:
-    """Everything that crosses the network of the peers, as an eavesdropper sees it."""
+    """Captures all packets on the peer network, like an eavesdropper."""
 
     def __enter__(self):
         self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.ntohs(3))
@@ -155,10 +155,10 @@ def test_two_commands_make_a_cluster_whose_wire_tells_nothing(machines):
     for member in cluster[0].members().values():
         replica = int(member["replica"], 16)
         assert replica.to_bytes(8, "little") not in everything and member["replica"].encode() not in everything
-    # The seed may advertise the address of its other card.
+    # The seed may advertise the address of its other interface.
     poll(lambda: cluster[1].members()["m0"]["found"] == "join", 20, "the seed is listed as found by --join")
 
-    # A machine without the key, and one with another key, get nothing and slow nobody down.
+    # Machines without the key or with another key get no data, and do not slow the cluster down.
     other = subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, env=clean_environment()).stdout.strip()
     strangers = [machines(3, "--gossip", "198.18.0.4:7946", "--insecure", "--join", cluster[0].address)]
     strangers[0].wait_for_output("cannot join", 20)
@@ -198,7 +198,7 @@ def test_the_key_is_typed_without_being_shown(machines, hosts, tmp_path):
 
 
 def test_clients_are_told_that_no_other_node_serves_them(machines, hosts):
-    """Nobody is sent to an address that leads to his own machine."""
+    """A node does not advertise its peers' loopback addresses to clients."""
     cluster = three(machines)
     with netns.inside(hosts.names[0]), connect("ws://127.0.0.1:5000/ws", proxy=None) as client:
         cluster[0].child.send_signal(signal.SIGTERM)
@@ -263,19 +263,20 @@ def test_who_is_thrown_out_stays_out(machines):
     old = cluster[0].operate("key", "show").strip()
     emit(cluster[2])
     poll(lambda: events(cluster[0]) == 1, 10, "the event is there")
-    # Links come and go in the first moments, and who has none would be out, too.
+    # Links are unstable just after the start, and a node without one would also be evicted. Retry until all are linked.
     response = poll(lambda: cluster[0].operate("key", "rotate", "--evict", "m2"), 10, "all are linked")
     poll(lambda: set(cluster[0].members()) == {"m0", "m1"} == set(cluster[1].members()), 20, "m2 is out")
     emit(cluster[0], 1)
     poll(lambda: events(cluster[1]) == 2, 10, "the others go on")
     late = machines(3, "--lan", "--join", cluster[0].address, key=old)
     late.wait_for_output("none of this node's keys", 20)
-    # It may find the one that was thrown out, which needs a moment to miss the others.
+    # It may find the evicted node, which needs a moment to notice that the others are gone.
     poll(lambda: late.members().keys() == {"m2", "m3"}, 20, "nobody else is there")
     assert events(cluster[2]) == 1
     assert set(cluster[0].members()) == {"m0", "m1"}
     late.kill()
-    # With the new key, a machine that was away is back. It has the old one, too, and must not let the other in with that.
+    # A machine that was offline rejoins with the new key. It still has the old key, but must not admit the evicted node
+    # with it.
     machines(3, "--lan", "--join", cluster[0].address, key=response.split()[-1])
     poll(lambda: set(cluster[0].members()) == {"m0", "m1", "m3"}, 20, "the new key lets a machine in")
 
@@ -308,7 +309,7 @@ def test_rotation_under_load_loses_nothing(make_cluster, tmp_path):
         rotate(cluster[0])
         poll(lambda: [node.metric("hypha_key_holders") for node in cluster] == [3] * 4, 10, "all have the new key")
         assert [node.metric("hypha_suspicions_total") for node in cluster] == [0] * 4
-        # One is away during a rotation, another is killed the moment after it was asked for one.
+        # One node is down during a rotation. Another is killed right after it receives a rotation request.
         cluster[3].kill()
         rotate(cluster[1])
         rotate(cluster[2])
@@ -327,7 +328,7 @@ def test_rotation_under_load_loses_nothing(make_cluster, tmp_path):
 
 
 def test_a_running_cluster_gets_its_first_key(make_cluster, tmp_path):
-    """One restart after the other, with `--key-optional`; then SIGHUP ends the exception."""
+    """The nodes restart one by one with `--key-optional`. A reload with SIGHUP then makes the key mandatory."""
     key, config = tmp_path / "key", tmp_path / "hypha.conf"
     key.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, env=clean_environment()).stdout)
     config.write_text(f"key-file = {key}\nkey-optional = true\n")

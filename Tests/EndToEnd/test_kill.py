@@ -1,5 +1,7 @@
-"""`kill -9` of one peer halfway: the others do not notice, nothing they acknowledged is lost, and the peer that comes
-back empty holds everything again within five seconds."""
+"""One of three nodes is killed under load.
+
+The others keep serving and lose no acknowledged write. The node restarts empty and catches up within five seconds.
+"""
 
 import time
 
@@ -50,7 +52,7 @@ def test_a_killed_peer_costs_nothing_and_comes_back_whole(make_cluster):
         assert stored.keys() <= outcome.ids()
         check_signals(cluster, stored)
 
-        # Nothing is delivered again because a peer came back, and it takes part as before.
+        # The returning node causes no redelivery, and its new events reach all subscribers.
         fresh = victim.emit({"type": "ready", "scope": "back", "trace_id": "t", "agent_id": "a", "payload": {}})
         for heard in listeners.wait_for(kept | {fresh["id"]}, survivors, seconds=10):
             heard.check_once_and_rising()

@@ -1,7 +1,7 @@
-"""More nodes than are linked to each other: a partition in halves heals, and clients notice nothing.
+"""A cluster that is too large for a full mesh is split in half, and heals without any effect on clients.
 
-HYPHA_NODES sets how many, HYPHA_MESH_LIMIT above how many they have neighbours in place of a full mesh. With `-s`, a table shows what each node
-costs.
+HYPHA_NODES sets the number of nodes, and HYPHA_MESH_LIMIT the largest size of a full mesh. With `-s`, pytest prints the
+resource use of each node.
 """
 
 import os
@@ -24,7 +24,7 @@ PATIENCE = 20 + NODES * 2
 
 @pytest.fixture
 def many(tmp_path):
-    """Nodes on two hosts by turns, whose network can be cut."""
+    """Nodes that alternate between two hosts, whose network can be cut."""
     netns.require()
     with netns.Hosts(2) as hosts, hosts.inside_hub():
         cluster = Cluster(0, tmp_path)

@@ -1,4 +1,4 @@
-"""The last value that passes, next to each limit that test_bad_input.py exceeds by one."""
+"""The largest accepted value for each limit that test_bad_input.py exceeds by one."""
 
 import json
 

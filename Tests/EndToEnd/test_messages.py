@@ -72,7 +72,7 @@ def test_many_takers_at_three_peers_get_each_message_once(three):
 
 
 def own_session() -> requests.Session:
-    """A thread's own."""
+    """A new session, for use by a single thread."""
     session = requests.Session()
     session.trust_env = False
     return session
@@ -180,6 +180,6 @@ def test_messages_and_takings_outlive_kills(make_cluster, killed):
     rest = poll(lambda: [n.get("/api/bus/peek?agent_id=bob").json() for n in cluster], 10, "all answer")
     poll(lambda: all(node.get("/api/bus/count?agent_id=bob").json()["count"] == 9 - len(set(taken)) for node in cluster),
          10, f"the rest waits everywhere; seen {[ids(r) for r in rest]}")
-    # A durable node that has just started asks its peers first.
+    # A durable node that has just started consults its peers before it accepts writes.
     taken += ids(poll(lambda: take(cluster[killed], "bob"), 20, "the rest can be taken"))
     assert set(taken) == set(sent)

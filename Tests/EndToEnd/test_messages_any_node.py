@@ -156,7 +156,7 @@ def test_the_same_id_again_is_the_same_message(three):
 
 
 def test_messages_survive_kills_of_durable_peers(make_cluster):
-    """Sent, and taken at any node, while peers are killed: nothing is lost, and nothing that was taken comes again."""
+    """Messages are sent and taken at any node while nodes are killed. None is lost, and none is taken twice."""
     cluster = make_cluster(3, durable=True).start()
     rng, bob = random.Random(5), agent("bob")
     sent, taken, unsure = set(), [], set()
@@ -170,7 +170,7 @@ def test_messages_survive_kills_of_durable_peers(make_cluster):
                     return reply.json()
                 assert reply.status_code in (503, 504), reply.text
             except OSError:
-                # An answer that was lost may have been a taking.
+                # The request may have taken messages even though its response was lost.
                 unsure.add(len(taken))
             assert time.monotonic() < deadline, "nobody answers"
             time.sleep(0.02)
@@ -181,7 +181,7 @@ def test_messages_survive_kills_of_durable_peers(make_cluster):
                 "/api/bus/messages", message("ada", bob, content=n, id=str(uuid.uuid4())), timeout=10))["id"])
         victim = rng.choice(cluster.nodes)
         victim.kill()
-        # While one is away.
+        # Take messages while one node is down.
         taken += ids(retry_on_503(lambda node: node.request(
             "POST", f"/api/bus/mailbox/{bob}/take?max=7", timeout=10)))
         victim.start()
@@ -226,7 +226,7 @@ def test_a_request_that_nobody_answers_says_so_in_time(three):
     [kept] = three[0].get(f"/api/events/topic/{on}").json()
     assert (kept["id"], kept["correlation_id"], kept["response_topic"]) == (
         told["id"], told["correlation_id"], told["response_topic"])
-    # Its answer comes late, and the request is sent again under its id.
+    # The reply arrives after the timeout, and the client retries the request with the same id.
     three[1].emit(bus(kept["response_topic"], "answer", correlation_id=kept["correlation_id"], data="late"))
     poll(lambda: three[0].get(f"/api/events/topic/{kept['response_topic']}").json(), 10, "the answer is there")
     again = three[0].post("/api/request?timeout_ms=5000", bus(on, "add", id=kept["id"]) | {

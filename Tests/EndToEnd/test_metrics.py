@@ -1,4 +1,4 @@
-"""`/metrics` of real nodes, read with Prometheus' own parser: well-formed, complete, and true to what was done."""
+"""`/metrics` is well-formed, complete and accurate. The tests read it with Prometheus' own parser."""
 
 import contextlib
 import re
@@ -121,7 +121,7 @@ def test_histograms_are_cumulative(pair):
         assert list(limits) == sorted(set(limits)) and limits[-1] == float("inf"), (name, labels, limits)
         assert list(counts) == sorted(counts) and counts[-1] == count, (name, labels, counts, count)
         assert total >= 0 and (count > 0 or total == 0), (name, labels, total, count)
-        # What is in a bucket is at most its end, so the sum cannot be above that of all ends.
+        # Each observation is at most its bucket's upper limit, which gives an upper limit for the sum.
         inside = [high - low for low, high in zip((0, *counts), counts)]
         assert inside[-1] or total <= sum(limit * number for limit, number in zip(limits, inside) if number), name
         assert bounds.setdefault(name, limits) == limits, f"{name} has other buckets under other labels"

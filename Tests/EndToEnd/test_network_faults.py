@@ -1,11 +1,10 @@
-"""Three hosts in bad weather: loss and jitter, a one-way cut, and a bridge, between real peers on the LAN profile.
+"""Three nodes with the LAN profile under packet loss and jitter, a one-way partition, and a bridge partition.
 
-The scenarios spend their time waiting, so they run beside each other, each with a network of its own; one pytest test
-waits for each. The agents hop between the peers and build chains: each event is posted at another peer than the one
-before, once the agent has seen that one there, and names it as a parent. So a chain grows only while what one peer
-accepted reaches the next, and no peer may show any link of it before those it hangs on.
+The scenarios mostly wait, so they run concurrently on separate networks, and one pytest test waits for each.
 
-Clients reach the peers over a network of their own, which has no weather.
+Agents build causal chains. An agent waits until its last event is visible at another node, and posts the next one there
+with the last as its parent. So a chain grows only while replication works, and no node may return an event before its
+ancestors. Clients use a separate network without faults.
 """
 
 import contextlib
@@ -25,26 +24,26 @@ from switch import Switch
 from workload import Agent
 
 A, B, C = 0, 1, 2
-WEATHER = {"loss_rate": 0.05, "delay_ms": 5, "jitter_ms": 50}
+FAULTS = {"loss_rate": 0.05, "delay_ms": 5, "jitter_ms": 50}
 # The most that the LAN profile lets a suspicion last: 6 × 4 s × max(1, log10 n), n = 3.
 SUSPICION_S = 24
-STORM_S = 20
+LOSSY_S = 20
 ONE_WAY_S = 15
-# Of the bridge: without loss, then with it.
+# The duration of the bridge scenario's phases: first without packet loss, then with it.
 VOUCHED_S = 12
 BRIDGE_S = 3 * SUSPICION_S
-# After this long everything that was accepted is everywhere, when it storms or no more than a moment ago.
+# The time within which every accepted event must reach all nodes, even while faults continue.
 SPREAD_S = 30
 
 
-class Traveller(Agent):
+class ChainBuilder(Agent):
     """An agent that builds one chain of events across the peers."""
 
     def __init__(self, name: str, nodes):
         super().__init__(name, f"weather-{name}", nodes)
         self.at, self.last = self.rng.choice(nodes), None
         self.accepted: list[str] = []
-        # From one peer's name to another's: the moments at which the chain was carried on there.
+        # (source node, target node, time) for each step of the chain.
         self.hops: list[tuple[str, str, float]] = []
 
     def hop(self):
@@ -65,16 +64,16 @@ class Traveller(Agent):
         self.accepted.append(response["id"])
 
 
-class Travellers:
-    """`count` agents hopping, each with a pause between its hops, until told to stop."""
+class ChainBuilders:
+    """Runs `count` chain-building agents, each with a pause between its steps, until they are stopped."""
 
     def __init__(self, nodes, count: int, pause_s: float):
-        self.agents = [Traveller(f"traveller-{n}", list(nodes)) for n in range(count)]
+        self.agents = [ChainBuilder(f"traveller-{n}", list(nodes)) for n in range(count)]
         self.pause_s, self.stopped = pause_s, threading.Event()
         self.pool = ThreadPoolExecutor(max_workers=count)
         self.walks = [self.pool.submit(self.walk, agent) for agent in self.agents]
 
-    def walk(self, agent: Traveller):
+    def walk(self, agent: ChainBuilder):
         try:
             while not self.stopped.wait(self.pause_s):
                 agent.hop()
@@ -88,8 +87,8 @@ class Travellers:
         self.stopped.set()
         self.pool.shutdown()
 
-    def travel(self, seconds: float):
-        """Lets them go on for so long; fails at once with the first that failed."""
+    def run_for(self, seconds: float):
+        """Lets the agents run for `seconds`. Fails as soon as one of them fails."""
         deadline = time.monotonic() + seconds
         while (left := deadline - time.monotonic()) > 0:
             time.sleep(min(0.2, left))
@@ -98,21 +97,21 @@ class Travellers:
                     walk.result()
 
     def stop(self) -> set[str]:
-        """Ends their travels and returns the ids of all that was accepted."""
+        """Stops the agents and returns the ids of all accepted events."""
         self.stopped.set()
         for walk in self.walks:
             walk.result()
         return {id for agent in self.agents for id in agent.accepted}
 
     def hops(self, source, target, since: float = 0) -> int:
-        """How often an event that `source` had accepted since a moment was answered at `target`."""
+        """The number of chain steps from `source` to `target` since a given time."""
         return sum(hop[:2] == (source.name, target.name) and hop[2] >= since
                    for agent in self.agents for hop in agent.hops)
 
 
 @dataclass
-class Accusation:
-    """How long, as far as was seen, one peer showed another as dead."""
+class DeathReport:
+    """The observed period during which one node reported another as dead."""
 
     observer: str
     subject: str
@@ -120,8 +119,8 @@ class Accusation:
     until: float
 
 
-class Watch:
-    """Looks at every peer's view of the members again and again."""
+class MembershipMonitor:
+    """Polls every node's view of the membership."""
 
     EVERY_S = 0.25
 
@@ -135,7 +134,7 @@ class Watch:
     def watch(self):
         with requests.Session() as session:
             session.trust_env = False
-            open_now: dict[tuple[str, str], Accusation] = {}
+            open_now: dict[tuple[str, str], DeathReport] = {}
             while not self.ended.wait(self.EVERY_S):
                 for node in self.nodes:
                     shown = session.get(f"{node.url}/api/cluster", timeout=20).json()
@@ -153,7 +152,7 @@ class Watch:
             elif pair in open_now:
                 open_now[pair].until = now
             else:
-                open_now[pair] = Accusation(*pair, now, now)
+                open_now[pair] = DeathReport(*pair, now, now)
                 self.accusations.append(open_now[pair])
 
     def __enter__(self):
@@ -163,7 +162,7 @@ class Watch:
         self.ended.set()
         self.pool.shutdown()
 
-    def end(self) -> list[Accusation]:
+    def end(self) -> list[DeathReport]:
         self.ended.set()
         self.task.result()
         assert self.looks > 10, "nobody looked"
@@ -176,7 +175,7 @@ def deaths_in_logs(cluster) -> list[str]:
 
 
 def check_equal(cluster, accepted: set[str]) -> dict[str, dict]:
-    """Asserts that all peers show the same, to the byte, and what the oracle says; returns the events by id."""
+    """Asserts that all nodes have identical state that matches the oracle, and returns the events by id."""
     stored = cluster.same_events()
     assert stored.keys() == accepted, (
         f"{len(accepted - stored.keys())} of {len(accepted)} are missing, {len(stored.keys() - accepted)} from nowhere"
@@ -207,7 +206,7 @@ def check_converged(cluster, listeners, accepted: set[str]):
 
 @contextlib.contextmanager
 def three_hosts(name: str, directory):
-    """Three peers behind a switch, reachable and ready; a failure tells the end of their logs."""
+    """Three ready nodes connected by a `Switch`. A failure includes the end of their logs."""
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(netns.SwitchedHosts(3))
         stack.enter_context(hosts.inside_hub())
@@ -225,16 +224,16 @@ def three_hosts(name: str, directory):
 
 def storm(directory):
     with three_hosts("storm", directory) as (switch, cluster), Listeners(cluster, per_node=2) as listeners:
-        switch.set_all(**WEATHER)
-        with Watch(cluster) as watch, Travellers(cluster, count=8, pause_s=0.05) as travellers:
-            travellers.travel(STORM_S)
-            accepted = travellers.stop()
-            # The weather stays: to converge is not left to the quiet after it.
+        switch.set_all(**FAULTS)
+        with MembershipMonitor(cluster) as watch, ChainBuilders(cluster, count=8, pause_s=0.05) as builders:
+            builders.run_for(LOSSY_S)
+            accepted = builders.stop()
+            # The faults stay on, because the nodes must converge without a quiet period.
             check_converged(cluster, listeners, accepted)
             assert watch.end() == [] and deaths_in_logs(cluster) == [], "somebody was called dead"
         assert len(accepted) > 200, "too few events"
         for (source, target), count in switch.counts().items():
-            assert travellers.hops(cluster[source], cluster[target]) > 10, "too few hops"
+            assert builders.hops(cluster[source], cluster[target]) > 10, "too few hops"
             carried = count.passed + count.lost
             assert carried > 500 and 0.03 < count.lost / carried < 0.08 and count.overtook > 20, count
             assert count.overflowed == 0
@@ -242,17 +241,17 @@ def storm(directory):
 
 def one_way(directory):
     with three_hosts("one-way", directory) as (switch, cluster), Listeners(cluster, per_node=2) as listeners:
-        with Watch(cluster) as watch, Travellers(cluster, count=6, pause_s=0.1) as travellers:
-            travellers.travel(3)
+        with MembershipMonitor(cluster) as watch, ChainBuilders(cluster, count=6, pause_s=0.1) as builders:
+            builders.run_for(3)
             switch.set(A, B, cut=True)
             cut_at = time.monotonic()
-            travellers.travel(ONE_WAY_S)
-            assert travellers.hops(cluster[A], cluster[B], since=cut_at) > 3, "what A accepted did not get to B over C"
-            assert travellers.hops(cluster[B], cluster[A], since=cut_at) > 3, "what B accepted did not get to A"
+            builders.run_for(ONE_WAY_S)
+            assert builders.hops(cluster[A], cluster[B], since=cut_at) > 3, "what A accepted did not get to B over C"
+            assert builders.hops(cluster[B], cluster[A], since=cut_at) > 3, "what B accepted did not get to A"
             during = switch.counts()
             switch.set(A, B, cut=False)
-            travellers.travel(5)
-            check_converged(cluster, listeners, travellers.stop())
+            builders.run_for(5)
+            check_converged(cluster, listeners, builders.stop())
             accusations = watch.end()
         print(f"dead: {accusations}, suspected: {sorted(watch.suspected)}, logs: {deaths_in_logs(cluster)}")
         for accusation in accusations:
@@ -263,31 +262,31 @@ def one_way(directory):
 
 def bridge(directory):
     with three_hosts("bridge", directory) as (switch, cluster), Listeners(cluster, per_node=2) as listeners:
-        switch.set_all(**{**WEATHER, "loss_rate": 0})
-        with Watch(cluster) as watch, Travellers(cluster, count=4, pause_s=0.3) as travellers:
-            travellers.travel(2)
+        switch.set_all(**{**FAULTS, "loss_rate": 0})
+        with MembershipMonitor(cluster) as watch, ChainBuilders(cluster, count=4, pause_s=0.3) as builders:
+            builders.run_for(2)
             switch.set(A, C, cut=True)
             switch.set(C, A, cut=True)
             cut_at, before = time.monotonic(), switch.counts()
             failed_before = failed_probes(cluster)
-            travellers.travel(VOUCHED_S)
-            # Every other of a peer's probes, one a second, is for the peer across the cut. Each of them would fail, did
-            # B not probe on its behalf; a machine that is busy elsewhere may spoil one.
+            builders.run_for(VOUCHED_S)
+            # A node probes once a second, and every second probe crosses the cut. These probes succeed only because B
+            # probes indirectly. Allow one failure for a busy machine.
             failed = failed_probes(cluster) - failed_before
             assert failed <= 1, f"{failed:.0f} failed probes: is nobody asked to help?"
 
-            switch.set_all(**WEATHER)
-            travellers.travel(BRIDGE_S)
-            assert travellers.hops(cluster[A], cluster[C], since=cut_at) > 5, "A's events did not get to C over B"
-            assert travellers.hops(cluster[C], cluster[A], since=cut_at) > 5, "C's events did not get to A over B"
+            switch.set_all(**FAULTS)
+            builders.run_for(BRIDGE_S)
+            assert builders.hops(cluster[A], cluster[C], since=cut_at) > 5, "A's events did not get to C over B"
+            assert builders.hops(cluster[C], cluster[A], since=cut_at) > 5, "C's events did not get to A over B"
             during = switch.counts()
             for pair in ((A, C), (C, A)):
                 assert during[pair].cut - before[pair].cut > BRIDGE_S / 4, "nobody looked across the cut"
             assert watch.accusations == [] and deaths_in_logs(cluster) == [], "somebody was called dead"
             switch.set(A, C, cut=False)
             switch.set(C, A, cut=False)
-            travellers.travel(3)
-            check_converged(cluster, listeners, travellers.stop())
+            builders.run_for(3)
+            check_converged(cluster, listeners, builders.stop())
             assert watch.end() == [] and deaths_in_logs(cluster) == [], "somebody was called dead"
         print(f"failed probes without loss: {failed:.0f}, suspected with it: {sorted(watch.suspected)}")
         assert all(count.cut == 0 for pair, count in during.items() if B in pair)
@@ -317,28 +316,29 @@ def scenario(scenarios, request):
 
 
 def test_storm(scenario):
-    """5 % of all frames lost and up to 50 ms of jitter, all the time: all converges while it storms, each listener
-    hears each event once and no child before its parent, and nobody is called dead."""
+    """With constant 5 % packet loss and up to 50 ms of jitter, the nodes converge and none is declared dead.
+
+    Each subscriber receives each event once, in causal order.
+    """
     scenario.result()
 
 
 @pytest.mark.soak
 def test_one_way_cut(scenario):
-    """What A sends to B vanishes for 15 seconds; what B sends to A arrives.
+    """Packets from A to B are dropped for 15 seconds, while those from B to A arrive.
 
-    Promised: every peer goes on taking writes; what A and B accept still reaches the other, by way of C, since a TCP
-    connection needs both directions; all is equal after the heal; and no peer shows another as dead for longer than
-    the cut and a suspicion together. Not promised: that nobody is ever called dead.
+    All nodes keep accepting writes. TCP needs both directions, so writes between A and B travel through C. The nodes
+    converge after the partition heals. A node may be declared dead, but for no longer than the partition plus one
+    suspicion timeout.
     """
     scenario.result()
 
 
 @pytest.mark.soak
 def test_bridge(scenario):
-    """A and C are cut off from each other, both see B, for three times the longest suspicion, with loss and jitter.
+    """A and C cannot reach each other but both reach B, for three times the longest suspicion, with loss and jitter.
 
-    Nobody is ever called dead by anybody: B probes on the others' behalf, so that without loss no probe fails at all,
-    and carries their refutations; what A accepts reaches C by way of B and the other way round; and all is equal after
-    the heal.
+    No node is ever declared dead: B probes indirectly, so no probe fails without packet loss, and it relays
+    refutations. Writes between A and C travel through B, and the nodes converge after the partition heals.
     """
     scenario.result()

@@ -1,4 +1,4 @@
-"""The packages as somebody installs them who has no Swift, and the files for Prometheus, Grafana and systemd beside them."""
+"""The packages as a user without Swift installs them, and the files for Prometheus, Grafana and systemd."""
 
 import json
 import os
@@ -101,7 +101,7 @@ def test_the_settings_of_the_service_are_settings_of_a_node(installed):
 
 
 def expressions() -> list[str]:
-    """What the panels of the dashboard ask for, with the values that Grafana puts in."""
+    """The queries of the dashboard's panels, with Grafana's variables substituted."""
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
     return [target["expr"].replace("$job", "hypha").replace("$__rate_interval", "5s")
             for panel in panels for target in panel.get("targets", [])]
@@ -149,7 +149,7 @@ def test_a_prometheus_shows_a_working_cluster(make_cluster, tmp_path):
                 node.emit({"topic": "a", "type": "b", "source": "c", "data": 1})
             return len(asked('rate(hypha_events_accepted_total[5s]) > 0')) == 3
         poll(works, 30, "three nodes are scraped", every=0.2)
-        # Nodes in memory have no disk, these have no queue group, and nobody was refused.
+        # These nodes have no disk, no queue group and no rejected requests, so those panels are empty.
         silent = [text for text in expressions() if not asked(text) and not re.search("fsync|group|4xx|ack_wait", text)]
         assert not silent
         assert [alert["labels"]["alertname"] for alert in

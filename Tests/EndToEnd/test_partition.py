@@ -1,5 +1,7 @@
-"""Three hosts, one cut off for 30 seconds while both sides take writes: equal again within 10 seconds of the heal,
-without a restart or a command."""
+"""One of three hosts is partitioned for 30 seconds while both sides accept writes.
+
+The nodes converge within 10 seconds after the partition heals, without a restart or a command.
+"""
 
 import time
 import uuid

@@ -1,4 +1,4 @@
-"""Which agents are connected, at which node: told by every node, without flicker when a node is killed or starts again."""
+"""Presence: every node reports where agents are connected, and a node's crash or restart causes no flapping."""
 
 import threading
 from urllib.parse import quote
@@ -81,15 +81,15 @@ def test_a_killed_nodes_sessions_go_after_suspicion_and_grace(make_cluster, agen
         everywhere(cluster, agent, [("n1", "websocket")])
         cluster[0].kill()
         others = cluster.nodes[1:]
-        # Nobody has noticed yet, or it is in its grace: either way it is shown until then.
+        # The agent stays listed until the failure is detected and the grace period has passed.
         assert all(places(node, agent) for node in others)
         poll(lambda: any(s["node_gone"] for s in sessions(others[0], agent)), 20, "shown, with its node gone")
         everywhere(others, agent, [], seconds=30)
         everywhere(others, "stays", [("n2", "websocket")])
 
 
-class Looker:
-    """Asks nodes again and again whether they show an agent, and notes when one does not."""
+class PresenceMonitor:
+    """Polls the nodes for an agent's presence, and records every response in which it is missing."""
 
     def __init__(self, nodes, agent: str):
         self.nodes, self.agent, self.stopping = nodes, agent, threading.Event()
@@ -114,12 +114,12 @@ class Looker:
 
 @pytest.mark.parametrize("durable", [False, True], ids=["memory", "durable"])
 def test_an_agent_whose_node_starts_again_never_flickers(make_cluster, agent, durable):
-    """It connects elsewhere, or to the same node once that is back: the others show it all the while."""
+    """The agent reconnects to another node or to the restarted one. The other nodes list it throughout."""
     cluster = make_cluster(3, durable=durable).start()
     others = cluster.nodes[1:]
     with Socket(cluster[0], agent=agent) as first:
         everywhere(cluster, agent, [("n1", "websocket")])
-        with Looker(others, agent) as looker:
+        with PresenceMonitor(others, agent) as monitor:
             cluster[0].kill()
             cluster[0].start()
             with pytest.raises(Ended):
@@ -132,9 +132,9 @@ def test_an_agent_whose_node_starts_again_never_flickers(make_cluster, agent, du
                 cluster[0].kill()
                 with Socket(cluster[1], agent=agent):
                     everywhere(others, agent, [("n2", "websocket")], seconds=30)
-                    looker.stopping.set()
-                    looker.thread.join(20)
-        assert looker.looks > 20 and not looker.missing, f"{len(looker.missing)} of {looker.looks} looks in vain"
+                    monitor.stopping.set()
+                    monitor.thread.join(20)
+        assert monitor.looks > 20 and not monitor.missing, f"{len(monitor.missing)} of {monitor.looks} looks in vain"
 
 
 def test_a_node_that_leaves_takes_its_sessions_along(make_cluster, agent):

@@ -1,4 +1,4 @@
-"""Nodes that die while they decide a document set it aside, and safe mode starts a node without deciders."""
+"""A document is quarantined if nodes crash while they process it, and safe mode starts a node without deciders."""
 
 import os
 import signal

@@ -1,5 +1,4 @@
-"""What a node says that it serves, held against what it does: schemathesis asks three real nodes for everything that their
-own description names, as it should be asked and as it should not."""
+"""Schemathesis sends valid and invalid requests for every operation in the OpenAPI document to three real nodes."""
 
 import re
 import subprocess
@@ -11,7 +10,7 @@ from cluster import poll
 CONFIG = Path(__file__).with_name("schemathesis.toml")
 # It needs about two minutes of a processor, and shares two of them with the other tests.
 SECONDS = 900
-# Its command `st`, with fewer runs of the garbage collector.
+# Runs the `st` command with less frequent garbage collection.
 SCHEMATHESIS = "import gc; gc.set_threshold(100_000); from schemathesis.cli import schemathesis; schemathesis()"
 
 
@@ -38,7 +37,7 @@ def test_lists_say_how_much_of_the_cluster_they_can_be(make_cluster):
 
 
 def test_every_answer_is_as_the_reference_says(make_cluster, tmp_path):
-    # What cannot be decided is refused soon, so that it does not take the time of what can.
+    # Use short timeouts, so that requests that can never succeed do not use up the test's time.
     nodes = make_cluster(3, extra=("--clock-wait", "200ms", "--ack-timeout", "300ms")).start()
     command = [
         sys.executable, "-c", SCHEMATHESIS, "--config-file", str(CONFIG), "--no-color", "run",

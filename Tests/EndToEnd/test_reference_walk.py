@@ -1,5 +1,7 @@
-"""Every operation of the reference in the order in which it goes well, each request at another peer, each answer held against
-the reference: what random requests hardly get to."""
+"""Calls every API operation in an order in which it succeeds, and validates each response against the reference.
+
+Each request goes to a different node. This covers the success paths that random requests rarely reach.
+"""
 
 import itertools
 import json
@@ -18,7 +20,7 @@ ENDLESS = {("GET", "/api/stream"), ("GET", "/ws"), ("GET", "/api/context/{namesp
 
 
 class Walker:
-    """Asks one peer after the other, with the clocks of all that it has seen."""
+    """Sends requests to the nodes in turn, with the clocks of all earlier responses."""
 
     def __init__(self, nodes):
         self.nodes, self.turns, self.clocks = nodes, itertools.count(), {}
@@ -79,7 +81,7 @@ def test_every_operation_answers_as_the_reference_says(three, make_cluster, tmp_
     keys(walk, make_cluster, tmp_path / "key")
     quarantine(walk, make_cluster)
     described = {(method.upper(), path) for path, methods in walk.document["paths"].items() for method in methods}
-    # A gateway to models answers these; `test_llm.py` asks one.
+    # These operations redirect to a model gateway. test_llm.py covers them.
     sent_on = {(method.upper(), path) for path, methods in walk.document["paths"].items()
                for method, operation in methods.items() if "307" in operation["responses"]}
     assert described - walk.walked == ENDLESS | sent_on
@@ -196,7 +198,7 @@ def identity(walk):
 
 
 def members(walk, three):
-    """One that died is taken off the list."""
+    """Removes a dead node from the member list."""
     dead, there = three.add(), three[0]
     dead.start()
     for state in "alive", "dead":
@@ -220,7 +222,7 @@ def events(walk):
     assert walk("GET", "/api/events/{id}", event["id"]) == event
     assert len(walk("GET", "/api/signals", query={"scope": scope})) == 1
     walk("GET", "/api/signals/{scope}/{pattern}", scope, "go")
-    # Asked again under its id, a request finds the reply that came meanwhile.
+    # A retry with the same id returns the reply that has arrived in the meantime.
     request = {"id": str(uuid.uuid4()), "topic": scope, "type": "ask", "source": "ada", "correlation_id": scope,
                "response_topic": f"{scope}.reply"}
     walk("POST", "/api/events", body=request)
@@ -244,7 +246,7 @@ def graph(walk):
 
 
 def groups(walk, ada):
-    """A group, its consumer and what it is handed, all at one peer: what is handed out is not in any clock."""
+    """Uses a single node, because deliveries to consumers are not covered by `Hypha-Clock`."""
     group, here = f"g{uuid.uuid4().hex[:8]}", walk.nodes[0]
     with connect(f"{here.ws_url}?agent={quote(ada, safe='')}", proxy=None) as socket:
         socket.send(json.dumps({"type": "subscribe", "group": group, "filter": {"topic": group}, "ref": 1}))
@@ -465,7 +467,7 @@ def soorma_memory(walk):
     walk("POST", f"{root}/task-context", body=own)
     update = {"sub_tasks": ["more"], "state": {"k": [1], "_sub_tasks": {sub: {"status": "completed"}}}}
     walk("PUT", f"{root}/task-context/{{task_id}}", task, body=update)
-    # Whoever has not read of it changes nothing.
+    # A writer that has not seen the other subtask does not remove it.
     merged = walk("POST", f"{root}/task-context", body=own)
     assert merged["subTasks"] == [sub, "more"]
     assert merged["state"] == {"k": [1], "_sub_tasks": {sub: {"status": "completed"}}}

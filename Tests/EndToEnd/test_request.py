@@ -1,4 +1,4 @@
-"""Request and reply over HTTP and /ws: the answer may be accepted at any peer."""
+"""Request and reply over HTTP and /ws. The reply may be posted at any node."""
 
 import json
 import threading
@@ -15,8 +15,8 @@ def event(**more) -> dict:
     return {"topic": f"jobs.{uuid.uuid4()}", "type": "do", "source": "ada", "data": {"n": 1}, **more}
 
 
-def answer_at(node, topic: str, **more):
-    """Waits for the first event on a topic at a node, answers it there, and returns the answer."""
+def reply_at(node, topic: str, **more):
+    """Waits for the first event on a topic at a node, posts a reply there, and returns the reply."""
     asked = poll(lambda: node.get(f"/api/events/topic/{topic}").json(), 10, "the request is there")[0]
     reply = node.post("/api/events", {"topic": asked["response_topic"], "type": "done", "source": "bob",
                                       "correlation_id": asked["correlation_id"], "data": {"ok": True}, **more})
@@ -26,7 +26,7 @@ def answer_at(node, topic: str, **more):
 
 def test_a_request_is_answered_across_peers(three):
     body, responses = event(), []
-    worker = threading.Thread(target=lambda: responses.append(answer_at(three[2], body["topic"])))
+    worker = threading.Thread(target=lambda: responses.append(reply_at(three[2], body["topic"])))
     worker.start()
     reply = three[0].post("/api/request?timeout_ms=15000", body)
     worker.join(20)
@@ -44,7 +44,7 @@ def test_without_an_answer_it_ends_in_time_and_stays_published(three):
     assert found.pop("message").startswith("no reply within 300 ms")
     assert found == {"code": "no_reply", "id": body["id"], "correlation_id": "c", "response_topic": "answers.here"}
     poll(lambda: three[1].get(f"/api/events/{body['id']}").status_code == 200, 10, "it is published")
-    late = answer_at(three[1], body["topic"])
+    late = reply_at(three[1], body["topic"])
     again = three[0].post("/api/request?timeout_ms=10000", body, headers={"Hypha-Ack": "mem:1"})
     assert again.status_code == 200 and again.json() == late, again.text
 
@@ -53,8 +53,8 @@ def test_only_the_type_asked_for_answers(three):
     body, responses = event(response_event="done"), []
 
     def work():
-        answer_at(three[1], body["topic"], type="progress")
-        responses.append(answer_at(three[1], body["topic"]))
+        reply_at(three[1], body["topic"], type="progress")
+        responses.append(reply_at(three[1], body["topic"]))
 
     worker = threading.Thread(target=work)
     worker.start()
@@ -81,7 +81,7 @@ def test_on_ws(three):
         ws.send(json.dumps({"type": "request", "ref": "b", "timeout_ms": 200, "event": event()}))
         late = json.loads(ws.recv(10))
         assert (late["type"], late["ref"]) == ("error", "b") and late["message"].startswith("no reply within 200 ms")
-        done = answer_at(three[1], body["topic"])
+        done = reply_at(three[1], body["topic"])
         assert json.loads(ws.recv(10)) == {"type": "reply", "ref": "a", "data": done}
 
 

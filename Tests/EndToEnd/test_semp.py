@@ -1,4 +1,4 @@
-"""The base API, as a SEMP client and a curious one see it."""
+"""The base API: SEMP events and signals, the graph, status endpoints and HTTP behaviour."""
 
 import json
 import re
@@ -366,7 +366,7 @@ def test_a_bad_edge_is_refused(one):
     assert one.get(f"/api/graph/nodes/{uuid.uuid4()}").status_code == 404
 
 
-# The node about itself
+# Status endpoints
 
 
 def test_health(three):
@@ -524,7 +524,7 @@ def _parsed(reply):
 
 @pytest.mark.parametrize("payload", [{"pattern": 5}, {"action": None}, {"pattern": "", "action": {}}])
 def test_what_cannot_name_a_signal_names_none(one, payload):
-    """A payload is the client's own: only a text in it names a signal."""
+    """A payload may hold any JSON, but only a string in it can name a signal."""
     assert one.emit(event(scope="nameless", payload=payload))["signals"] == []
 
 

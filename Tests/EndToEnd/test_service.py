@@ -1,4 +1,4 @@
-"""A node as a service: what it tells its manager, what it does on SIGHUP, and how it meets the limits of its process."""
+"""A node as a system service: notifications to the service manager, SIGHUP, and resource limits."""
 
 import os
 import pty
@@ -16,7 +16,7 @@ from rawsocket import Wire, request
 
 
 class Service:
-    """`hypha serve` with more said about its surroundings than `Node` does."""
+    """Runs `hypha serve` with more control over its environment and limits than `Node` offers."""
 
     def __init__(self, folder, *flags: str, limits=None, **variables: str):
         self.http, self.gossip, self.log = free_ports(1), free_ports(1), folder / "service.log"
@@ -78,7 +78,7 @@ def test_sighup_reads_the_settings_again_and_opens_the_log_anew(tmp_path):
 
 
 def test_a_closed_terminal_makes_the_node_leave_in_good_order(one, tmp_path):
-    """What it had not sent yet is not lost."""
+    """Entries that the node had not yet sent to its peers are not lost."""
     http, gossip = free_ports(1), free_ports(1)
     child, terminal = pty.fork()
     if child == 0:
@@ -114,7 +114,7 @@ def test_with_all_connections_taken_a_node_can_still_be_asked_how_it_is(tmp_path
 
 
 def test_the_reference_works_below_a_prefix(one):
-    """A proxy serves the node at /hypha/, say: nothing in the page or the description begins with a slash."""
+    """The page and the OpenAPI document use relative URLs, so they work when a proxy serves the node at /hypha/."""
     page = one.get("/docs").text
     assert 'href="/' not in page and 'src="/' not in page
     assert one.get("/openapi.json").json()["servers"][0]["url"] == "."

@@ -1,4 +1,4 @@
-"""What the seeds say in small print. Each test is named after the section that says it."""
+"""Minor requirements of the project's original specifications, the seeds. Each test is named after its section."""
 
 import json
 import threading
@@ -33,7 +33,7 @@ class Listener:
 
 
 def test_message_bus_subscription_based_routing_and_history_for_audit(nodes):
-    """Seed 001, "Message Bus": an auditor hears messages of a type between others, and finds those of a run."""
+    """Seed 001, "Message Bus": an auditor subscribes to others' messages by type, and finds them by run."""
     auditor = Listener(nodes[2], {"topic": "hypha.direct_messages", "types": ["proposal"]})
     for number, type in enumerate(("query", "proposal")):
         sent = nodes[number].post("/api/bus/messages", {
@@ -46,7 +46,7 @@ def test_message_bus_subscription_based_routing_and_history_for_audit(nodes):
 
 
 def test_websocket_server_filters_on_the_payload(nodes):
-    """Seed 000, "Scope-based filtering", and by what an event holds."""
+    """Seed 000, "Scope-based filtering", extended to filters on the payload."""
     wanted = Listener(nodes[1], {"scope": "ui.>", "payload": {"level": "error", "user.id": 7}}, {"topic": "jobs", "payload": {"size": 3}})
     event = {"type": "proposal", "scope": "ui.login", "trace_id": "t", "agent_id": "ada"}
     for payload in ({"level": "error", "user": {"id": 8}}, {"level": "error"}, {"level": "error", "user": {"id": 7.0}, "n": 1}):
@@ -68,7 +68,7 @@ def test_get_events_by_trace_id_shows_events_of_every_kind(nodes):
 
 
 def test_event_versioning_and_schema_registry(nodes):
-    """Seed 003, "Event Versioning and Schema Registry": payloads are refused where the owner wants it."""
+    """Seed 003, "Event Versioning and Schema Registry": invalid payloads are rejected if the schema is enforced."""
     for version, type in (("1.0.0", "string"), ("1.1.0", "integer")):
         schema = {"type": "object", "properties": {"age": {"$ref": "#/$defs/age"}}, "required": ["age"], "$defs": {"age": {"type": type, "minimum": 0}}}
         assert nodes[0].post("/v1/schemas", {"schema": {"schemaName": "person", "version": version, "jsonSchema": schema}}).status_code == 200
@@ -95,7 +95,7 @@ def test_message_bus_configurable_queue_size_and_retention(tmp_path):
 
 
 def test_speaker_selection_protocol_time_slots(nodes):
-    """Seed 003, "Speaker Selection Protocol": a turn ends after so many messages."""
+    """Seed 003, "Speaker Selection Protocol": a turn ends after `max_messages` messages."""
     chat = nodes[0].post("/api/chats?ack=mem:3", {"chat_type": "group", "created_by": "ada", "participants": ["ada", "bob"]}).json()["id"]
     rules = nodes[0].request("PATCH", f"/api/chats/{chat}/speaker?ack=mem:3", json={"max_messages": 2, "required": True}, headers={"Hypha-Agent": "ada"})
     assert rules.status_code == 200, rules.text
@@ -124,7 +124,7 @@ def test_signal_alpha_and_lambda(nodes):
 
 
 def test_integration_with_langchain_message_handling(nodes):
-    """Seed 003, "Integration with LangChain": somebody may change a message before it is stored."""
+    """Seed 003, "Integration with LangChain": a processor may change a message before it is stored."""
     chat = nodes[0].post("/api/chats?ack=mem:3", {
         "chat_type": "group", "created_by": "ada", "participants": ["ada", "bob"],
         "processor": {"topic": "chain", "timeout_ms": 1_000, "otherwise": "refuse"}}).json()["id"]

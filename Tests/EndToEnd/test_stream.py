@@ -1,6 +1,6 @@
 """Events with cursors: Server-Sent Events at `GET /api/stream` and subscriptions on `/ws`, resumed at any node.
 
-That something is *not* sent is shown without waiting: a last event that matches comes after whatever was owed before.
+To show without waiting that an event is not sent, a test posts a final matching event and checks what precedes it.
 """
 
 import itertools
@@ -37,7 +37,7 @@ def has(node, id: str) -> bool:
     return node.get(f"/api/events/{id}").status_code == 200
 
 
-# What a browser gets
+# Server-Sent Events
 
 
 def test_a_stream_is_what_a_browser_expects(one):
@@ -128,7 +128,7 @@ def test_a_cursor_is_for_the_whole_connection(one):
         assert "filters" in socket.next("error")["message"]
 
 
-# Which events
+# Filters
 
 
 @both_forms
@@ -146,7 +146,7 @@ def test_topic_patterns(one, form, pattern, matching, others):
         for name in matching + others + matching:
             stored = one.emit(bus(name.format(own)))
             wanted += [stored["id"]] if name in matching else []
-            # The same words as a scope are another surface.
+            # A scope with the same name as the topic must not match.
             one.emit(event(scope=name.format(own)))
         assert reader.through(wanted[-1]) == wanted
 
@@ -209,7 +209,7 @@ def test_the_bus_is_not_on_semps_surface(three):
 @both_forms
 @pytest.mark.parametrize("surface", ["topic", "scope"])
 def test_a_reader_that_hops_misses_nothing_and_gets_nothing_twice(three, form, surface):
-    """At each hop the next node may be behind what the reader has seen, or ahead of it."""
+    """At each switch, the next node may be behind or ahead of the reader's cursor."""
     own = f"h.{uuid.uuid4()}"
     make = (lambda n: bus(own, data={"n": n})) if surface == "topic" else (lambda n: event(scope=own, payload={
         "action": "a", "n": n}))
@@ -217,7 +217,7 @@ def test_a_reader_that_hops_misses_nothing_and_gets_nothing_twice(three, form, s
     for hop in range(1, 25):
         for n in range(8):
             sent.append(three[(hop + n) % 3].emit(make(n))["id"])
-        # Sometimes all that is owed so far, sometimes some of it, sometimes nothing.
+        # Read all, half or none of the outstanding events.
         for _ in range((len(sent) - len(got)) * (hop % 3) // 2):
             got.append(reader.event()["id"])
         reader.close()
@@ -285,7 +285,7 @@ def test_the_same_id_posted_again_elsewhere_is_shown_once(three, form):
             assert reader.through(last) == [last]
 
 
-# What is no longer kept
+# Events beyond retention
 
 
 @both_forms
@@ -304,7 +304,7 @@ def test_a_reader_is_told_what_was_dropped_meanwhile(make_cluster, form):
             [gap] = [gap for gap in told["gaps"] if gap["replica"] == seen["replica"]]
             assert seen["seq"] < gap["from"] <= gap["to"]
             got = resumed.through(sent[-1]["id"])
-        # What it names and what it sends is all that there was.
+        # The reported gap and the delivered events together cover all events.
         assert got == ids(sent[-len(got):])
         dropped = sent[:-len(got)]
         assert gap["from"] <= dropped[0]["seq"] and gap["to"] == dropped[-1]["seq"]
@@ -317,7 +317,7 @@ def test_a_reader_is_told_what_was_dropped_meanwhile(make_cluster, form):
 
 
 def test_a_quiet_stream_is_told_how_far_it_has_come(three):
-    """A filter that nothing matches does not fall behind what is kept: its cursor goes on."""
+    """The cursor advances even if no event matches the filter, so it does not fall out of retention."""
     quiet = {"topic": topic()}
     with EventStream(three[0], quiet) as stream, Socket(three[1], quiet) as socket:
         before = stream.read()["cursor"], socket.cursor
@@ -342,7 +342,7 @@ def resident_bytes(node) -> int:
 
 
 def stalled(form: str, node, on: str):
-    """A client that has asked and then reads nothing, with a small window."""
+    """A client with a small receive buffer that subscribes and then stops reading."""
     if form == "stream":
         stream = EventStream(node, {"topic": on}, receive_buffer=4_096)
         assert stream.read()["type"] == "cursor"
@@ -355,10 +355,10 @@ def stalled(form: str, node, on: str):
 
 
 def read_to_the_end(form: str, client) -> tuple[list[str], str | None, dict]:
-    """What a client that was too slow still gets: ids, the last cursor, and the last whole message.
+    """Reads the rest of a slow client's stream. Returns the ids, the last cursor and the last complete message.
 
-    A client that reads again soon is told, and the WebSocket closed with 1013; one that does not is cut off after a
-    while, in the middle of a message.
+    A client that resumes reading soon gets a notice, and its WebSocket is closed with 1013. Otherwise the node
+    eventually closes the connection in the middle of a message.
     """
     found, cursor, message = [], None, {}
     while True:
@@ -382,7 +382,7 @@ def read_to_the_end(form: str, client) -> tuple[list[str], str | None, dict]:
 
 @both_forms
 def test_readers_that_stop_reading_are_cut_off_delay_nobody_and_resume_without_loss(three, form):
-    """Twenty that read nothing cost no more memory than one."""
+    """Twenty stalled readers use no more memory than one."""
     on = topic()
     fast = open_reader(form, three[0], {"topic": on})
     slow = [stalled(form, three[0], on) for _ in range(20)]
@@ -394,7 +394,7 @@ def test_readers_that_stop_reading_are_cut_off_delay_nobody_and_resume_without_l
             assert fast.through(sent[-1]) == sent[-10:]
     stored = 400 * len(BIG)
     grown = resident_bytes(three[0]) - before
-    # Kept once in the log and, up to the budget of 8 MiB, once for all of the channel.
+    # Events are stored once in the log, and once more in the channel's shared buffer of at most 8 MiB.
     assert grown < stored + (64 << 20), f"{grown >> 20} MiB for {stored >> 20} MiB of events and 20 stalled readers"
     assert three[0].metric("hypha_subscriber_dropped_total") == dropped + 20
     for number, client in enumerate(slow):
@@ -432,7 +432,7 @@ def test_a_reader_that_was_too_slow_is_told_from_where_to_go_on(three, form):
 
 @both_forms
 def test_a_slow_reader_that_resumes_far_behind_is_given_all_of_it_in_steps(three, form):
-    """A resume is longer than any budget, and the reader slow: it is sent as much as it takes."""
+    """A replay that exceeds the buffer limit is sent at the pace of the reader."""
     on = topic()
     with open_reader(form, three[0], {"topic": on}) as reader:
         start = reader.cursor
@@ -449,7 +449,7 @@ def test_a_slow_reader_that_resumes_far_behind_is_given_all_of_it_in_steps(three
 
 
 def test_signals_are_told_on_change_and_conflated_for_a_slow_reader(three):
-    """A client that does not read gets fewer steps, and at the end each signal as it is."""
+    """A slow client skips intermediate updates, but receives the final value of each signal."""
     scope = f"s.{uuid.uuid4()}"
     with Client(three[1]) as quick:
         quick.send({"type": "unsubscribe"})
@@ -485,7 +485,7 @@ def test_signals_are_told_on_change_and_conflated_for_a_slow_reader(three):
     assert all(moments == sorted(moments) for moments in steps.values()), "an old value after a new one"
     assert frames < 6_000, f"{frames} frames for 8,000 changes to a client that read nothing"
     slow.text({"type": "ping"})
-    # Behind the last one comes nothing older.
+    # No older update may follow the final one.
     while (message := json.loads(slow.next_frame()[1]))["type"] != "pong":
         assert message["type"] != "signal" or message["data"]["last_updated"] == wanted[message["data"]["pattern"]]
     slow.socket.close()
@@ -519,7 +519,7 @@ def test_a_node_that_leaves_says_where_to_go_on(make_cluster, form, durable):
 
 
 def test_a_node_that_leaves_under_load_loses_nobody(make_cluster):
-    """Readers of a node that leaves while events come go on at the nodes that it named, with the cursor that it gave."""
+    """When a node leaves under load, its readers resume at the nodes that it names, with the cursor that it sent."""
     cluster = make_cluster(3, durable=True).start()
     on = topic()
     poll(lambda: cluster[0].post("/api/events", bus(topic())).status_code == 201, 10, "n1 takes writes")
@@ -551,7 +551,7 @@ def test_a_node_that_leaves_under_load_loses_nobody(make_cluster):
     assert cluster[0].child.wait(10) == 0
 
 
-# What would go wrong in silence
+# Silent failure modes
 
 
 def test_events_that_died_with_a_log_are_a_gap(make_cluster):
@@ -573,7 +573,8 @@ def test_events_that_died_with_a_log_are_a_gap(make_cluster):
 
 
 def test_no_text_falls_into_two_lines(one):
-    """Readers that split lines as Python does know more line ends than the format has."""
+    """Python and other readers split lines at more characters than Server-Sent Events define, so those must be escaped.
+    """
     on, text = topic(), "one\u2028two\u0085three\u2029four “quoted” Ā"
     with EventStream(one, {"topic": on}) as stream:
         stream.block()
@@ -584,7 +585,7 @@ def test_no_text_falls_into_two_lines(one):
 
 
 def test_a_stream_that_cannot_begin_yet_lets_a_browser_try_again(make_cluster):
-    """An EventSource that gets another status than 200 gives up for ever."""
+    """An EventSource never reconnects after a status other than 200."""
     cluster = make_cluster(1, durable=True, extra=["--join", "127.0.0.1:9"])
     node = cluster[0]
     node.start()

@@ -9,7 +9,7 @@ from cluster import poll
 from test_access import SECRET, Guarded, ask, plant, ways
 
 
-class Rented(Guarded):
+class TenantCluster(Guarded):
     """Three durable nodes with the tenants acme and globex, each of which has an operator of its own."""
 
     def __init__(self, directory):
@@ -23,13 +23,13 @@ class Rented(Guarded):
 
 @pytest.fixture(scope="module")
 def rented(tmp_path_factory):
-    cluster = Rented(tmp_path_factory.mktemp("rented"))
+    cluster = TenantCluster(tmp_path_factory.mktemp("rented"))
     yield cluster
     cluster.stop()
 
 
-class As:
-    """A node as one caller sees it."""
+class CallerView:
+    """A view of a node that sends one caller's headers."""
 
     def __init__(self, node, headers):
         self.node, self.headers = node, headers
@@ -40,7 +40,7 @@ class As:
 
 
 def test_nothing_of_a_tenant_is_seen_by_another(rented):
-    names = plant([As(rented[0], rented.acme)])
+    names = plant([CallerView(rented[0], rented.acme)])
     document = rented[0].get("/openapi.json").json()
     poll(lambda: all(ask(node, "GET", "/api/context/secret/k", rented.acme)[0] == 200 for node in rented), 10,
          "all nodes have read what acme wrote")
@@ -86,7 +86,7 @@ def test_a_tenants_data_survives_its_nodes(rented):
     rented.wait_ready()
     poll(lambda: [ask(rented[0], "GET", f"/api/context/kept/{key}", rented.acme)[0] for key in ("k", "more")] == [200] * 2,
          20, "the killed node has read what it missed")
-    # Keys of tenants follow from the cluster's.
+    # Tenant keys are derived from the cluster key.
     rented.operate("key", "rotate")
     poll(lambda: len(rented[0].get("/api/cluster/keys").json()) == 2, 10, "a new key")
     assert ask(rented[2], "PUT", "/api/context/kept/last?ack=mem:3", rented.acme, None, {"value": 3})[0] == 201

@@ -1,4 +1,4 @@
-"""Clients of other machines speak TLS with any node, and one token is all that they need to trust it."""
+"""Clients on other machines connect to any node over TLS, and need only a token to establish trust."""
 
 import json
 import os
@@ -22,7 +22,7 @@ PORT = 5443
 
 @pytest.fixture
 def edge(machines):
-    """A node that serves its own machine plainly and others over TLS; this process is on another machine."""
+    """A node that serves plain HTTP on its loopback and TLS on the network. The test runs on another host."""
     address = f"198.18.0.1:{PORT}"
     node = machines(0, "--lan", "--http", f"127.0.0.1:5000,{address}", "--nats", "198.18.0.1:4222")
     node.url = f"https://{address}"
@@ -35,7 +35,7 @@ def environment(home, **variables: str) -> dict[str, str]:
 
 
 def log_in(edge, home, name: str = "ada") -> dict[str, str]:
-    """Logs in as somebody with a new token, and returns the variables that `hypha env` prints."""
+    """Logs in with a new token, and returns the variables that `hypha env` prints."""
     token = edge.operate("token", "create", name).strip()
     done = subprocess.run([hypha_binary(), "login", edge.url], env=environment(home, HYPHA_TOKEN=token),
                           capture_output=True, text=True, timeout=20)
@@ -61,7 +61,7 @@ def test_unmodified_clients_need_one_token(edge, tmp_path):
         script = ("fetch(process.env.HYPHA_NODE + '/api/access/me', {headers: {Authorization: 'Bearer ' + "
                   "process.env.HYPHA_TOKEN}}).then(r => r.text()).then(t => console.log(t))")
         assert '"subject":"ada"' in run(["node", "-e", script], variables)
-    # Whoever does not know the authority gets nothing, and says so.
+    # A client that does not trust the cluster's authority fails certificate verification.
     strange = subprocess.run(["curl", "-s", f"{edge.url}/health"], env=clean_environment(), capture_output=True)
     assert strange.returncode == 60
     wrong = subprocess.run([hypha_binary(), "login", edge.url], capture_output=True, text=True,
@@ -138,7 +138,7 @@ def test_half_handshakes_disturb_nobody(edge, tmp_path):
 
 
 def certificate(directory, name: str) -> tuple[str, str]:
-    """A certificate that signs itself."""
+    """Creates a self-signed certificate."""
     key, made = directory / f"{name}.key", directory / f"{name}.pem"
     subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2",
                     "-subj", f"/CN={name}", "-addext", "subjectAltName=IP:198.18.0.1", "-keyout", key, "-out", made],
@@ -210,7 +210,7 @@ def test_clients_that_do_not_read_cost_nothing(edge):
     used = seconds(edge.pid) - before
     for client in silent:
         client.close()
-    # A loop without end uses all of it.
+    # A busy loop would use the whole core.
     assert used < 0.7
 
 
@@ -237,7 +237,7 @@ def test_a_certificate_proves_a_name(edge, tmp_path):
     post = ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "-H", "Content-Type: application/json", f"{edge.url}/api/events"]
     assert run([*post, *certificate_of, "-d", event], variables) == "201"
     assert run([*post, *certificate_of, "-d", event.replace("carl", "ada")], variables) == "403"
-    # One that somebody else has signed is refused, not ignored.
+    # A client certificate from another issuer is rejected, not ignored.
     key, other = certificate(tmp_path, "mallory")
     refused = subprocess.run(["curl", "-s", "--cert", other, "--key", key, f"{edge.url}/health"], env=clean_environment(**variables))
     assert refused.returncode != 0

@@ -1,4 +1,4 @@
-"""Machines that were suspended, and clocks that are wrong. A library between the node and its system shifts the clocks."""
+"""Suspended machines and wrong clocks. A preloaded library shifts the clocks that a node reads."""
 
 import time
 from datetime import datetime
@@ -43,7 +43,7 @@ def library(tmp_path_factory) -> Path:
 
 @pytest.fixture
 def shifted(library, tmp_path):
-    """Starts nodes whose clocks are moved as `node.shift(day, uptime)` says, in seconds."""
+    """Starts nodes whose wall clock and uptime can be shifted, in seconds, with `node.shift(day, uptime)`."""
     nodes = []
 
     def start(name: str, seconds: int, join=(), durable: bool = False) -> Node:

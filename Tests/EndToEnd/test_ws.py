@@ -1,7 +1,7 @@
-"""`/ws`: what a SEMP client sees without asking, what our additions offer, and what RFC 6455 forbids.
+"""`/ws`: the default SEMP behaviour, Hypha's extensions, and violations of RFC 6455.
 
-That something is *not* sent is shown without waiting: after the write's answer the client sends a ping, and whatever
-the node owed it stands before the pong.
+To show without waiting that a message is not sent, a client pings after the write's response. Every message that is due
+arrives before the pong.
 """
 
 import json
@@ -16,7 +16,7 @@ from test_semp import event
 
 
 class Client:
-    """A WebSocket client that waits with a bound."""
+    """A WebSocket client with a timeout on every read."""
 
     def __init__(self, node):
         self.context = connect(node.ws_url, compression=None, proxy=None, max_size=None)
@@ -32,17 +32,16 @@ class Client:
         self.socket.send(message if isinstance(message, str) else json.dumps(message))
 
     def read(self) -> dict:
-        """The next message."""
         return json.loads(self.socket.recv(timeout=10))
 
     def next(self, kind: str) -> dict:
-        """The next message of a type, past those of other types."""
+        """Skips to the next message of a type."""
         while (message := self.read())["type"] != kind:
             pass
         return message
 
     def until_pong(self) -> list[dict]:
-        """What the node has sent so far: everything before the pong."""
+        """Sends a ping and returns all messages before the pong."""
         self.send({"type": "ping"})
         found = []
         while (message := self.read())["type"] != "pong":
@@ -73,7 +72,7 @@ def ids(events) -> list[str]:
     return [e["id"] for e in events]
 
 
-# Without asking
+# Without a subscription
 
 
 def test_every_event_is_delivered_to_a_client_that_says_nothing(three):
@@ -209,7 +208,7 @@ def test_a_published_event_reaches_subscribers_and_its_publisher_once(one, clien
     with Client(one) as other:
         other.drain()
         client.send({"type": "publish", "event": event(), "ref": "mine"})
-        # The answer and the delivery are two streams: which comes first is not promised.
+        # The response and the event may arrive in either order.
         mine = {message["type"]: message for message in (client.read(), client.read())}
         assert mine["published"]["id"] == mine["event"]["data"]["id"]
         assert client.until_pong() == []
