@@ -74,7 +74,7 @@ spec:
             - {name: http, containerPort: 5000}
             - {name: gossip, containerPort: 7946}
             - {name: gossip-udp, containerPort: 7946, protocol: UDP}
-          # Liveness needs only a reachable node, so that a node is not restarted while it copies the cluster's state.
+          # Liveness only checks that the node responds, because a node that copies the state must not be restarted.
           readinessProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 5

@@ -222,8 +222,8 @@ def three_hosts(name: str, directory):
             raise AssertionError(f"{name}: {error!r}\nframes: {switch.counts()}\n{logs}") from error
 
 
-def storm(directory):
-    with three_hosts("storm", directory) as (switch, cluster), Listeners(cluster, per_node=2) as listeners:
+def packet_loss(directory):
+    with three_hosts("loss", directory) as (switch, cluster), Listeners(cluster, per_node=2) as listeners:
         switch.set_all(**FAULTS)
         with MembershipMonitor(cluster) as watch, ChainBuilders(cluster, count=8, pause_s=0.05) as builders:
             builders.run_for(LOSSY_S)
@@ -304,7 +304,7 @@ def scenarios(request, tmp_path_factory):
     with ThreadPoolExecutor(max_workers=2) as pool:
         yield {
             test: pool.submit(scenario, tmp_path_factory.mktemp(scenario.__name__))
-            for test, scenario in ((test_bridge.__name__, bridge), (test_storm.__name__, storm),
+            for test, scenario in ((test_bridge.__name__, bridge), (test_packet_loss.__name__, packet_loss),
                                    (test_one_way_cut.__name__, one_way))
             if test in chosen
         }
@@ -315,7 +315,7 @@ def scenario(scenarios, request):
     return scenarios[request.node.originalname]
 
 
-def test_storm(scenario):
+def test_packet_loss(scenario):
     """With constant 5 % packet loss and up to 50 ms of jitter, the nodes converge and none is declared dead.
 
     Each subscriber receives each event once, in causal order.

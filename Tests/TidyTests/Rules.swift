@@ -1,6 +1,6 @@
 import Foundation
 
-/// A line of a file that breaks a rule of the house, and what to write instead.
+/// A line that violates a project rule, with advice on how to fix it.
 struct Offence: Equatable, CustomStringConvertible {
     let file: String
     let line: Int
@@ -14,8 +14,7 @@ struct Offence: Equatable, CustomStringConvertible {
 struct Page {
     let path: String
     let lines: [String]
-    /// Lines with their numbers, without comments and without what stands in string literals: what the compiler acts
-    /// on. Interpolations go with their strings; a rule that matters would be broken elsewhere too.
+    /// The numbered lines without comments and string literals. Interpolations are removed with their strings.
     let code: [(number: Int, text: String)]
 
     init(path: String, text: String) {
@@ -23,7 +22,7 @@ struct Page {
         lines = text.utf8.split(separator: 10, omittingEmptySubsequences: false).map { String(Substring($0)) }
         var inText = false
         code = lines.enumerated().map { index, line in
-            // A multi-line literal begins and ends with three quotes, each time on a line of its own or the last word.
+            // An odd number of triple quotes on a line opens or closes a multi-line literal.
             let fences = line.components(of: "\"\"\"")
             defer { if fences.isMultiple(of: 2) == false { inText.toggle() } }
             return (index + 1, inText || fences > 0 ? "" : withoutStringsAndComment(line))
@@ -53,7 +52,7 @@ private func withoutStringsAndComment(_ line: String) -> String {
 }
 
 extension String {
-    /// How often `part` stands in this text.
+    /// The number of occurrences of `part`.
     fileprivate func components(of part: String) -> Int {
         guard strstr(self, part) != nil else { return 0 }
         var count = 0
@@ -65,7 +64,7 @@ extension String {
         return count
     }
 
-    /// Whether `word` stands here with no letter, digit or underscore at either side.
+    /// Whether `word` occurs with no letter, digit or underscore on either side.
     fileprivate func hasWord(_ word: String) -> Bool {
         // Bytes are compared first, because comparing characters is slow.
         guard strstr(self, word) != nil else { return false }
@@ -84,9 +83,9 @@ extension Character {
     fileprivate var isPartOfName: Bool { isLetter || isNumber || self == "_" }
 }
 
-/// The rules of the house, each a pure function over the text of one file.
+/// The project's lint rules. Each is a pure function of the text of one file.
 enum Rules {
-    /// Every rule on one file.
+    /// Applies all rules to a file.
     static func offences(_ page: Page) -> [Offence] {
         imports(page) + outsideWorld(page) + layers(page) + dependencies(page) + length(page) + marks(page)
     }
@@ -112,8 +111,8 @@ enum Rules {
     private static let parts = kit.union(["Search"]).union(features.map(\.name))
     private static let test: Set = ["Testing", "Foundation", "Soak"]
 
-    /// The modules that the files of a directory may import besides the standard library. The longest prefix that fits
-    /// counts. `Package.swift` says the same to the compiler, which does not always notice.
+    /// The modules that the files of a directory may import besides the standard library. The longest matching prefix
+    /// applies. This repeats `Package.swift`, because the compiler does not reject every undeclared import.
     static let mayImport: [(directory: String, modules: Set<String>)] =
         others + features.map { ($0.directory, kit.union($0.uses)) }
 
@@ -154,7 +153,7 @@ enum Rules {
         ("Tests/TidyTests/", test),
     ]
 
-    /// Rooms import one way only (docs/internals/architecture.md). No Foundation outside tests.
+    /// Imports must follow the layers in docs/internals/architecture.md. Only tests may import Foundation.
     static func imports(_ page: Page) -> [Offence] {
         guard page.path.hasSuffix(".swift"), page.path != "Package.swift" else { return [] }
         guard let row = mayImport.filter({ page.path.hasPrefix($0.directory) }).max(by: { $0.directory < $1.directory })
@@ -203,7 +202,7 @@ enum Rules {
     private static let chance = "chance is a parameter: draw from a seeded `Dice`"
     private static let world = "the core asks with an effect and is told with an input; the shell has sockets and files"
 
-    /// What must not stand in a pure directory, and what to use instead.
+    /// Identifiers that are forbidden in a pure directory, each with its replacement.
     static let outside: [(word: String, instead: String)] = [
         ("ContinuousClock", time), ("SuspendingClock", time), ("Date", time), ("DispatchTime", time),
         ("clock_gettime", time), ("gettimeofday", time), ("time(nil)", time), ("Task.sleep", time), ("usleep", time),
@@ -215,7 +214,7 @@ enum Rules {
         ("Thread", world), ("Task", world), ("print", "log with an effect: `.log(level, text)`"),
     ]
 
-    /// No clock, no system randomness, no I/O where the same inputs must give the same effects.
+    /// Deterministic code must not use a clock, system randomness or I/O.
     static func outsideWorld(_ page: Page) -> [Offence] {
         guard pure.contains(where: page.path.hasPrefix), page.path.hasSuffix(".swift") else { return [] }
         let mayPrint = page.path.hasPrefix("Simulations/")
@@ -282,7 +281,7 @@ enum Rules {
     /// The most lines a file may have.
     static let longest = 700
 
-    /// A file that grows past the bound usually hides two nouns.
+    /// A file above the limit usually holds two concepts and should be split.
     static func length(_ page: Page) -> [Offence] {
         let count = page.lines.count - (page.lines.last == "" ? 1 : 0)
         guard count > longest else { return [] }
@@ -293,10 +292,10 @@ enum Rules {
         ]
     }
 
-    /// Marks of unfinished work, in code and comments alike. Put together here, so that this file passes itself.
+    /// Markers of unfinished work. They are concatenated, so that this file passes its own rule.
     static let unfinished = ["TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK"]
 
-    /// What is not finished is finished or left out, and said in the changelog; a mark in the code is neither.
+    /// Neither code nor comments may contain a marker of unfinished work.
     static func marks(_ page: Page) -> [Offence] {
         page.lines.enumerated().flatMap { index, line in
             unfinished.filter(line.hasWord).map {

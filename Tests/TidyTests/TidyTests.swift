@@ -1,7 +1,7 @@
 import Foundation
 import Testing
 
-/// The repository's root, from where this file stands.
+/// The root of the repository, derived from the path of this file.
 let root = URL(filePath: #filePath).deletingLastPathComponent().deletingLastPathComponent()
     .deletingLastPathComponent()
 

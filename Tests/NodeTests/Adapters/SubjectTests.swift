@@ -40,7 +40,7 @@ extension NodeWorld {
     }
 
     /// What a client got: the subscription, the line and the payload of each message.
-    func lines(_ session: UInt64, at i: Int) -> [String] {
+    func protocolLines(_ session: UInt64, at i: Int) -> [String] {
         (received[i][SessionID(session)] ?? []).map { $0.replacingOccurrences(of: "\r\n", with: "/") }
     }
 }
@@ -56,10 +56,10 @@ struct SubjectTests {
         world.subscribe(2, "jobs.>", as: 7, at: 2)
         world.deliver()
         world.publish(1, "jobs.a", reply: "_INBOX.x", "hi", at: 1)
-        #expect(world.chatEvents(0, at: 0) == ["1: MSG jobs.a  _INBOX.x 2/hi/"])
-        #expect(world.chatEvents(2, at: 2) == ["7: MSG jobs.a  _INBOX.x 2/hi/"])
+        #expect(world.protocolLines(0, at: 0) == ["1: MSG jobs.a  _INBOX.x 2/hi/"])
+        #expect(world.protocolLines(2, at: 2) == ["7: MSG jobs.a  _INBOX.x 2/hi/"])
         world.publish(1, "jobs.a.b", "hi", at: 1)
-        #expect(world.chatEvents(0, at: 0).count == 1 && world.chatEvents(2, at: 2).count == 2)
+        #expect(world.protocolLines(0, at: 0).count == 1 && world.protocolLines(2, at: 2).count == 2)
         // Who is gone, or linked no more, gets nothing, and costs nothing.
         world.feed(.subjects(.closed(SessionID(2))), [], to: 2)
         world.deliver()
@@ -67,10 +67,10 @@ struct SubjectTests {
         world.unlink(0, 1)
         #expect(world.metric(1, "nats_peer_interests") == 0)
         world.publish(1, "jobs.a", reply: "_INBOX.x", "hi", at: 1)
-        #expect(world.chatEvents(0, at: 0).count == 1 && world.metric(1, "nats_unheard_total") == 1)
+        #expect(world.protocolLines(0, at: 0).count == 1 && world.metric(1, "nats_unheard_total") == 1)
         world.link(0, 1)
         world.publish(1, "jobs.a", "hi", at: 1)
-        #expect(world.chatEvents(0, at: 0).count == 2)
+        #expect(world.protocolLines(0, at: 0).count == 2)
     }
 
     @Test("go to one member of each queue in the cluster, regardless of its pattern, preferably a local one")
@@ -83,11 +83,11 @@ struct SubjectTests {
         world.subscribe(3, "work.a", queue: "other", at: 0)
         world.deliver()
         for number in 0..<40 { world.publish(0, "work.a", "\(number)", at: 0) }
-        let shares = (1...5).map { world.chatEvents(UInt64($0), at: $0 % 3).count }
+        let shares = (1...5).map { world.protocolLines(UInt64($0), at: $0 % 3).count }
         #expect(shares[0] + shares[1] + shares[3] + shares[4] == 40 && shares[2] == 40)
         #expect(shares.allSatisfy { $0 >= 5 }, "\(shares)")
         world.publish(1, "work.a", "here", at: 1)
-        #expect(["1", "4"].contains { world.chatEvents(UInt64($0)!, at: 1).last?.hasSuffix("here/") ?? false })
+        #expect(["1", "4"].contains { world.protocolLines(UInt64($0)!, at: 1).last?.hasSuffix("here/") ?? false })
     }
 
     @Test("without a subscriber get an immediate `no responders` reply, if the client supports it")
@@ -98,8 +98,8 @@ struct SubjectTests {
             world.subscribe(session, "_INBOX.\(session)", at: 0)
             world.publish(session, "nobody", reply: "_INBOX.\(session)", "hi", at: 0)
         }
-        #expect(world.chatEvents(1, at: 0) == ["1: HMSG _INBOX.1  16 16/NATS/1.0 503///"])
-        #expect(world.chatEvents(2, at: 0) == [])
+        #expect(world.protocolLines(1, at: 0) == ["1: HMSG _INBOX.1  16 16/NATS/1.0 503///"])
+        #expect(world.protocolLines(2, at: 0) == [])
     }
 
     @Test("stop after the number of messages that the client requested")
@@ -108,7 +108,7 @@ struct SubjectTests {
         world.subscribe(1, "a", at: 0)
         world.feed(.subjects(.commands(SessionID(1), [.unsubscribe(number: 1, after: 2)])), [], to: 0)
         for _ in 0..<4 { world.publish(1, "a", "", at: 0) }
-        #expect(world.chatEvents(1, at: 0).count == 2 && world.metric(0, "nats_subscriptions") == 0)
+        #expect(world.protocolLines(1, at: 0).count == 2 && world.metric(0, "nats_subscriptions") == 0)
     }
 
     @Test("that are stored become events, and each event reaches subscribers once and one member of a queue")
@@ -121,19 +121,20 @@ struct SubjectTests {
         let found = world.send(2, .get("/api/events/topic/jobs.a?limit=10")).list
         #expect(found.count == 1 && found[0]["source"] as? String == "c0")
         #expect((found[0]["data"] as? [String: Int]) == ["n": 1])
-        #expect(world.chatEvents(0, at: 0).isEmpty, "it wants none of its own")
-        let others = (1..<3).flatMap { world.chatEvents(UInt64($0), at: $0) }
+        #expect(world.protocolLines(0, at: 0).isEmpty, "it wants none of its own")
+        let others = (1..<3).flatMap { world.protocolLines(UInt64($0), at: $0) }
         #expect(others.count { $0.hasPrefix("1: HMSG jobs.a ") && $0.contains("/ce-type: message/") } == 2)
         #expect(others.count { $0.hasPrefix("2: ") } == 1, "\(others)")
         // Nothing that begins with a dollar is covered by a wildcard.
         world.subscribe(0, ">", at: 0)
         _ = world.post(1, "reward", scope: "ui", "{\"pattern\":\"p\",\"value\":1}")
         world.deliver()
-        #expect(world.chatEvents(0, at: 0).isEmpty)
+        #expect(world.protocolLines(0, at: 0).isEmpty)
         world.subscribe(0, "$HYPHA.signal.ui", as: 3, at: 0)
         _ = world.post(1, "reward", scope: "ui", "{\"pattern\":\"p\",\"value\":1}")
         world.deliver()
-        #expect(world.chatEvents(0, at: 0).count == 1 && world.chatEvents(0, at: 0)[0].contains("\"pattern\":\"p\""))
+        #expect(
+            world.protocolLines(0, at: 0).count == 1 && world.protocolLines(0, at: 0)[0].contains("\"pattern\":\"p\""))
     }
 
     @Test("of the system reach only subscriptions that name them, at any node and also in queues")
@@ -144,7 +145,7 @@ struct SubjectTests {
         world.deliver()
         for _ in 0..<3 { _ = world.post(1, "reward", scope: "ui", "{\"pattern\":\"p\",\"value\":1}") }
         world.deliver()
-        let lines = world.chatEvents(0, at: 0)
+        let lines = world.protocolLines(0, at: 0)
         #expect(lines.count == 3 && lines.allSatisfy { $0.hasPrefix("1: HMSG $HYPHA.scope.ui ") }, "\(lines)")
     }
 
@@ -157,7 +158,7 @@ struct SubjectTests {
         world.deliver()
         for _ in 0..<2 { world.publish(1, "a", reply: "_INBOX.1", "", at: 1) }
         #expect(
-            world.chatEvents(0, at: 0).count == 1 && world.chatEvents(1, at: 1).count == 1,
+            world.protocolLines(0, at: 0).count == 1 && world.protocolLines(1, at: 1).count == 1,
             "the second is answered with 503")
     }
 
@@ -172,7 +173,7 @@ struct SubjectTests {
         #expect(world.metric(1, "nats_peer_interests") == count)
         world.connect(1, at: 1)
         for number in [0, count * 2 / 5, count - 1] { world.publish(1, "s.\(number)", "", at: 1) }
-        #expect(world.chatEvents(0, at: 0).count == 3)
+        #expect(world.protocolLines(0, at: 0).count == 3)
     }
 
     @Test("reach another member of a queue if the one that was chosen has just left")
@@ -186,7 +187,7 @@ struct SubjectTests {
         for _ in 0..<4 { world.publish(0, "work", "", at: 0) }
         world.silent = []
         world.deliver()
-        #expect(world.chatEvents(2, at: 2).count == 4)
+        #expect(world.protocolLines(2, at: 2).count == 4)
     }
 
     @Test("are matched by patterns as fast as by name, with the same result as a linear search")

@@ -158,7 +158,7 @@ struct AgentTests {
             #expect(world.send(i, .get("/api/agents/a")).status == 404)
             #expect(world.findAgents(i).isEmpty && world.findAgents(i, capability: "new").isEmpty)
         }
-        // Introduced anew it has nothing of what it was.
+        // An agent that registers again keeps nothing of its old manifest.
         #expect(register(1, "a").text.contains(#""available_resources":[]"#))
         world.deliver()
         #expect(world.findAgents(0) == ["a"])
@@ -208,7 +208,7 @@ struct AgentTests {
             #expect(world.closedSessions[i].map(\.session) == [SessionID(5)])
             #expect(world.closedSessions[i].map(\.code) == [1_000])
         }
-        // Whoever is introduced again may connect again.
+        // After registering again, the agent may connect again.
         _ = register(0, "a")
         world.deliver()
         world.feed(.sessionOpened(SessionID(7), by: Claim("a", .loopback)), [], to: 1)
@@ -246,7 +246,7 @@ struct AgentTests {
             world.deliver()
             #expect((status(&world, 1)[1] != seen) == isWritten)
         }
-        // Of whom nobody has introduced, nothing is written but that it has a mailbox.
+        // For an unregistered agent, a connection writes only its mailbox.
         world.feed(.sessionOpened(SessionID(9), by: Claim("stranger", .loopback)), [], to: 0)
         let strangers = world.nodes[0].engine.cluster.log.end
         world.close(9, at: 0)

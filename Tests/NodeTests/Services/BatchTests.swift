@@ -33,7 +33,7 @@ extension NodeWorld {
         send(i, .post("/api/batch"), by: agent, NodeTests.batch(writes))
     }
 
-    /// What a refused batch must not change.
+    /// The state that a rejected batch must leave unchanged.
     fileprivate mutating func traces(_ i: Int) -> [String] {
         // The audit records a denied request.
         let audited = send(i, .get("/api/events/topic/hypha.audit?limit=9")).list.count
@@ -229,7 +229,8 @@ struct BatchTests {
         let before = world.traces(0)
         let values = world.send(0, .post("/api/batch"), batch((0..<11).map { set("\($0)", long) }))
         #expect(values.status == 413 && values.message.hasPrefix("writes[10].context: up to here"), "\(values.message)")
-        // A reward that names no signal may touch as many as an ancestor that is still to come.
+        // A reward without a pattern inherits those of its parent. If the parent has not arrived, their number is
+        // unknown.
         let parent = #","parent_ids":["0190b5e2-7c1a-4d3e-9f00-1234567890ab"]"#
         let rewards = world.send(0, .post("/api/batch"), batch((0..<100).map { _ in reward(parent) }))
         #expect(rewards.status == 413 && rewards.message.contains("send this write and those behind it"))
@@ -263,7 +264,7 @@ struct BatchTests {
         var world = NodeWorld(clocksAheadMs: [0, 0, 0])
         let ends = [[0, 1], [0, 2], [1, 2]]
         let links = ends.map { world.link($0[0], $0[1]) }
-        // What is on its way, by link and receiver.
+        // The frames in flight, by link and receiver.
         var queues: [[[[UInt8]]]] = Array(repeating: Array(repeating: [], count: 3), count: 3)
         func handle(_ i: Int, _ input: NodeCore.Input, _ bytes: [UInt8]) {
             var effects = Effects()
@@ -273,7 +274,7 @@ struct BatchTests {
                 queues[at][to].append(Array(effects.bytes[range]))
             }
         }
-        /// How much of a batch a node shows.
+        /// The number of a batch's writes that are visible at a node.
         func shown(_ number: Int, at i: Int) -> Int {
             let reads: [Request] = [
                 .get("/api/events/\(id(number * 2))"), .get("/api/graph/nodes/\(id(number * 2 + 1))"),

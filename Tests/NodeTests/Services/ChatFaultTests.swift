@@ -27,7 +27,7 @@ struct ChatFaultTests {
         world.run(milliseconds: 500)
     }
 
-    /// What every node makes of the chat must be the same.
+    /// Checks that all nodes return the same view of the chat.
     private static func checkAgreement(_ world: inout NodeWorld) {
         for agent in [nil, "o", "b"] {
             let pages = (0..<3).map { world.page($0, as: agent, limit: 1_000).text }
@@ -60,7 +60,7 @@ struct ChatFaultTests {
                 #expect(world.postMessage(i, "a").status == 403)
                 #expect(world.chats(i, .get("/api/chats?agent_id=a&limit=9")).list.isEmpty)
             }
-            // Brought back it is what it is brought back as.
+            // A participant who is added again gets the new role, not the old one.
             #expect(world.setRole(1, "a", nil, by: "o").object["role"] as? String == "member")
             world.run(milliseconds: 500)
             Self.checkAgreement(&world)
@@ -96,7 +96,7 @@ struct ChatFaultTests {
             }
             #expect((0..<3).contains { world.metric($0, "chat_after_removal_total")! > 0 })
             if !retires {
-                // Back again, what it said meanwhile stays what it was.
+                // Adding the participant again does not change the messages that it sent in the meantime.
                 #expect(world.setRole(1, "a", nil, by: "o").status == 201)
                 world.postMessage(1, "a", 5)
                 world.run(milliseconds: 500)

@@ -84,7 +84,7 @@ struct ChatMessageTests {
         #expect(world.postMessage(0, "b", 1).status == 409, "somebody else's")
         #expect(world.post(0, id: id(1), "test", "{}").status == 409 && world.send(0, message(1)).status == 409)
         #expect(world.messageIDs(as: "a") == [id(1)])
-        // Posted on both sides of a partition it is one message.
+        // A message that is posted on both sides of a partition is deduplicated.
         world.unlink(0, 1)
         world.postMessage(0, "a", 2)
         world.now = world.now.advanced(milliseconds: 5)
@@ -196,7 +196,7 @@ struct ChatMessageTests {
         #expect(world.chats(0, .post("/api/chats/c/messages/\(id(7))/read"), by: "b").status == 404)
         #expect(world.chats(0, .post("/api/chats/c/messages/\(id(1))/read")).status == 400)
         #expect(world.chats(0, .get("/api/agents/b/unread"), by: "c").status == 403)
-        // Who comes later need not have read what was said before.
+        // Messages from before a participant joined do not count as unread.
         _ = world.setRole(0, "eve", nil, by: "eve")
         world.deliver()
         #expect(status() == ["read", "read"] && world.unread(1, "eve") == 0)

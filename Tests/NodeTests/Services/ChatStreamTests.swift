@@ -58,7 +58,7 @@ struct ChatStreamTests {
         #expect(data["is_private"] as? Bool == false && data["langchain_context"] as? [String: Int] == ["k": 1])
         #expect(event["timestamp"] as? String == posted["timestamp"] as? String)
         #expect(!world.cursor(2, at: 1).isEmpty && !world.cursor(9, at: 1).isEmpty)
-        // What was handed to them is written down.
+        // The delivery is recorded in the message's status.
         world.run(milliseconds: 2_000)
         #expect(world.page(0, as: nil).list[0]["status"] as? String == "delivered")
     }
@@ -96,7 +96,7 @@ struct ChatStreamTests {
             #expect(world.history(i).isEmpty)
             #expect(world.chats(i, .post("/api/chats/c/messages/\(id(1))/read"), by: "c").status == 404)
         }
-        // Two agents with one wish share no channel.
+        // Two agents do not share a channel, even if their filters are equal.
         #expect(world.tuned[0][SessionID(4)] != world.tuned[0][SessionID(5)])
     }
 
@@ -177,7 +177,7 @@ struct ChatStreamTests {
         world.postMessage(1, "a", 8)
         world.deliver()
         #expect(world.shownMessages(2, at: 2).last == id(8) && world.shownMessages(3, at: 2).last == id(6))
-        // All that is kept, on an event stream.
+        // Replay all retained messages on an event stream.
         world.feed(.request(RequestID(9), stream(for: "b", cursor: "earliest"), by: .local), [], to: 1)
         world.deliver()
         let all = world.messages(9, at: 1).compactMap { $0["topic"] == nil ? nil : $0["id"] as? String }

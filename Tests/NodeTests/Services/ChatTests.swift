@@ -16,7 +16,7 @@ import Testing
 struct ChatTests {
     private static let everybody = ["owner", "admin", "member", "guest", "other", "stranger", "x"]
 
-    /// A chat with somebody in every role.
+    /// A chat with one participant in every role.
     private static func world(join: String = "open") -> NodeWorld {
         var world = NodeWorld()
         world.registerAgent(everybody)
@@ -84,8 +84,8 @@ struct ChatTests {
 
     @Test("enforce the permissions of every role for every action", arguments: ["open", "invite"])
     func table(join: String) {
-        /// Who asks, then whether it may: read, write, bring in a member, bring in an admin, remove a member, make a member an
-        /// admin, make an admin a guest, change the topic, hand over, delete.
+        /// Each row is a caller and whether it may: read, write, add a member, add an admin, remove a member, promote a
+        /// member to admin, demote an admin to guest, change the topic, transfer ownership, delete the chat.
         let rows: [(String, [Bool])] = [
             ("owner", [true, true, true, true, true, true, true, true, true, true]),
             ("admin", [true, true, true, true, true, true, true, true, false, false]),
@@ -117,7 +117,7 @@ struct ChatTests {
                 #expect(isAllowed || response.message.contains(who), "\(response.message)")
             }
         }
-        // An operator may do everything, but read what is private.
+        // The operator may do everything except read private data.
         var world = Self.world(join: join)
         #expect(world.setRole(0, "x", "admin", by: nil).status == 201 && world.remove(0, "x", by: nil).status == 204)
         #expect(world.setRole(0, "other", "owner", by: nil).status == 200)

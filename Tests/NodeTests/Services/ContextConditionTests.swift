@@ -8,7 +8,7 @@ import Testing
 @testable import NodeCore
 
 extension NodeWorld {
-    /// Asks a node, and waits for the node that decides.
+    /// Sends a request and runs the cluster until the coordinator has responded.
     fileprivate mutating func decided(_ i: Int, _ request: Request, _ body: String = "") -> TestResponse {
         forget(i, 7)
         feed(.request(RequestID(7), request, by: .local), Array(body.utf8), to: i)

@@ -40,7 +40,7 @@ extension NodeWorld {
 struct ContextTests {
     private var world = NodeWorld.linked(2)
 
-    /// A moment passes, so that stamps tell which write came first.
+    /// Advances the clock, so that the next write has a later stamp.
     private mutating func advanceStamp() {
         world.deliver()
         world.now = world.now.advanced(milliseconds: 1)

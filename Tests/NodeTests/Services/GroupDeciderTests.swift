@@ -17,7 +17,7 @@ private func seat(_ node: ReplicaID, _ session: UInt64) -> ConsumerID {
     ConsumerID(node: node, session: SessionID(session))
 }
 
-/// One node's deciding side, with what it wants to be told.
+/// A harness for the `GroupDecider` of one node.
 private struct Deciding {
     var decider: GroupDecider
     var now = Instant(milliseconds: 1_000)
@@ -31,12 +31,12 @@ private struct Deciding {
         (options.ackDeadlineMs, options.maxAttempts, options.takeover) = (1_000, 3, takeover)
         let standing = ClusterView(me: me, present: present, orphans: orphans, hasMajority: majority, log: me)
         decider = GroupDecider(group: "g", options: options, view: standing)
-        // It looks once through every log that it decides about.
+        // The decider first scans each log that it coordinates.
         var out: [GroupDecider.Effect] = []
         decider.handle(.clusterChanged(standing), now: now, into: &out)
     }
 
-    /// Gives inputs, then hands out; returns what came of it.
+    /// Passes inputs to the decider, lets it assign events, and returns the effects.
     @discardableResult
     mutating func feed(_ inputs: GroupDecider.Input..., unwanted: Set<Int> = []) -> [GroupDecider.Effect] {
         var out: [GroupDecider.Effect] = []
@@ -102,7 +102,7 @@ struct GroupDeciderTests {
         #expect(it.assigned(it.feed(.tick)) == ["1@3 to ada/1"])
         let end = it.feed(.received(.nack(entry(1), attempt: 0, delayMs: 0), from: ada))
         #expect(end == [.exhausted(entry(1), position: 1, attempt: 3)])
-        // It cannot be buried now.
+        // The event cannot be dead-lettered at this point.
         it.feed(.received(.nack(entry(1), attempt: 0, delayMs: 1_000), from: ada))
         it.now = Instant(milliseconds: 3_070)
         #expect(it.feed(.tick) == [.exhausted(entry(1), position: 1, attempt: 3)])
@@ -167,7 +167,8 @@ struct GroupDeciderTests {
         #expect(it.find(5...5).isEmpty)
         #expect(it.assigned(it.find(6...7)) == ["6@1001 to bob/1", "7@1001 to bob/1"])
         #expect(it.decider.isUrgent)
-        // The dead one is back, with what it had: what was tried here stays here, the rest is its own again.
+        // The dead node returns with its old state. Events that were attempted here stay here; it coordinates the rest
+        // again.
         it.feed(.joined(seat(bob, 1), limit: 3), .found(entry(8), position: 8))
         let back = ClusterView(me: bob, present: [ada, bob], log: bob)
         #expect(it.feed(.clusterChanged(back)).isEmpty)
@@ -192,7 +193,7 @@ struct GroupDeciderTests {
         #expect(it.feed(.progress(ada, [bob: theirs])) == [.send(ada, .revoke(entry(1), attempt: 1))])
         #expect(it.decider.items.keys.sorted() == [entry(2)])
         #expect(!it.decider.isSettled(entry(1)))
-        // And goes on when that one is dead.
+        // The node takes over once the other is dead.
         #expect(it.feed(.clusterChanged(ClusterView(me: ada, present: [ada], log: ada))) == [.look(entry(1))])
         #expect(it.assigned(it.feed(.found(entry(1), position: 1))) == ["1@2001 to ada/1"])
     }

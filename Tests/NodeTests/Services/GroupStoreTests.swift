@@ -49,7 +49,8 @@ struct GroupStoreTests {
         world.pass(milliseconds: 100, step: 10)
         consume(&world, 2)
         world.pass(milliseconds: 100, step: 10)
-        // What was or may have been handed out before says so; what came since is as new.
+        // Events that may have been delivered before the restart are marked as redeliveries. Newer events have attempt
+        // 1.
         #expect(Set(got(world, 2)) == ["3@1001", "5@1001", "6@1001", "7@1"])
         #expect(got(world, 2).count == 4)
     }

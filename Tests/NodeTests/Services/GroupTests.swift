@@ -82,7 +82,7 @@ struct GroupTests {
         it.run(50)
         for number in 1...9 { it.post(number, at: 0) }
         it.run(50)
-        // Two at each, and three wait.
+        // Each consumer holds two events, and three events wait.
         for session in 1...3 as ClosedRange<UInt64> { #expect(it.got.count { $0.session == session } == 2) }
         let group = it.group(0)
         #expect(group["in_flight"] as? Int == 6)
@@ -132,7 +132,7 @@ struct GroupTests {
         it.run(2_000)
         #expect(it.got.count == 1_500)
         #expect(it.counts.count == 1_500)
-        // Of each log in its order.
+        // The events of each log are delivered in order.
         for parity in 0...1 {
             let ids = it.got.map(\.id).filter { Int($0.suffix(12), radix: 16)! % 2 == parity }
             #expect(ids == ids.sorted())
@@ -147,7 +147,7 @@ struct GroupTests {
         it.consume(3, at: 2)
         it.run(50)
         it.silent = [1, 2, 3]
-        // Node 0 decides about the first ones and dies with them; node 2's consumer dies with what it has.
+        // Node 0 coordinates the first events and then dies. Node 2's consumer dies with unacknowledged events.
         for number in 1...60 { it.post(number, at: 0) }
         it.run(200)
         #expect(it.counts.count == 48)
@@ -160,7 +160,7 @@ struct GroupTests {
         #expect(it.counts.count == 60)
         for id in it.posted {
             let all = it.got.filter { $0.id == id }
-            // What the others' consumers had acknowledged is not tried again.
+            // Events that the surviving consumers acknowledged are not redelivered.
             #expect(all.count == (all[0].node == 0 ? 2 : 1))
             if all[0].node == 0 { #expect(all.last!.attempt / 1_000 == 1) }
         }
@@ -188,7 +188,7 @@ struct GroupTests {
         #expect(it.counts.count == 36)
         #expect(it.unexplained.isEmpty, "\(it.unexplained)")
         for number in 25...36 { #expect(it.counts[id(number)] == 1) }
-        // Settling what was tried first: nobody acknowledged those of before the partition at once.
+        // Allow time to redeliver the events from before the partition that were not acknowledged.
         it.run(40_000)
         for node in 0..<3 { #expect(it.open(node) == 0) }
         for id in it.posted { #expect(it.counts[id]! <= 4) }
@@ -276,7 +276,7 @@ struct GroupTests {
         it.run(300)
         #expect(it.got.map(\.id) == [id(1), id(2), id(2)])
         #expect(it.open(2) == 1)
-        // The place at the consumer is free again.
+        // The consumer's slot is free again.
         #expect(it.world.metric(1, "group_held") == 1)
         #expect(it.world.send(0, .post("/api/groups/x/ack"), #"{"id":"\#(id(1))"}"#).status == 404)
         #expect(it.world.send(0, .post("/api/groups/g/ack"), "{}").status == 400)

@@ -77,7 +77,7 @@ struct MailboxFaultTests {
         world.run(milliseconds: 500)
         #expect(world.taken(0, agent, max: 1) == [id(1)])
         world.cutOff = [2]
-        // Nobody knows yet that it is gone: the answer comes when another one has followed it.
+        // The failure is not detected yet, so the response comes only after another coordinator has taken over.
         #expect(world.taken(0, agent, max: 1) == [id(2)])
         #expect(world.taken(1, agent) == [id(3)])
         world.cutOff = []

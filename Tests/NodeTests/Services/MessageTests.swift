@@ -27,7 +27,7 @@ func message(
 extension NodeWorld {
     mutating func send(_ i: Int, _ message: String) -> TestResponse { send(i, .post("/api/bus/messages"), message) }
 
-    /// Takes messages, and lets the world go on until the answer is there.
+    /// Takes messages from a mailbox, and runs the cluster until the response arrives.
     mutating func take(_ i: Int, _ agent: String = "bob", type: String? = nil, max: Int = 100) -> TestResponse {
         let request = 1_000 + UInt64(replies[i].count)
         feed(

@@ -83,7 +83,7 @@ struct ReplyTests {
         #expect(response.object["response_topic"] as? String == "hypha.replies.\(id(1))")
         #expect(world.send(0, .get("/api/events/\(id(1))")).status == 200)
         #expect(world.metric(0, "wait_timeouts_total") == 1 && world.metric(0, waiting) == 1)
-        // Asked again, after the answer came.
+        // Retry the request after its reply has arrived.
         let done = world.post(0, reply(3, to: id(1), on: "hypha.replies.\(id(1))"))
         #expect(asked(&world, 0, as: 52, request(1))?.text == done.text)
         world.feed(.leave, [], to: 0)
@@ -125,7 +125,7 @@ struct ReplyTests {
         var world = NodeWorld()
         let maximum = ParkedRequests.maximumPerLabel
         func timeoutMs(_ number: Int) -> Int { 1 + (number * 7_919) % 2_000 + number % 2 * 3_000 }
-        // `give` would check the invariants of the whole node after each request.
+        // Bypass `feed`, which would check the invariants of the whole node after each request.
         let now = world.now
         world.tamper(0) { core in
             for number in 100..<100 + maximum {

@@ -13,7 +13,7 @@ private let ada = ReplicaID(0xa)
 private let bob = ReplicaID(0xb)
 private let cyd = ReplicaID(0xc)
 
-/// The turns of one chat as one node decides them; what is written goes into the document at once.
+/// A harness for one node's `TurnDecider`. Writes are applied to the chat's document immediately.
 private struct Table {
     var state = TurnState()
     var me: ReplicaID
@@ -40,7 +40,7 @@ private struct Table {
         var decider = decider
         var effects: [TurnDecider.Effect] = []
         do throws(NodeError) { try decider.handle(input, into: &effects) } catch { return error }
-        // What was written says all that the value holds.
+        // The written fields must be enough to reconstruct the state.
         var fields: [String: JSONValue] = [:]
         for effect in effects {
             switch effect {
@@ -64,7 +64,7 @@ private struct Table {
     var token: FencingToken? { state.granted?.token }
     var queue: [String] { state.queue.map(\.agent.text) }
 
-    /// What another table has written besides is read here.
+    /// Merges the grants that another node has written concurrently.
     mutating func merge(_ other: Table) {
         for grant in other.state.grants
         where grant.node == other.me || !state.grants.contains(where: { $0.node == grant.node }) {
@@ -191,7 +191,7 @@ struct TurnDeciderTests {
         _ = table.ask("x")
         _ = table.ask("y")
         #expect(table.speaker == "x")
-        // The side becomes the smaller one: who speaks may give back, and nobody follows until it has healed.
+        // In the minority, the speaker may release the turn, but the next one is not granted until the partition heals.
         table.majority = Majority(reachable: 1, needed: 2)
         #expect(table.feed(.release("x", nil)) == nil && table.speaker == nil && table.queue == ["y"])
         table.majority = Majority(reachable: 3, needed: 2)
@@ -226,7 +226,7 @@ struct TurnDeciderTests {
         #expect(table.speaker == "x" && table.queue == ["y"])
         table.feed(.due(table.state.dueMs!))
         #expect(table.speaker == "y" && table.token!.term == old.term + 1)
-        // Back again, the first node neither revokes nor reports what was ended properly.
+        // When the first node returns, it neither revokes nor reports turns that ended normally.
         var back = table
         (back.me, back.present) = (ada, [ada, bob, cyd])
         back.nowMs -= 1
@@ -265,7 +265,7 @@ struct TurnDeciderTests {
         let told = here.told.count
         here.feed(.look(gone: []))
         #expect(here.told.count == told, "once")
-        // Should the node that granted it be gone, the one that decides revokes it.
+        // If the node that granted a turn is gone, the coordinator revokes it.
         there.present = [bob, cyd]
         there.feed(.look(gone: []))
         #expect(there.told.last == "speaker_revoked h" && there.speaker == "t")

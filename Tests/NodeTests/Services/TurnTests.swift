@@ -14,7 +14,7 @@ import Testing
 @testable import SoormaRegistry
 
 extension NodeWorld {
-    /// Asks about turns, as an agent or an operator, and lets the nodes talk until there is an answer.
+    /// Sends a request about turns as an agent or the operator, and runs the cluster until the response arrives.
     fileprivate mutating func turn(
         _ i: Int, _ request: Request, as agent: Name? = nil, _ body: String = ""
     ) -> TestResponse {
@@ -34,7 +34,7 @@ extension NodeWorld {
         turn(i, .get("/api/chats/c/speaker")).object["current_speaker"] as? String
     }
 
-    fileprivate mutating func say(_ i: Int, _ agent: String, _ more: String = "") -> TestResponse {
+    fileprivate mutating func postInChat(_ i: Int, _ agent: String, _ more: String = "") -> TestResponse {
         let body = "{\"from\":\"\(agent)\",\"content\":\"hi\"\(more)}"
         let response = send(i, .post("/api/chats/c/messages"), body)
         deliver()
@@ -93,22 +93,23 @@ struct TurnTests {
         let waits = world.turn(1, request, as: "bob")
         #expect(waits.object["granted"] as? Bool == false && waits.object["position"] as? Int == 1)
         for i in 0..<3 { #expect(world.speaker(i) == "ada") }
-        #expect(world.sendText(2, "ada").status == 201)
-        let refusal = world.sendText(2, "bob")
+        #expect(world.postInChat(2, "ada").status == 201)
+        let refusal = world.postInChat(2, "bob")
         #expect(refusal.status == 409)
         let until = first.object["expires_at"] as? String ?? "?"
         #expect(refusal.message.contains("not your turn: ada has the turn in chat c until \(until)"), "\(refusal.text)")
         #expect(
-            world.sendText(1, "bob", ",\"is_private\":true,\"to\":\"ada\"").status == 201, "private messages are free")
+            world.postInChat(1, "bob", ",\"is_private\":true,\"to\":\"ada\"").status == 201, "private messages are free"
+        )
         let next = world.turn(2, release, as: "ada", "{\"token\":\(first.object["token"] as? Int ?? 0)}")
         #expect(next.object["current_speaker"] as? String == "bob")
-        #expect(world.sendText(0, "bob", ",\"token\":\(next.object["token"] as? Int ?? 0)").status == 201)
-        let stale = world.sendText(1, "ada", ",\"token\":\(first.object["token"] as? Int ?? 0)")
+        #expect(world.postInChat(0, "bob", ",\"token\":\(next.object["token"] as? Int ?? 0)").status == 201)
+        let stale = world.postInChat(1, "ada", ",\"token\":\(first.object["token"] as? Int ?? 0)")
         #expect(
             stale.status == 409 && stale.message.contains("stale token") && stale.message.contains("bob has it until"))
         #expect(world.turn(0, revoke, as: "ada").object["current_speaker"] is String == false)
-        #expect(world.sendText(1, "cyd").status == 201, "the floor is free")
-        let late = world.sendText(1, "bob", ",\"token\":\(next.object["token"] as? Int ?? 0)")
+        #expect(world.postInChat(1, "cyd").status == 201, "the floor is free")
+        let late = world.postInChat(1, "bob", ",\"token\":\(next.object["token"] as? Int ?? 0)")
         #expect(late.status == 409 && late.message.contains("your turn in chat c is over"))
         #expect(
             world.changes(2) == [
@@ -121,14 +122,14 @@ struct TurnTests {
     @Test("If turns are required, no member speaks without one; guests never speak")
     func required() {
         var world = linked()
-        #expect(world.sendText(0, "gus").message.contains("guests speak only with it"))
-        #expect(world.sendText(0, "cyd").status == 201)
+        #expect(world.postInChat(0, "gus").message.contains("guests speak only with it"))
+        #expect(world.postInChat(0, "cyd").status == 201)
         #expect(world.turn(2, rules, as: "ada", "{\"required\":true}").object["required"] as? Bool == true)
-        let refusal = world.sendText(0, "cyd")
+        let refusal = world.postInChat(0, "cyd")
         #expect(refusal.status == 409 && refusal.message.contains("nobody speaks without it"))
         #expect(world.turn(1, request, as: "gus").status == 200)
-        #expect(world.sendText(0, "gus").status == 201 && world.sendText(0, "ada").status == 409)
-        let unknown = world.sendText(0, "gus", ",\"token\":9007199254740991")
+        #expect(world.postInChat(0, "gus").status == 201 && world.postInChat(0, "ada").status == 409)
+        let unknown = world.postInChat(0, "gus", ",\"token\":9007199254740991")
         #expect(unknown.status == 409 && unknown.message.contains("unknown token"))
     }
 
@@ -234,7 +235,7 @@ struct TurnTests {
         for i in others { #expect(world.speaker(i) == "cyd") }
         let token = world.turn(others[0], .get("/api/chats/c/speaker")).object["token"] as? Int ?? 0
         #expect(token >> 32 == 2, "a new term")
-        // The former one has granted the same turn by itself; the lower token is revoked, and nobody has two.
+        // The former coordinator has also granted the turn. After the partition heals, the lower token is revoked.
         world.cutOff = []
         world.run(milliseconds: 20_000)
         for i in 0..<3 { #expect(world.speaker(i) == nil) }
@@ -249,7 +250,7 @@ struct TurnTests {
         let here = world.turn(0, request, as: "bob")
         let there = world.turn(2, request, as: "cyd")
         #expect(here.object["granted"] as? Bool == true && there.object["granted"] as? Bool == true)
-        #expect(world.sendText(1, "bob").status == 201 && world.sendText(2, "cyd").status == 201)
+        #expect(world.postInChat(1, "bob").status == 201 && world.postInChat(2, "cyd").status == 201)
         world.cutOff = []
         world.run(milliseconds: 20_000)
         let speakers = (0..<3).map { world.speaker($0) }
@@ -258,8 +259,8 @@ struct TurnTests {
         let token = (loser == "bob" ? here : there).object["token"] as? Int ?? 0
         for i in 0..<3 {
             #expect(world.changes(i).filter { $0.hasPrefix("speaker_revoked") } == ["speaker_revoked \(loser)"])
-            #expect(world.sendText(i, loser).message.contains("not your turn: \(speakers[0] ?? "") has"))
-            #expect(world.sendText(i, loser, ",\"token\":\(token)").status == 409)
+            #expect(world.postInChat(i, loser).message.contains("not your turn: \(speakers[0] ?? "") has"))
+            #expect(world.postInChat(i, loser, ",\"token\":\(token)").status == 409)
         }
         let healed = world.send(0, .get("/api/events/topic/hypha.cluster?limit=50")).text
         #expect(healed.contains("double_grant") && healed.contains("bob, cyd"), "\(healed)")

@@ -8,8 +8,8 @@ import Testing
 
 @testable import Server
 
-/// A durable node on a faulty disk, with the real core, journal, recovery and writer. It gets requests, dies at any
-/// moment, and starts again from what the disk has.
+/// A crash test harness: the real core, journal, recovery and disk writer on a `FaultyDisk`. The node handles requests,
+/// is killed at arbitrary points, and recovers from the disk.
 struct DurableLife: ~Copyable {
     let disk: FaultyDisk
     private let longest: Int
@@ -21,10 +21,10 @@ struct DurableLife: ~Copyable {
     private var now = Instant(milliseconds: 1_000)
     private var dice: Dice
     private var nextRequest: UInt64 = 1
-    /// The numbers of writes without an answer, by request.
+    /// The event number of each write that has no response yet, by request id.
     private var asked: [UInt64: Int] = [:]
     private var answers: [UInt64: (status: UInt16, text: String)] = [:]
-    /// How many writes were requested, and the answers to the acknowledged ones by their number.
+    /// The number of writes sent, and the responses to the acknowledged ones by event number.
     private(set) var count = 0
     private(set) var acknowledged: [Int: String] = [:]
     /// The log lines of the core.
@@ -113,7 +113,7 @@ struct DurableLife: ~Copyable {
         }
     }
 
-    /// Waits for all jobs and answers.
+    /// Runs until all disk jobs and responses are complete.
     mutating func settle() {
         var idle = 0
         // A node looks for space on a full disk once a second.

@@ -7,7 +7,7 @@ import Testing
 
 @Suite("A durable node on a faulty disk: journal, writer and recovery together")
 struct DurableLifeTests {
-    /// Runs a node that dies so many times, each time after at most so many steps.
+    /// Runs a node that crashes `deaths` times, each time after at most `steps` steps.
     private static func live(seed: UInt64, steps: Int, deaths: Int, longest: Int) throws -> DurableLife {
         var life = DurableLife(seed: seed, longest: longest)
         var dice = Dice(seed: seed &+ 1_000_000)

@@ -4,12 +4,12 @@ import Gossip
 
 @testable import Server
 
-/// A disk in memory, as unreliable as the rules allow: calls fail where tests want it, take only a part of the bytes,
-/// or are interrupted; the size is limited; and the power may fail.
+/// An in-memory disk that injects faults: failed, partial and interrupted calls, limited capacity, and power failures.
 ///
-/// Synced bytes survive a power failure. Of the rest, each sector of 512 bytes has any of its states since the last
-/// sync, each file any of its lengths, and each change of a name happened or did not. A failed sync loses some bytes,
-/// and the next sync does not notice (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020).
+/// Synced bytes survive a power failure. Otherwise, each 512-byte sector may be in any state that it had since the last
+/// sync, each file may have any of its lengths, and each change of a name may or may not have happened. A failed sync
+/// loses some bytes, and the next sync does not report it (Rebello et al., "Can Applications Recover from fsync
+/// Failures?", ATC 2020).
 final class FaultyDisk: FileCalls, @unchecked Sendable {
     static let sector = 512
 
@@ -50,9 +50,9 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
 
     /// How many calls were made. `close` and `freeBytes` do not count, since nothing depends on them.
     private(set) var calls = 0
-    /// What happens at each call, by its number from 0.
+    /// The faults to inject, keyed by the zero-based number of the call.
     var faults: [Int: Fault] = [:]
-    /// One in so many calls is interrupted, or takes only a part of the bytes; 0 for none.
+    /// On average, one in `nuisance` calls is interrupted or partial; 0 for none.
     var nuisance: UInt64 = 0
     /// The size of the disk in bytes.
     var capacity = Int.max
@@ -216,7 +216,7 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
         hasPower = true
     }
 
-    /// A failed sync: some sectors are on the disk, and the system takes all of them for written.
+    /// Simulates a failed sync: only some sectors reach the disk, but the kernel marks all of them clean.
     private func forgetSome(_ inode: Inode) {
         let length = inode.durable.count
         settle(inode) { _, count in Int(dice.below(UInt64(count + 1))) }
