@@ -189,7 +189,7 @@ struct Flips {
         case .success(var lone):
             let after = lone.everything()
             let isTold = lone.words.contains { word in
-                ["damaged", "not whole", "not finished"].contains { word.contains($0) }
+                ["damaged", "incomplete commit", "never completed"].contains { word.contains($0) }
             }
             if after == before { return isTold ? .told : .same }
             guard isTold else { throw Violation("what differs is told", place) }

@@ -53,7 +53,7 @@ struct BitRotAlone: Scenario {
         cluster.strike(.rot(bits: bits, downMs: 1_000), cluster.nodes[0])
         try cluster.run(milliseconds: 2_000)
         // Damage in the last commit looks as if the end of the process had broken off the write.
-        if cluster.complaints.contains(where: { $0.contains("a commit that is not whole") }) { return }
+        if cluster.complaints.contains(where: { $0.contains("an incomplete commit") }) { return }
         try check(cluster, "a lone peer that lost something does not start by itself") { $0.tally[.refusedStarts] == 1 }
         try check(cluster, "what can still be read is there") { (cluster) throws(Violation) in
             let left = cluster.nodes[0].witness.shown.count

@@ -279,8 +279,8 @@ def test_commands_say_who_may_do_what(guarded):
 
 
 @pytest.mark.parametrize("header, reason", [
-    ("Basic YTpi", "expected Bearer"), ("Bearer x", "no token of this cluster"),
-    ("Bearer hyt_0123456789ab_x", "is unknown here"), ("Bearer hyo_" + "0" * 64, "no token of this cluster's operator"),
+    ("Basic YTpi", "expected Bearer"), ("Bearer x", "not a token of this cluster"),
+    ("Bearer hyt_0123456789ab_x", "is unknown here"), ("Bearer hyo_" + "0" * 64, "not the operator token of this cluster"),
 ])
 def test_a_false_token_is_refused_with_its_reason(guarded, header, reason):
     status, text = ask(guarded[0], "GET", "/api/events", {"Authorization": header})
@@ -344,8 +344,8 @@ def test_known_attacks_with_tokens_fail_each_for_its_reason(trusting):
         "crit": signed('{"alg":"HS256","kid":"HS256","crit":["b64"],"b64":false}', body),
         "exp: required": jwt.encode({"sub": "ada", "iss": "us"}, keys["HS256"], "HS256"),
         "exp: it has expired": jwt.encode(claims(exp=1), keys["HS256"], "HS256"),
-        "has a member twice": signed('{"alg":"HS256"}', body[:-1] + ',"sub":"operator"}'),
-        "signature is false": right[:-4] + ("AAAA" if right[-4:] != "AAAA" else "BBBB"),
+        "has a duplicate field": signed('{"alg":"HS256"}', body[:-1] + ',"sub":"operator"}'),
+        "signature is invalid": right[:-4] + ("AAAA" if right[-4:] != "AAAA" else "BBBB"),
         "roles": jwt.encode(claims(roles="reader"), keys["HS256"], "HS256"),
         "kid: no key": jwt.encode(claims(), keys["HS256"], "HS256", headers={"kid": "other"}),
         "iss": jwt.encode(claims(iss="them"), keys["HS256"], "HS256"),

@@ -224,5 +224,5 @@ def test_a_node_that_leaves_says_how_far_a_write_has_come(make_cluster):
         a.child.send_signal(signal.SIGTERM)
         reply = wire.response()
         assert reply.status == 504 and reply.headers["hypha-ack"] == "mem:2", reply.body
-        assert "leaves the cluster" in reply.message and "2 of 3 nodes" in reply.message
+        assert "is leaving the cluster" in reply.message and "2 of 3 nodes" in reply.message
         assert a.child.wait(5) == 0

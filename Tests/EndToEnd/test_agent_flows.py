@@ -226,7 +226,7 @@ def test_a_group_has_roles_and_tells_who_comes_and_goes(three, scenario):
         shown = scenario.get(room)
         assert shown["access_rights"] == {ada: "owner", bob: "guest", eve: "admin", kim: "guest"}
         assert shown["topic"] == "better plans"
-        scenario.refused(409, "guests speak only with", path=f"{room}/messages", by=kim, body=TEXT)
+        scenario.refused(409, "guests need it to send", path=f"{room}/messages", by=kim, body=TEXT)
         scenario.refused(403, ada, "owner", method="DELETE", path=f"{room}/members/{ada}", by=eve)
 
         scenario.request("DELETE", f"{room}/members/{bob}", by=eve, expect=204)

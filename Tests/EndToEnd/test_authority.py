@@ -166,7 +166,7 @@ def test_private_names_are_certified_and_public_ones_reported(machines):  # noqa
     authority = served_authority()
     assert [name for name in (ADDRESS, "127.0.0.1", "localhost", "box", "box.lan", "front") if not is_valid(authority, name)] == []
     assert not is_valid(authority, "api.provider.example") and not is_valid(authority, "8.8.8.8")
-    warning = next(line for line in node.log().splitlines() if "leaves out" in line)
+    warning = next(line for line in node.log().splitlines() if "the certificate omits" in line)
     assert "api.provider.example" in warning and "8.8.8.8" in warning and "--tls-cert" in warning
 
 

@@ -51,7 +51,7 @@ def test_check_finds_a_whole_directory_whole(filled):
         text = succeeded(data_command("check", filled.data))
         for path in files(filled.data):
             assert path.name in text, text
-        assert "is whole" in text
+        assert "is intact" in text
         assert contents(filled.data) == before
         if filled.running:
             filled.kill()
@@ -116,7 +116,7 @@ def test_a_backup_of_a_running_node_holds_all_that_was_acknowledged(make_cluster
             backup = tmp_path / f"backup-{number}"
             succeeded(data_command("backup", node.data, backup))
     assert not writers.failures, writers.failures[:3]
-    assert "is whole" in succeeded(data_command("check", backup))
+    assert "is intact" in succeeded(data_command("check", backup))
     restored = tmp_path / "restored"
     kept = contents(backup)
     succeeded(data_command("restore", backup, restored))
@@ -197,7 +197,7 @@ def test_a_target_that_is_not_empty_is_refused(filled, tmp_path, verb):
     assert contents(target) == {"precious": b"mine"}
     (target / "precious").unlink()
     succeeded(data_command(verb, filled.data, target))
-    assert "is whole" in succeeded(data_command("check", target))
+    assert "is intact" in succeeded(data_command("check", target))
 
 
 def test_a_damaged_source_is_not_copied_as_if_it_were_whole(filled, tmp_path):
@@ -242,5 +242,5 @@ def test_a_copy_that_broke_off_is_not_taken_for_a_whole_one(filled, tmp_path):
             broken += 1
             assert done.returncode == 1 and str(target) in done.stderr, done
         else:
-            assert "is whole" in succeeded(data_command("check", tmp_path / f"restored-{number}"))
+            assert "is intact" in succeeded(data_command("check", tmp_path / f"restored-{number}"))
     print(f"{broken} of 6 copies were broken off")

@@ -59,9 +59,9 @@ def test_messages_are_sealed_and_outlive_their_key(cluster, tmp_path):
         node.start()
     cluster.wait_ready()
     assert [read(index) for index in range(3)] == [4, 4, 4]
-    assert not found(backup) and "is whole" in succeeded(hypha("data", "check", str(backup)))
+    assert not found(backup) and "is intact" in succeeded(hypha("data", "check", str(backup)))
     # A node without a key reports the missing key and loses no data.
     restored = tmp_path / "restored"
     succeeded(hypha("data", "restore", str(backup), str(restored)))
     refused = hypha("serve", "--data", str(restored), "--http", "127.0.0.1:0", "--gossip", "127.0.0.1:0")
-    assert refused.returncode == 1 and "sealed with the cluster's key" in refused.stderr
+    assert refused.returncode == 1 and "encrypted with the cluster's key" in refused.stderr

@@ -41,7 +41,7 @@ def test_one_wrong_event_refuses_the_array(one):
     one.emit(note("elsewhere", id=own))
     for wrong, status, words in [
         ({"topic": topic}, 400, "[1].type"), (3, 400, "[1]"), (note(topic, id=own), 409, own),
-        (note("hypha.tasks"), 400, "only nodes publish here"), ({"type": "reward", "scope": "a"}, 400, "[1].trace_id"),
+        (note("hypha.tasks"), 400, "only nodes may publish on system topics"), ({"type": "reward", "scope": "a"}, 400, "[1].trace_id"),
     ]:
         reply = one.post("/api/events", [note(topic), wrong, note(topic)])
         assert reply.status_code == status and words in reply.json()["message"], (wrong, reply.text)

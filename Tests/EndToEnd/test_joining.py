@@ -41,7 +41,7 @@ def started():
 def test_who_cannot_join_says_why_at_both_ends(one, started, tmp_path):
     gossip = one.gossip_address
     alone = {
-        "port for clients": lone(tmp_path, "port", [f"{one.host}:{one.http}"]),
+        "connected to the client port": lone(tmp_path, "port", [f"{one.host}:{one.http}"]),
         'belongs to cluster "hypha"': lone(tmp_path, "other", [gossip], "--cluster", "other"),
         "no node listens there": lone(tmp_path, "nobody", [f"{LOOPBACK}:{free_ports(1)}"]),
         "unknown.invalid": lone(tmp_path, "name", ["unknown.invalid:7946"]),

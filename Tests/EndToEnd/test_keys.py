@@ -168,7 +168,7 @@ def test_two_commands_make_a_cluster_whose_wire_tells_nothing(machines):
     assert strangers[1].sees(strangers[1]) and all(machine.sees(*cluster) for machine in cluster)
     assert cluster[0].metric("hypha_link_strangers_total") > 0
     assert [machine.metric("hypha_suspicions_total") for machine in cluster] == [0, 0, 0]
-    cluster[0].wait_for_output("has no key of this cluster", 5)
+    cluster[0].wait_for_output("without a key of this cluster", 5)
 
 
 def test_the_key_is_typed_without_being_shown(machines, hosts, tmp_path):
@@ -182,7 +182,7 @@ def test_the_key_is_typed_without_being_shown(machines, hosts, tmp_path):
                           str(tmp_path / "typed"), "--join", first.address], clean_environment())
     try:
         shown = b""
-        while b"key of the cluster: " not in shown:
+        while b"cluster key: " not in shown:
             shown += os.read(terminal, 4_096)
         time.sleep(0.2)
         os.write(terminal, key.encode() + b"\n")

@@ -68,12 +68,12 @@ def test_sighup_reads_the_settings_again_and_opens_the_log_anew(tmp_path):
         assert requests.get(service.url + "/health", headers={"Origin": "http://page.test"}).status_code == 403
         service.child.send_signal(signal.SIGHUP)
         said = poll(lambda: log.exists() and "after a restart" in (text := log.read_text()) and text, 10, "a line")
-        assert "read the settings again" in said and "--decay: the new value counts after a restart" in said, said
+        assert "read the settings again" in said and "--decay: the new value takes effect after a restart" in said, said
         assert requests.get(service.url + "/health", headers={"Origin": "http://page.test"}).status_code == 200
         poll(lambda: f"cannot join at {LOOPBACK}:9" in log.read_text(), 20, "it tries the new seed")
         config.write_text("log-level = loud\n")
         service.child.send_signal(signal.SIGHUP)
-        poll(lambda: "the settings stay as they were" in log.read_text(), 10, "what is wrong is said")
+        poll(lambda: "the settings were not reloaded" in log.read_text(), 10, "what is wrong is said")
     assert "leaving the cluster" in log.read_text()
 
 

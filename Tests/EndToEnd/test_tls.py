@@ -161,7 +161,7 @@ def test_a_new_certificate_ends_no_connection(machines, tmp_path):
         shutil.copy(new[0], key)
         shutil.copy(new[1], made)
         node.child.send_signal(signal.SIGHUP)
-        node.wait_for_output("clients see a new certificate")
+        node.wait_for_output("installed a new TLS certificate")
         client.send(json.dumps({"type": "ping"}))
         assert json.loads(client.recv(timeout=5))["type"] == "pong"
     assert requests.get(f"https://198.18.0.1:{PORT}/health", verify=str(new[1]), proxies={"https": None}).status_code == 200
@@ -179,9 +179,9 @@ def test_a_false_certificate_changes_nothing(machines, tmp_path):
     subprocess.run(["openssl", "ec", "-in", old_key, "-aes256", "-passout", "pass:x", "-out", sealed], check=True, capture_output=True)
     for wrong in (other_key, rsa, sealed):
         shutil.copy(wrong, key)
-        before = node.output().count("clients see the old certificate")
+        before = node.output().count("still using the old TLS certificate")
         node.child.send_signal(signal.SIGHUP)
-        poll(lambda: node.output().count("clients see the old certificate") > before, 10, f"{wrong} is refused")
+        poll(lambda: node.output().count("still using the old TLS certificate") > before, 10, f"{wrong} is refused")
         reply = requests.get(f"https://198.18.0.1:{PORT}/health", verify=str(old), proxies={"https": None}, timeout=5)
         assert reply.status_code == 200
 

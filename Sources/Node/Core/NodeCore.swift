@@ -279,7 +279,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     private mutating func leave(_ reaction: inout Reaction) {
-        services.notice(.stopping(why: "this node leaves the cluster"), &engine, &reaction)
+        services.notice(.stopping(why: "this node is leaving the cluster"), &engine, &reaction)
         services.advance(&engine, &reaction)
         engine.leave(&reaction)
         follow(&reaction)
@@ -320,7 +320,7 @@ package struct NodeCore: ~Copyable, Sendable {
         let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
         for (id, body) in items {
             guard !engine.meter.isOver(slice) else {
-                let message = "the posts before this one took a whole turn of the node; send it again"
+                let message = "earlier posts used up the work limit of this loop iteration; send it again"
                 engine.refuse(id, NodeError(.unavailable, message, retrySeconds: 1), &reaction)
                 continue
             }
@@ -424,7 +424,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 endpoint.linkNextPage(&decision.head, of: request.parameters)
                 reaction.reply(call.request ?? RequestID(.max), decision.head) { $0 += decision.body }
             case .exchange, .server:
-                throw NodeError(.notImplemented, "\(request.description.shown) is served over HTTP alone")
+                throw NodeError(.notImplemented, "\(request.description.shown) is available only over HTTP")
             }
         }
     }

@@ -76,7 +76,7 @@ extension NodeCore {
     private static func health(_ path: String) -> Entry {
         route(.get, path, "Check the node's health", label: "health", needs: []) {
             $0.attachment = ServerStatus.self
-            $0.respond(503, "The node should get no traffic; `status` says why.", Health.self)
+            $0.respond(503, "The node should not receive traffic; `status` gives the reason.", Health.self)
         } _: { (core, _: NoInput, request, reaction) -> Response<Health> in
             let server = request.attachment as? ServerStatus
             let engine = EngineHealth(core.engine, now: reaction.now, problem: server?.tenantProblem)
@@ -93,8 +93,7 @@ extension NodeCore {
     }
 
     private static var metrics: Entry {
-        route(.get, "/metrics", "Read the metrics for Prometheus", label: "metrics", needs: [.read(.cluster, "status")])
-        {
+        route(.get, "/metrics", "Get the Prometheus metrics", label: "metrics", needs: [.read(.cluster, "status")]) {
             $0.attachment = ServerStatus.self
         } _: { (core, _: NoInput, request, reaction) -> Response<Exposition> in
             var out = MetricsWriter()
@@ -107,11 +106,11 @@ extension NodeCore {
 
     // MARK: - Members
 
-    private static let forOperator = "It needs the operator's token; `hypha key show --token` prints it."
+    private static let forOperator = "The operator's token is required; `hypha key show --token` prints it."
 
     private struct NamedMember: JSONRecord {
         var name = ""
-        static let fields: [JSONField<Self>] = [.required("name", \.name, .text, "Its name, or its replica id.")]
+        static let fields: [JSONField<Self>] = [.required("name", \.name, .text, "The member's name or replica id.")]
     }
 
     private static var memberRoutes: [Entry] {
@@ -122,13 +121,13 @@ extension NodeCore {
         let remove = route(
             .delete, "/api/cluster/members/{name}", "Remove a dead member",
             about: """
-                `ack=majority` and strict requests no longer count it, and another node takes over its shares of credits and \
-                budgets. If it has spent them meanwhile, accounts can be overdrawn. If it comes back, its writes are merged, \
-                and it takes no new ones.
+                The member no longer counts toward `ack=majority` and strict requests, and another node takes over \
+                its shares of credits and budgets. If it has already spent them, accounts can be overdrawn. If it \
+                returns, its writes are merged, but it accepts no new ones.
                 """, label: "cluster", needs: [.manage("members")],
             statuses: [
                 401: forOperator, 404: "There is no such member.",
-                409: "It is alive, or several dead members have this name.",
+                409: "The member is alive, or several dead members have this name.",
             ]
         ) { (core, member: NamedMember, _, reaction) -> Response<NoContent> in
             try core.engine.remove(member: member.name, &reaction)
@@ -145,7 +144,8 @@ extension NodeCore {
         static let fields: [JSONField<Self>] = [
             .field(
                 "evict", \.evicted, .optional(.text(bytes: 1...Int.max)),
-                "A member to evict, by its name or replica id: it gets no new key, and all other keys end at once."
+                "The name or replica id of a member to evict. It does not get the new key, and all older keys are "
+                    + "dropped at once."
             ).inQuery
         ]
     }
@@ -163,9 +163,12 @@ extension NodeCore {
     }
 
     private static var keyRoutes: [Entry] {
-        let (needs, noKeys) = ([Need.manage("keys")], "The cluster has no key, or this one is needed.")
+        let (needs, noKeys) = (
+            [Need.manage("keys")], "The cluster has no key, or the keys cannot be changed at the moment."
+        )
         let list = route(
-            .get, "/api/cluster/keys", "List the cluster's keys, and who has them", label: "keys", needs: needs,
+            .get, "/api/cluster/keys", "List the cluster's keys and the members that have them", label: "keys",
+            needs: needs,
             statuses: [401: forOperator, 409: noKeys]
         ) { (core, page: Page<Int>, _, _) in
             try page.response(ranking: core.engine.listKeys(), core.engine.meter) { $0 }
@@ -173,10 +176,12 @@ extension NodeCore {
         let rotate = route(
             .post, "/api/cluster/keys", "Create a new key",
             about:
-                "The members use it as soon as all linked peers have it, and accept the old one until it is dropped.",
+                "Members switch to the new key as soon as all linked peers have it. They accept the old key until it "
+                + "is dropped.",
             label: "keys", needs: needs,
             statuses: [
-                201: "The new key. Machines that were away when the old one ended need it.", 401: forOperator,
+                201: "The new key. A machine that is offline when the old key is dropped must be given it by hand.",
+                401: forOperator,
                 404: "There is no such member.", 409: noKeys,
             ]
         ) {
@@ -192,7 +197,8 @@ extension NodeCore {
         }
         let drop = route(
             .delete, "/api/cluster/keys/{id}", "Drop a key",
-            about: "A member that was away and has no other key needs a new one by hand.", label: "keys", needs: needs,
+            about: "An offline member that has no other key must then be given a new one by hand.", label: "keys",
+            needs: needs,
             statuses: [401: forOperator, 404: "There is no such key.", 409: noKeys]
         ) { (core, key: NamedKey, _, reaction) -> Response<NoContent> in
             try core.engine.dropKey(key.id, &reaction)
@@ -222,13 +228,13 @@ extension NodeCore {
         }
         let one = route(
             .get, "/api/presence/{agent_id}", "Show where an agent is connected", label: "presence",
-            needs: [.read(.agent, "{agent_id}")], statuses: [404: "It is not connected anywhere."]
+            needs: [.read(.agent, "{agent_id}")], statuses: [404: "The agent is not connected to any node."]
         ) { (core, named: NamedAgent, _, reaction) -> Response<AgentPresence> in
             guard
                 let found = AgentPresence.all(core.engine, now: reaction.now).first(where: { $0.agent == named.agent })
             else {
                 throw NodeError.notFound(
-                    "no agent \(named.agent.shown) is connected to any node that this one hears of")
+                    "agent \(named.agent.shown) is not connected to any known node")
             }
             return .ok(found)
         }

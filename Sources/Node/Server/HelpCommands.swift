@@ -17,7 +17,7 @@ struct CompletionsCommand: Command {
     func check() throws(UsageError) {
         guard Completions.shells.contains(shell) else {
             throw Self.refusal(
-                "there are completions for \(Completions.shells.joined(separator: ", ")), not for '\(shell)'")
+                "unknown shell '\(shell)'; completions exist for \(Completions.shells.joined(separator: ", "))")
         }
     }
 

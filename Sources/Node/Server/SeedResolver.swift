@@ -34,7 +34,7 @@ final class SeedResolver: Sendable {
                 do throws(SocketError) {
                     found.addresses += try seed.resolve()
                 } catch {
-                    found.problems.append("cannot join at \(seed), and keeps trying: \(error)")
+                    found.problems.append("cannot join at \(seed), will keep trying: \(error)")
                 }
             }
             state.withLock { ($0.found, $0.isBusy) = (found, !found.problems.isEmpty) }

@@ -63,15 +63,18 @@ struct ServeCommand: Command, Equatable {
     static let page = HelpPage(
         name: "serve", summary: "Run one node.",
         detail: """
-            A flag is stronger than its variable, that than a line of the --config file, that than the default.
-            A config file has lines like `join = 10.0.0.5:7946`: the names of the flags without dashes in front.
-            Port 0 lets the system choose. SIGTERM leaves the cluster in good order and exits 0. SIGHUP reads the config
-            file again, and opens the log file anew.
+            Flags override environment variables, which override the --config file, which overrides the defaults.
+            A config file has lines like `join = 10.0.0.5:7946`: the names of the flags without the leading dashes.
+            Port 0 lets the system choose. On SIGTERM the node leaves the cluster gracefully and exits with 0. On SIGHUP
+            it reloads the config file and reopens the log file.
             """,
         examples: [
             ("serve", "one node, for this machine only"),
-            ("serve --http 127.0.0.1:5001 --gossip 127.0.0.1:7947 --join 127.0.0.1:7946", "a second one beside it"),
-            ("serve --data data/node-1", "restarts where it stopped"),
+            (
+                "serve --http 127.0.0.1:5001 --gossip 127.0.0.1:7947 --join 127.0.0.1:7946",
+                "a second node on the same machine"
+            ),
+            ("serve --data data/node-1", "keeps its data across restarts"),
             ("serve --lan --data ~/hypha", "the first node on a LAN"),
         ])
 
@@ -79,81 +82,85 @@ struct ServeCommand: Command, Equatable {
 
     static var flags: [Flag<Self>] {
         [
-            .value("name", "NAME", \.name, "Name for people", default: "this host's name", Read.name),
-            .list("http", "HOST:PORT", \.http, "Where clients connect", default: "127.0.0.1:5000", Read.hostPort),
-            .list("nats", "HOST:PORT", \.nats, "Where clients of NATS connect, mostly at port 4222", Read.hostPort),
+            .value("name", "NAME", \.name, "Display name of the node", default: "this host's name", Read.name),
+            .list("http", "HOST:PORT", \.http, "Listen address for clients", default: "127.0.0.1:5000", Read.hostPort),
+            .list("nats", "HOST:PORT", \.nats, "Listen address for NATS clients, usually port 4222", Read.hostPort),
             .list(
                 "nats-pass", "SUBJECT,…", \.natsPassed, "NATS subjects like log.> that are not stored",
                 subject),
             .value(
-                "gossip", "HOST:PORT", \.gossip, "Where peers connect, UDP and TCP", default: "127.0.0.1:7946",
+                "gossip", "HOST:PORT", \.gossip, "Listen address for peers, UDP and TCP", default: "127.0.0.1:7946",
                 Read.hostPort),
             .value(
-                "advertise", "HOST:PORT", \.advertise, "Where peers reach this node",
+                "advertise", "HOST:PORT", \.advertise, "Address advertised to peers",
                 default: "the address a peer sees",
                 Read.reachableHostPort),
             .value(
-                "public-url", "URL", \.publicURL, "The address that clients are told", default: "that of --http",
+                "public-url", "URL", \.publicURL, "URL advertised to clients", default: "that of --http",
                 Read.url),
-            .list("host", "NAME,…", \.host, "Further names under which clients call this node", Read.hostName),
-            .list("origin", "URL,…", \.origin, "Sites whose pages may use this node", Read.url),
-            .toggle("insecure", \.isInsecure, "Listen beyond this machine, where anybody may do everything"),
-            .toggle("lan", \.lan, "Let peers with the cluster's key connect from the whole network"),
-            .value("key-file", "FILE", \.keyFile, "The cluster's key, else in HYPHA_KEY or --data", Read.text),
-            .toggle("key-optional", \.isKeyOptional, "Accept peers without a key, too, while one is introduced"),
+            .list("host", "NAME,…", \.host, "Additional host names that clients may use", Read.hostName),
+            .list("origin", "URL,…", \.origin, "Web origins that may use this node", Read.url),
+            .toggle("insecure", \.isInsecure, "Accept other machines without authentication or TLS"),
+            .toggle("lan", \.lan, "Listen on the network, secured by the cluster key"),
+            .value("key-file", "FILE", \.keyFile, "File with the cluster key; or use HYPHA_KEY or --data", Read.text),
+            .toggle("key-optional", \.isKeyOptional, "Also accept peers without a key, while adding one"),
             .value(
                 "anonymous", "ROLE", \.anonymous, "Role of local clients without a token", default: "operator",
                 Read.choice(AnonymousRole.allCases.map { ($0.rawValue, $0) })),
             .value(
-                "network-anonymous", "ROLE", \.networkAnonymous, "The same on other machines", default: "none",
+                "network-anonymous", "ROLE", \.networkAnonymous, "Role of remote clients without a token",
+                default: "none",
                 Read.choice([AnonymousRole.agent, .reader, .none].map { ($0.rawValue, $0) })),
             .value(
-                "tls-cert", "FILE", \.tlsCertificate, "Certificate for clients of other machines, as PEM", Read.text),
-            .value("tls-key", "FILE", \.tlsKey, "Its key, as PEM", Read.text),
+                "tls-cert", "FILE", \.tlsCertificate, "TLS certificate for remote clients, as PEM", Read.text),
+            .value("tls-key", "FILE", \.tlsKey, "Private key of --tls-cert, as PEM", Read.text),
             .value(
-                "client-ca", "FILE", \.clientAuthorities, "Who else may sign clients' certificates, as PEM", Read.text),
+                "client-ca", "FILE", \.clientAuthorities, "Additional CAs for client certificates, as PEM", Read.text),
             .value(
-                "jwks", "FILE", \.webTokens.file, "Keys whose JSON Web Tokens are accepted, too (RFC 7517)", Read.text),
-            .value("jwt-issuer", "TEXT", \.webTokens.issuer, "What `iss` must be in these tokens", Read.text),
-            .value("jwt-audience", "TEXT", \.webTokens.audience, "What `aud` must hold in these tokens", Read.text),
-            .toggle("discover", \.discovers, "Find other nodes in the network; on with --lan"),
-            .list("join", "HOST[:PORT],…", \.join, "Peers of the cluster to join", Read.peer),
+                "jwks", "FILE", \.webTokens.file, "Key set (RFC 7517) for verifying JSON Web Tokens", Read.text),
+            .value("jwt-issuer", "TEXT", \.webTokens.issuer, "Required `iss` claim of JSON Web Tokens", Read.text),
+            .value("jwt-audience", "TEXT", \.webTokens.audience, "Required `aud` claim of JSON Web Tokens", Read.text),
+            .toggle("discover", \.discovers, "Find peers by multicast; implied by --lan"),
+            .list("join", "HOST[:PORT],…", \.join, "Gossip addresses of the cluster to join", Read.peer),
             .value(
-                "profile", "lan|fast", \.profile, "Times of failure detection; fast: a tenth of lan's", default: "lan",
+                "profile", "lan|fast", \.profile, "Failure detection timing; fast is ten times faster", default: "lan",
                 Read.choice(profiles)),
             .value("config", "FILE", \.config, "Settings as `key = value` lines, # for comments", Read.text),
             .value(
-                "data", "DIR", \.data, "Keep everything in this directory", default: "in memory",
+                "data", "DIR", \.data, "Data directory", default: "in memory",
                 Read.text),
             .toggle(
-                "accept-loss", \.acceptsLoss, "Start although --data is damaged and no peer is known", variable: false),
-            .toggle("safe-mode", \.isSafeMode, "Decide nothing, so that a harmful document can be removed"),
-            .value("cluster", "NAME", \.cluster, "Peers of another cluster are refused", default: "hypha", Read.name),
-            .count("cluster-size", \.clusterSize, "The fewest nodes that majorities count", 1...16_384),
-            .count("mesh-limit", \.meshLimit, "The most nodes that are all linked to each other", 1...1_024),
+                "accept-loss", \.acceptsLoss, "Start with a damaged --data that no peer can repair", variable: false),
+            .toggle("safe-mode", \.isSafeMode, "Make no decisions, so a harmful document can be deleted"),
             .value(
-                "decay", "FACTOR", \.decay, "What a signal keeps each minute, on all nodes", default: "0.95",
+                "cluster", "NAME", \.cluster, "Cluster name; peers with another name are refused", default: "hypha",
+                Read.name),
+            .count("cluster-size", \.clusterSize, "Minimum cluster size for computing majorities", 1...16_384),
+            .count("mesh-limit", \.meshLimit, "Largest cluster that is linked as a full mesh", 1...1_024),
+            .value(
+                "decay", "FACTOR", \.decay, "Signal decay factor per minute; the same on all nodes", default: "0.95",
                 Read.decimal("a number above 0 and at most 0.995") { $0 > 0 && $0 <= 0.995 }),
             .value(
-                "max-skew", "DURATION", \.maxSkewMs, "How far a peer's clock may be ahead", default: "2s",
+                "max-skew", "DURATION", \.maxSkewMs, "Maximum tolerated clock skew of a peer", default: "2s",
                 Read.duration(10...3_600_000)),
             .value(
-                "log-bytes", "SIZE", \.logBytes, "Memory for events; the oldest go first", default: "1GiB",
+                "log-bytes", "SIZE", \.logBytes, "Memory for events; the oldest are dropped first", default: "1GiB",
                 Read.size(1 << 20...1 << 40)),
             .value(
-                "log-events", "COUNT", \.logEvents, "The most events and other entries kept", default: "no bound",
+                "log-events", "COUNT", \.logEvents, "Maximum number of events and other entries kept",
+                default: "no limit",
                 Read.integer(1_000...1 << 40)),
             .value(
                 "documents-bytes", "SIZE", \.documentsBytes, "Memory for documents and signals",
                 default: "1GiB", Read.size(1 << 20...1 << 40)),
             .value(
-                "log-age", "DURATION", \.logAgeMs, "How long events are kept", default: "no bound",
+                "log-age", "DURATION", \.logAgeMs, "How long events are kept", default: "no limit",
                 Read.duration(60_000...10 * 365 * 86_400_000)),
             .value(
                 "forget-after", "DURATION", \.forgetAfterMs, "How long data is kept for a dead durable member",
                 default: "72h", Read.duration(24 * 3_600_000...365 * 86_400_000)),
             .count(
-                "mailbox-size", \.mailboxSize, "The most messages that wait for one agent", NodeSettings.mailboxSizes),
+                "mailbox-size", \.mailboxSize, "Maximum number of messages in one mailbox", NodeSettings.mailboxSizes),
             .count(
                 "mailbox-history", \.mailboxHistory, "How many direct messages /api/bus/history shows",
                 NodeSettings.mailboxHistories),
@@ -162,20 +169,21 @@ struct ServeCommand: Command, Equatable {
                 default: "2s", Read.duration(0...60_000)),
             .value(
                 "ack-timeout", "DURATION", \.ackTimeoutMs,
-                "How long a request waits for answers of other nodes", default: "5s",
+                "How long a request waits for other nodes", default: "5s",
                 Read.duration(0...60_000)),
             .value(
-                "io-threads", "N", \.ioThreads, "Threads for client connections; 0: the node's own",
+                "io-threads", "N", \.ioThreads, "Threads for client connections; 0 uses the main thread",
                 default: "0", Read.integer(0...16)),
-            .value("log-file", "FILE", \.logFile, "Add log lines to this file", default: "standard error", Read.text),
             .value(
-                "log-format", "text|json", \.logFormat, "How log lines look", default: "text",
+                "log-file", "FILE", \.logFile, "Append log lines to this file", default: "standard error", Read.text),
+            .value(
+                "log-format", "text|json", \.logFormat, "Log format", default: "text",
                 Read.choice(Log.formats)),
             .value(
                 "log-level", "LEVEL", \.logLevel, "debug, info, warning or error", default: "info",
                 Read.choice(Log.levels)),
             .toggle(
-                "obey-stdin", \.obeysStdin, "Take orders from standard input, and end with it", hidden: true,
+                "obey-stdin", \.obeysStdin, "Read commands from standard input; exit when it closes", hidden: true,
                 variable: false),
             .toggle("test-echo", \.testEcho, "Serve /ws/echo, for tests", hidden: true, variable: false),
         ]
@@ -189,7 +197,7 @@ struct ServeCommand: Command, Equatable {
 
     private static func subject(_ text: String) throws(BadValue) -> String {
         guard AddressPattern(Array(text.utf8)) != nil else {
-            throw BadValue(expected: "segments between dots; * is any one of them, > at the end the rest")
+            throw BadValue(expected: "dot-separated segments; * matches one segment, and a final > the rest")
         }
         return text
     }
@@ -199,14 +207,16 @@ struct ServeCommand: Command, Equatable {
             throw Self.refusal("--http: \(http[twice]) is given twice")
         }
         if gossip.port != 0, http.contains(gossip) {
-            throw Self.refusal("--http and --gossip are both \(gossip); they are two services, give each its own port")
+            throw Self.refusal("--http and --gossip are both \(gossip); give each its own port")
         }
-        if tlsCertificate.isEmpty != tlsKey.isEmpty { throw Self.refusal("--tls-cert and --tls-key belong together") }
+        if tlsCertificate.isEmpty != tlsKey.isEmpty {
+            throw Self.refusal("--tls-cert and --tls-key must be given together")
+        }
         if lan, data.isEmpty {
             throw Self.refusal("--lan keeps the cluster's key in the data directory; name one with --data")
         }
         if acceptsLoss, data.isEmpty {
-            throw Self.refusal("--accept-loss is for a damaged --data directory; name it")
+            throw Self.refusal("--accept-loss applies to a damaged data directory; name it with --data")
         }
     }
 
@@ -215,9 +225,10 @@ struct ServeCommand: Command, Equatable {
         guard !haveKey, !isInsecure, tlsKey.isEmpty, let exposed = (http + nats).first(where: { !$0.isLoopback })
         else { return }
         throw Self.refusal(
-            "\(exposed) can be reached from other machines, and clients there need TLS, for which a node makes a certificate of the "
-                + "cluster's key. Start with --lan, or make a key (hypha key new) and name its file with --key-file, or give a "
-                + "certificate (--tls-cert, --tls-key), or add --insecure inside a network that you trust")
+            "\(exposed) can be reached from other machines, so clients need TLS, and the node needs a cluster key to "
+                + "create a certificate. Start with --lan, or create a key (hypha key new) and name its file with "
+                + "--key-file, or provide a certificate (--tls-cert, --tls-key), or add --insecure on a trusted "
+                + "network")
     }
 
     /// The role of clients without a token on other machines. `--insecure` alone treats them like local operators.
@@ -227,17 +238,17 @@ struct ServeCommand: Command, Equatable {
     func checkPeers(haveKey: Bool) throws(UsageError) {
         if !haveKey, !isInsecure, !gossip.isLoopback {
             throw Self.refusal(
-                "\(gossip) can be reached from other machines, and without a key whoever reaches it is a member of the "
-                    + "cluster. Start with --lan, or make a key (hypha key new) and name its file with --key-file, or add "
-                    + "--insecure inside a network that you trust")
+                "\(gossip) can be reached from other machines, and without a key any of them could join the cluster. "
+                    + "Start with --lan, or create a key (hypha key new) and name its file with --key-file, or add "
+                    + "--insecure on a trusted network")
         }
         guard discovers else { return }
         if !haveKey {
-            throw Self.refusal("--discover is for clusters with a key; start with --lan, or make one: hypha key new")
+            throw Self.refusal("--discover needs a cluster key; start with --lan, or create a key with `hypha key new`")
         }
         if gossip.host != "0.0.0.0" {
             throw Self.refusal(
-                "--discover needs --gossip 0.0.0.0:\(gossip.port): no other address hears the whole network")
+                "--discover needs --gossip 0.0.0.0:\(gossip.port): other addresses do not receive multicast")
         }
     }
 
@@ -289,6 +300,7 @@ struct ServeCommand: Command, Equatable {
         let exposed = (http + nats + [gossip]).filter { !$0.isLoopback }
         guard isInsecure, !exposed.isEmpty else { return nil }
         let list = exposed.map(\.description).joined(separator: " and ")
-        return "--insecure: listening on \(list), beyond this machine; whoever reaches it can read and write everything"
+        return "--insecure: listening on \(list), beyond this machine; any client that reaches it can read and write "
+            + "everything"
     }
 }

@@ -30,8 +30,8 @@ extension Shell: LinksHandler, DatagramHandler {
         if isNews { strangers[host] = loop.now + 600_000_000 }
         log(
             isNews ? .warning : .debug,
-            "\(remote) connects to the port for peers, and has no key of this cluster (\(reason)); if it is to join, give it the key "
-                + "that `hypha key show` prints here")
+            "\(remote) connected to the gossip port without a key of this cluster (\(reason)); to let it join, "
+                + "give it the key that `hypha key show` prints here")
         if strangers.count >= 1_024 { strangers = strangers.filter { $0.value > loop.now } }
     }
 

@@ -14,7 +14,7 @@ extension Shell {
         tenants.current = Dictionary(identities.map { ($0.name, $0) }) { $1 }
         for identity in removed {
             guard let tenant = tenants.instances[identity.id] else { continue }
-            log(.info, "serves the tenant \(identity.name) no longer")
+            log(.info, "no longer serving the tenant \(identity.name)")
             feed(.leave, to: tenant)
         }
         for tenant in tenants.instances.values where tenant.core.engine.settings.clusterSize != tenantClusterSize {
@@ -38,10 +38,10 @@ extension Shell {
                 let tenant = try start(settings, store, realm: identity.id, number: number)
                 tenants.add(tenant)
                 useLinkKeys()
-                log(.info, "serves the tenant \(identity.name) (\(identity.id))")
+                log(.info, "serving the tenant \(identity.name) (\(identity.id))")
                 feed(.tick, to: tenant)
             } catch {
-                log(.error, "the tenant \(identity.name) is not served: \(error)")
+                log(.error, "cannot serve the tenant \(identity.name): \(error)")
             }
         }
     }

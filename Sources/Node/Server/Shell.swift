@@ -37,10 +37,10 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
             log(.info, "read the settings again: \(summary) changed")
             let fixed = changed.filter { !ServeCommand.changeable.contains(String($0.dropFirst(2))) }
             if !fixed.isEmpty {
-                log(.warning, "\(fixed.joined(separator: ", ")): the new value counts after a restart")
+                log(.warning, "\(fixed.joined(separator: ", ")): the new value takes effect after a restart")
             }
         } catch {
-            log(.error, "the settings stay as they were: \((error as? UsageError)?.message ?? "\(error)")")
+            log(.error, "the settings were not reloaded: \((error as? UsageError)?.message ?? "\(error)")")
         }
     }
     return shell.run()
@@ -193,12 +193,12 @@ final class Shell {
         if options.obeysStdin {
             orders = try Orders(
                 loop, cutOff: { [unowned self] peers in (links.cutOff, datagrams.cutOff) = (peers, peers) },
-                end: { [unowned self] in leave("the end of standard input") })
+                end: { [unowned self] in leave("standard input was closed") })
         }
         let addresses = urls.joined(separator: ", ")
         log(.info, "node \(options.name) (\(own.core.engine.replica)) serves \(addresses), gossip on \(bound)")
         if options.isSafeMode {
-            log(.warning, "safe mode: this node decides nothing until it starts without --safe-mode")
+            log(.warning, "safe mode: this node makes no decisions until it starts without --safe-mode")
         }
         if found.isNew, let key = found.secrets?.ring.live.first { tellHowToJoin(key, options, port: bound.port) }
     }
@@ -244,7 +244,7 @@ final class Shell {
             let marker = try MarkerFile(path: path)
             (settings.marker, settings.deaths) = (marker, marker.deaths)
         } catch {
-            log(.info, "this node cannot record which document ends it: \(error)")
+            log(.info, "this node cannot record which document crashes it: \(error)")
         }
     }
 
@@ -281,7 +281,7 @@ final class Shell {
         do throws(Problem) { try keys.save(secrets) } catch {
             log(
                 .error,
-                "the cluster's new keys are not kept, and this node will need one by hand after a restart: \(error)")
+                "cannot store the cluster's new keys, so this node must be given one by hand after a restart: \(error)")
         }
         certificates.secrets = secrets
         if let library = try? OpenSSL.shared.get() {
@@ -372,9 +372,9 @@ final class Shell {
             guard let identity = try certificates.renewed() else { return }
             trust(certificates.clientAuthorities, from: .certificates)
             clients.run { $0.server.use(identity) }
-            log(.info, "clients see a new certificate")
+            log(.info, "installed a new TLS certificate")
         } catch {
-            log(.error, "clients see the old certificate: \(error)")
+            log(.error, "still using the old TLS certificate: \(error)")
         }
     }
 
@@ -443,7 +443,7 @@ final class Shell {
                 side.reportWebTokens()
             }
         } catch {
-            log(.error, "the keys for JSON Web Tokens stay as they were: \(error)")
+            log(.error, "the keys for JSON Web Tokens were not reloaded: \(error)")
         }
         certificates.options = options
         renewCertificate()
@@ -557,8 +557,8 @@ final class Shell {
                 // Responses that wait for the disk are never sent, and every acknowledged write is on disk.
                 log(
                     .error,
-                    "the disk failed: \(reason); the node ends, as it cannot keep what it would acknowledge; look "
-                        + "after the disk, then start it again")
+                    "the disk failed: \(reason); the node is stopping because it cannot store writes; repair the disk, "
+                        + "then start it again")
                 exitCode = 1
                 return loop.stop()
             }

@@ -177,7 +177,7 @@ struct RegistryTests {
         for name in ["b", "c"] { _ = world.send(0, .delete("/api/agents/\(name)")) }
         #expect(leastBusy(0, "x") == "a", "a busy one is better than none")
         let nobody = world.send(0, .get("/compat/registry/least-busy?capability=z"))
-        #expect(nobody.status == 404 && nobody.message.hasPrefix("no agent with the capability z is here"))
+        #expect(nobody.status == 404 && nobody.message.hasPrefix("no agent with the capability z is available"))
     }
 
     @Test(

@@ -270,7 +270,7 @@ struct SoormaTaskContextTests {
         let new = all("n") { _ in "1" }
         let much = world.soorma(
             0, .updateTaskContext("t"), #"{"state":{\#(nulls),\#(new),"_sub_tasks":{\#(ends)}}}"#)
-        #expect(much.status == 413 && much.message.contains("change fewer members at once"))
+        #expect(much.status == 413 && much.message.contains("change fewer fields at once"))
         #expect(world.soorma(0, .updateTaskContext("t"), #"{"state":{\#(nulls)}}"#).status == 200)
         #expect(world.soorma(0, .updateTaskContext("t"), #"{"state":{"_sub_tasks":{\#(ends)}}}"#).status == 200)
         #expect(world.state(0).count == 1 && world.subTasks(0).allSatisfy { $0.hasSuffix("completed") })

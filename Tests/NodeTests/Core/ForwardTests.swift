@@ -129,7 +129,7 @@ struct ForwardTests {
         world.run(milliseconds: 6_000)
         let response = world.responses(0).last
         #expect(response?.status == 503)
-        #expect(response?.message.contains("n1 decides about task t and did not answer within 5000 ms") == true)
+        #expect(response?.message.contains("n1, the coordinator of task t, did not respond within 5000 ms") == true)
         #expect(world.metric(0, "forwards_waiting") == 0 && world.metric(0, "forward_timeouts_total") == 1)
         world.silent = []
         world.run(milliseconds: 1_000)
@@ -198,7 +198,7 @@ struct ForwardTests {
         let response = world.responses(0, to: 4).last
         #expect(
             response?.status == 503
-                && response?.message.contains("this node leaves the cluster before n1 had decided") == true)
+                && response?.message.contains("this node is leaving the cluster before n1 had decided") == true)
         #expect(world.responses(0, to: 3).isEmpty)
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada"))?.status == 503)
     }
@@ -357,7 +357,7 @@ struct ForwardTests {
         #expect(world.responses(0).isEmpty)
         world.receive([0, 1, 2], at: 0, from: peer)
         #expect(world.metric(0, "forward_frames_bad_total") == 1)
-        #expect(world.lines[0].contains { $0.contains("a bad frame about a request") })
+        #expect(world.lines[0].contains { $0.contains("malformed forwarding frame") })
     }
 
     @Test("A peer cannot run a route that is unknown or has no coordinator")
@@ -391,7 +391,7 @@ struct ParkedRequestTests {
         for number in 0..<UInt64(most) { world.begin(longPoll, at: 0, id: 100 + number) }
         #expect(waiting() == most)
         let refusal = world.task(0, longPoll, as: 3)
-        #expect(refusal?.status == 503 && refusal?.message.contains("too many requests wait") == true)
+        #expect(refusal?.status == 503 && refusal?.message.contains("too many requests are waiting") == true)
         #expect(world.metric(0, "waits_refused_total") == 1)
         #expect(world.task(0, .get("/api/tasks/t"), as: 4)?.status == 200, "it need not wait")
         #expect(world.task(0, .post("/api/bus/mailbox/ada/take?wait_ms=1000"), as: 5) == nil)
@@ -425,7 +425,7 @@ struct ParkedRequestTests {
     mutating func stopping(leaves: Bool) {
         for id: UInt64 in [3, 4] { world.begin(longPoll, at: 0, id: id) }
         if leaves { world.feed(.leave, [], to: 0) } else { world.takeNewID(0) }
-        let reason = leaves ? "this node leaves the cluster" : "this node takes a new id"
+        let reason = leaves ? "this node is leaving the cluster" : "this node takes a new id"
         for id: UInt64 in [3, 4] {
             let answers = world.responses(0, to: id)
             #expect(answers.map(\.status) == [503] && answers.allSatisfy { $0.message.contains(reason) }, "\(answers)")

@@ -79,7 +79,7 @@ struct RouterTests {
     func methods(path: String) {
         let refusal = refusal("PUT", path)
         #expect(refusal?.error.status == 405 && refusal?.allow == "GET, HEAD, POST, OPTIONS")
-        #expect(refusal?.error.message == "PUT is not served at /api/graph/nodes; use GET, HEAD, POST, OPTIONS")
+        #expect(refusal?.error.message == "PUT is not allowed for /api/graph/nodes; use GET, HEAD, POST, OPTIONS")
     }
 
     @Test(

@@ -18,7 +18,7 @@ struct AcceptTests {
     @Test(
         "reports the invalid field and the expected value",
         arguments: [
-            ("[1]", "[0]: expected an event, which is an object"),
+            ("[1]", "[0]: expected an event object"),
             (" 7 ", "an event must be one JSON object, not a number"),
             ("", "invalid JSON at byte 0 (line 1, column 1): the text ends where a value should be"),
             ("{\n \"a\": x}", "invalid JSON at byte 8 (line 2, column 7): expected a value"),
@@ -64,7 +64,7 @@ struct AcceptTests {
             ),
             (
                 #"{"id":null,"type":"test",\#(texts),"payload":{}}"#,
-                "id: expected a UUID such as 0190b5e2-7c1a-4d3e-9f00-1234567890ab; leave it out to get one made"
+                "id: expected a UUID such as 0190b5e2-7c1a-4d3e-9f00-1234567890ab; leave it out to have one generated"
             ),
             (
                 #"{"type":"test",\#(texts),"payload":{},"parent_ids":null}"#,
@@ -72,20 +72,20 @@ struct AcceptTests {
             ),
             (
                 #"{"id":"7","type":"test",\#(texts),"payload":{}}"#,
-                "id: expected a UUID such as 0190b5e2-7c1a-4d3e-9f00-1234567890ab; leave it out to get one made"
+                "id: expected a UUID such as 0190b5e2-7c1a-4d3e-9f00-1234567890ab; leave it out to have one generated"
             ),
             (
                 #"{"type":"test","type":"test"}"#,
-                "invalid JSON at byte 15 (line 1, column 16): a field that is given twice"
+                "invalid JSON at byte 15 (line 1, column 16): a duplicate field"
             ),
-            (#"{"x":1,"\u0078":1}"#, "invalid JSON at byte 7 (line 1, column 8): a field that is given twice"),
+            (#"{"x":1,"\u0078":1}"#, "invalid JSON at byte 7 (line 1, column 8): a duplicate field"),
             (
                 #"{"payload":{"value":1,"value":2}}"#,
-                "invalid JSON at byte 22 (line 1, column 23): a field that is given twice"
+                "invalid JSON at byte 22 (line 1, column 23): a duplicate field"
             ),
             (
                 #"{"type":"test",\#(texts),"payload":{},}"#,
-                "invalid JSON at byte 70 (line 1, column 71): a comma with nothing after it"
+                "invalid JSON at byte 70 (line 1, column 71): a trailing comma"
             ),
             (#"{"type":"\ud800"}"#, "invalid JSON at byte 9 (line 1, column 10): a lone high surrogate"),
             (#"{"a":1e999}"#, "invalid JSON at byte 5 (line 1, column 6): a number too large for a double"),

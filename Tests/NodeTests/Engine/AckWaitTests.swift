@@ -34,7 +34,7 @@ struct AckWaitTests {
             }
             let response = try #require(world.responses(0).first)
             #expect(response.status == 504 && response.ack == "mem:2")
-            #expect(response.message.contains(leaves ? "leaves the cluster" : "has taken a new id"))
+            #expect(response.message.contains(leaves ? "is leaving the cluster" : "has taken a new id"))
             #expect(response.message.contains("only 2 of 3 nodes held the write (n0, this node, n1)"))
             let said = world.sent[0].last { $0.session == SessionID(1) && $0.text.contains("\"error\"") }?.text ?? ""
             #expect(
@@ -132,7 +132,7 @@ struct AckWaitTests {
         let before = world.written(0)
         let response = world.write(0, as: 9, "mem:2")
         let refused = try #require(response)
-        #expect(refused.status == 503 && refused.message.contains("4096 writes wait"))
+        #expect(refused.status == 503 && refused.message.contains("too many writes (4096) are waiting"))
         #expect(world.written(0) == before && world.write(0, as: 10, "local")?.status == 201)
         #expect(world.metric(0, "ack_refused_total") == 1)
         world.silent = []

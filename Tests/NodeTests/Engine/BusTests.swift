@@ -303,7 +303,7 @@ struct CursorTests {
     mutating func once() {
         world.subscribe(1, at: 0, "{}", cursor: "")
         world.sendText(1, #"{"type":"subscribe","filter":{"scope":"a"},"cursor":"earliest"}"#, to: 0)
-        #expect(world.sent[0].last?.text.contains("a cursor says how far the whole connection has read") == true)
+        #expect(world.sent[0].last?.text.contains("a cursor applies to the whole connection") == true)
     }
 }
 
@@ -378,7 +378,7 @@ struct EventStreamTests {
 
     @Test("is refused with advice if the request is invalid")
     mutating func refused() {
-        #expect(stream(1, ["cursor": "nonsense!"])?.message.contains("send it back unchanged") == true)
+        #expect(stream(1, ["cursor": "nonsense!"])?.message.contains("send a cursor unchanged") == true)
         #expect(stream(1, ["types": "joke"])?.message.contains("filter.types") == true)
         #expect(stream(1, ["scope": "a..b"])?.message.contains("filter.scope") == true)
         #expect(stream(1, ["scope": "a", "topic": "b"])?.status == 400)

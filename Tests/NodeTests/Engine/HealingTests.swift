@@ -155,7 +155,7 @@ import Testing
         ] {
             let response = world.post(0, #"{"topic":"\#(topic)","type":"t","source":"s"}"#)
             #expect(response.status == 400)
-            #expect(response.message.contains("only nodes publish here"))
+            #expect(response.message.contains("only nodes may publish on system topics"))
         }
         for topic in ["hypha.tasks.t.input", "hypha.replies.r", "hypha.dead_letters.a.b", "hypha", "hyphae.audit"] {
             #expect(world.post(0, #"{"topic":"\#(topic)","type":"t","source":"s"}"#).status == 201)

@@ -47,7 +47,7 @@ struct SameIDTests {
         let first = world.post(0, id: id(1), "reward", Self.body)
         let again = world.post(0, body.replacing("ID", with: id(1)))
         #expect(again.status == 409)
-        #expect(again.message.contains("under a new id"))
+        #expect(again.message.contains("use a new id"))
         #expect(world.send(0, .get("/api/events?limit=9")).text == "[\(first.text)]")
     }
 

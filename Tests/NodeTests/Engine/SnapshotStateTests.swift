@@ -227,7 +227,7 @@ struct StateComparisonTests {
         #expect(what == "operations" ? world.state(0)[1] == sound[1] : shown?["n"] as? Int == 1)
         #expect(world.strengths(0) == world.strengths(1))
         #expect(world.metric(0, "state_mismatches_total")! + world.metric(1, "state_mismatches_total")! > 0)
-        #expect(world.lines.joined().contains { $0.contains("equal logs gave different states") })
+        #expect(world.lines.joined().contains { $0.contains("equal logs but different states") })
         // Further writes report no new mismatch.
         let mismatches = (0..<2).map { world.metric($0, "state_mismatches_total") }
         _ = world.post(1, "test", "{}")

@@ -29,7 +29,7 @@ import Testing
         }
         let after = world.everything()
         let told = world.lines.contains {
-            $0.contains("damaged") || $0.contains("not whole") || $0.contains("not finished")
+            $0.contains("damaged") || $0.contains("incomplete commit") || $0.contains("never completed")
         }
         if after == before { return told ? .said : .same }
         return told ? .said : .wrong("another answer and no word")

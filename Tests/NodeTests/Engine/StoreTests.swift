@@ -249,7 +249,7 @@ import Testing
             try torn.restart()
             #expect(torn.everything() == before)
             #expect(torn.node.engine.replica == replica)
-            #expect(torn.lines.contains { $0.contains("not whole") })
+            #expect(torn.lines.contains { $0.contains("incomplete commit") })
             #expect(torn.post(6) == 201)
             let after = torn.everything()
             try torn.restart()

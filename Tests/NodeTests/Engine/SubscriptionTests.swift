@@ -215,7 +215,7 @@ struct SubscriptionTests {
             ),
             (
                 #"{"type":"subscribe","cursor":"c"}"#,
-                #"{"type":"error","code":"invalid_request","message":"Validation error: cursor: no cursor of an event (the field base64url has an unknown value); send it back unchanged, \"earliest\" for all that is kept, or \"\" for what comes from now on","field":"cursor"}"#
+                #"{"type":"error","code":"invalid_request","message":"Validation error: cursor: invalid cursor (the field base64url has an unknown value); send a cursor unchanged, \"earliest\" for all retained events, or \"\" for new events only","field":"cursor"}"#
             ),
             (
                 #"{"type":"subscribe","group":null}"#,

@@ -52,10 +52,10 @@ struct JSONScannerTests {
             ("[1", 2, "the text ends inside an object or array"),
             ("{\"a\" 1}", 5, "expected ':' after a key"), ("{\"a\":}", 5, "expected a value"),
             ("{a:1}", 1, "expected a key in double quotes"),
-            ("{,}", 1, "expected a key in double quotes"), ("{\"a\":1,}", 7, "a comma with nothing after it"),
-            ("{\"a\":1 \"b\":2}", 7, "expected ',' or '}' after a member"),
-            ("{\"a\":1]", 6, "expected ',' or '}' after a member"),
-            ("[1,]", 3, "a comma with nothing after it"), ("[,1]", 1, "expected a value"),
+            ("{,}", 1, "expected a key in double quotes"), ("{\"a\":1,}", 7, "a trailing comma"),
+            ("{\"a\":1 \"b\":2}", 7, "expected ',' or '}' after a field"),
+            ("{\"a\":1]", 6, "expected ',' or '}' after a field"),
+            ("[1,]", 3, "a trailing comma"), ("[,1]", 1, "expected a value"),
             ("[1 2]", 3, "expected ',' or ']' after an element"),
             ("[1}", 2, "expected ',' or ']' after an element"), ("]", 0, "expected a value"),
             ("// c", 0, "expected a value"),
@@ -163,7 +163,7 @@ struct JSONScannerTests {
             let theirs = (try? JSONSerialization.jsonObject(with: Data(text), options: .fragmentsAllowed)) != nil
             if ours == nil { valid += 1 }
             // Foundation forgives one comma too many; RFC 8259 does not.
-            if theirs, ours.map({ "\($0.reason)" }) == "a comma with nothing after it" { continue }
+            if theirs, ours.map({ "\($0.reason)" }) == "a trailing comma" { continue }
             #expect(
                 (ours == nil) == theirs, "\(String(decoding: text, as: UTF8.self)): \(ours.map { "\($0)" } ?? "valid")")
         }

@@ -15,9 +15,9 @@ struct PayloadSchemaTests {
             (#"{"properties":{"a":true},"additionalProperties":false}"#, #"{"a":1,"b":0}"#, "b is not allowed"),
             (#"{"items":{"maxLength":2}}"#, #"["ab","é","abc"]"#, "[2] is longer than 2"),
             (#"{"prefixItems":[{"type":"null"}],"items":{"type":"string"}}"#, #"[null,"a",1]"#, "[2] must be string"),
-            (#"{"uniqueItems":true}"#, "[1,2,1]", "has an element twice"),
+            (#"{"uniqueItems":true}"#, "[1,2,1]", "has a duplicate element"),
             (#"{"oneOf":[{"minimum":1},{"maximum":5}]}"#, "3", "exactly one"),
-            (#"{"not":{"type":"string"}}"#, "\"a\"", "must not fit"),
+            (#"{"not":{"type":"string"}}"#, "\"a\"", "must not match"),
             (
                 ##"{"$defs":{"n":{"properties":{"next":{"$ref":"#/$defs/n"}},"required":["id"]}},"$ref":"#/$defs/n"}"##,
                 #"{"id":1,"next":{"id":2,"next":{}}}"#, "next.next.id is required"

@@ -243,7 +243,7 @@ struct InvocationTests {
             ("context plans --set 3", "--set needs a namespace and a key"),
             ("context plans goal --set 3 --delete", "--set and --delete cannot go together; choose one"),
             ("messages", "AGENT is missing; usage: hypha messages AGENT"),
-            ("completions tcsh", "there are completions for bash, zsh, fish, not for 'tcsh'"),
+            ("completions tcsh", "unknown shell 'tcsh'; completions exist for bash, zsh, fish"),
         ]
         for (line, message) in rows { #expect(refusal(line)?.message == message) }
         #expect(refusal("context plans goal --set {")?.message.hasPrefix("--set: expected JSON, for example 3") == true)

@@ -174,7 +174,7 @@ struct ServeCommandTests {
     @Test("--accept-loss is for one start with a directory: no variable or file can set it")
     func acceptLoss() throws {
         #expect(try parse(["--data", "d", "--accept-loss"]).acceptsLoss)
-        #expect(refusal(["--accept-loss"]) == "--accept-loss is for a damaged --data directory; name it")
+        #expect(refusal(["--accept-loss"]) == "--accept-loss applies to a damaged data directory; name it with --data")
         #expect(try parse(["--data", "d"], ["HYPHA_ACCEPT_LOSS": "true"]).acceptsLoss == false)
         #expect(refusal(["--config", "f"], files: ["f": "accept-loss = true"])?.contains("unknown key") == true)
     }
@@ -200,7 +200,7 @@ struct ServeCommandTests {
         (["--http", "a:1,a:1"], [:], "", "--http: a:1 is given twice"),
         (
             ["--http", "a:1", "--gossip", "a:1"], [:], "",
-            "--http and --gossip are both a:1; they are two services, give each its own port"
+            "--http and --gossip are both a:1; give each its own port"
         ),
         (
             ["--join", "a:0"], [:], "",

@@ -129,7 +129,7 @@ struct AccessTests {
         func reason(_ credential: Credential) -> String {
             world.feed(.request(RequestID(1), .get("/api/access/me"), by: Claim(nil, credential)), [], to: 0)!.message
         }
-        #expect(reason(token) == "" && reason(.token("t1", digest: [1])).contains("is false"))
+        #expect(reason(token) == "" && reason(.token("t1", digest: [1])).contains("is invalid"))
         #expect(reason(.token("t2", digest: Self.digest)).contains("is unknown here"))
         world.now = world.now.advanced(milliseconds: 20_000)
         #expect(reason(token).contains("has expired"))

@@ -363,7 +363,7 @@ struct AgentTests {
             let response = world.send(
                 0, request, by: "b", request.endpoint?.operation.body == nil ? "" : #"{"status":"idle"}"#)
             #expect(
-                response.status == 403 && response.message.hasPrefix("b asks about what belongs to a; only that agent"))
+                response.status == 403 && response.message.hasPrefix("b may not access the data of a; only that agent"))
         }
         #expect(world.send(0, .put("/api/agents/new"), by: "b", "{}").status == 403)
         #expect(world.send(0, .patch("/api/agents/a"), by: "a", #"{"status":"idle"}"#).status == 200)

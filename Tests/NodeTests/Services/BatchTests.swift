@@ -123,8 +123,8 @@ struct BatchTests {
                 #"{"event":{"topic":"hypha.context.a","type":"t","source":"s"}}"#, 400,
                 "Validation error: writes[2].event.topic"
             ),
-            (busEvent(1), 409, "writes[2].event: event \(id(1)) stands in this request twice"),
-            (busEvent(7, #","data":1"#), 409, "writes[2].event: event \(id(7)) is stored with another content"),
+            (busEvent(1), 409, "writes[2].event: event \(id(1)) appears twice in this request"),
+            (busEvent(7, #","data":1"#), 409, "writes[2].event: event \(id(7)) already exists with different content"),
             (
                 busEvent(3, #","data":"\#(String(repeating: "x", count: 1 << 20))""#), 413,
                 "writes[2]: an event may have"
@@ -147,7 +147,10 @@ struct BatchTests {
                 "Validation error: writes[2].context.value: unknown field"
             ),
             (#"{"node":{"id":"x","type":"t"}}"#, 400, "Validation error: writes[2].node.id: expected a UUID"),
-            (#"{"node":{"id":"\#(id(8))","type":"u"}}"#, 409, "writes[2].node: node \(id(8)) exists with another"),
+            (
+                #"{"node":{"id":"\#(id(8))","type":"u"}}"#, 409,
+                "writes[2].node: node \(id(8)) already exists with different"
+            ),
             (
                 #"{"node":{"type":"t","data":{"a":1,"a":2}}}"#, 400,
                 "Validation error: writes[2].node.data.a: appears twice"
@@ -233,7 +236,7 @@ struct BatchTests {
         // unknown.
         let parent = #","parent_ids":["0190b5e2-7c1a-4d3e-9f00-1234567890ab"]"#
         let rewards = world.send(0, .post("/api/batch"), batch((0..<100).map { _ in reward(parent) }))
-        #expect(rewards.status == 413 && rewards.message.contains("send this write and those behind it"))
+        #expect(rewards.status == 413 && rewards.message.contains("send it and the following writes"))
         #expect(world.traces(0) == before)
         #expect(world.send(0, .post("/api/batch"), batch((0..<8).map { set("\($0)", long) })).status == 200)
         world.deliver()

@@ -104,12 +104,12 @@ struct ChatStreamTests {
     func refused() {
         var world = Self.world(1)
         Self.listen(&world, 1, at: 0, as: nil)
-        #expect(world.messages(1, at: 0).last?["message"].map { "\($0)".contains("say who you are") } ?? false)
+        #expect(world.messages(1, at: 0).last?["message"].map { "\($0)".contains("identify your agent") } ?? false)
         world.feed(.request(RequestID(9), stream(for: nil), by: .local), [], to: 0)
         #expect(world.responses(0, to: 9).last?.status == 403)
         world.sendText(1, #"{"type":"identify","agent_id":"a"}"#, to: 0)
         for (wish, part) in [
-            (#""filter":{"topic":"Messages"},"group":"g""#, "never to a queue group"),
+            (#""filter":{"topic":"Messages"},"group":"g""#, "subscribe without a group"),
             (#""filter":{"topic":"Messages","types":["x"]}"#, "MessageSent"),
         ] {
             world.sendText(1, #"{"type":"subscribe",\#(wish)}"#, to: 0)

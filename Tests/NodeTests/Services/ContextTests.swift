@@ -159,7 +159,7 @@ struct ContextTests {
         #expect((data["old_value"] as? [String: Int]) == ["n": 1] && data["new_value"] is NSNull)
         #expect(events(7)[1]["source"] as? String == "n0", "nobody in particular: the node speaks for itself")
         let said = world.post(0, #"{"topic":"hypha.context.global","type":"t","source":"eve"}"#)
-        #expect(said.status == 400 && said.message.contains("only nodes publish here"))
+        #expect(said.status == 400 && said.message.contains("only nodes may publish on system topics"))
     }
 
     @Test("lists its history newest first, for all keys or for one, page by page")
@@ -264,7 +264,7 @@ struct ContextTests {
         #expect(full.status == 507 && full.message.hasPrefix("namespace global has 20 keys"))
         #expect(world.set(0, "k", "2").status == 200 && world.set(0, "k", "2", in: "another").status == 201)
         let crowded = world.set(0, "k", "2", in: "a third")
-        #expect(crowded.status == 507 && crowded.message.hasPrefix("there are 2 namespaces"))
+        #expect(crowded.status == 507 && crowded.message.hasPrefix("the limit of 2 namespaces is reached"))
         #expect(world.metric(0, "context_refused_total") == 2 && world.metric(0, "context_namespaces") == 2)
         _ = world.send(0, .delete("/api/context/global/k7"))
         #expect(world.set(0, "one more", "1").status == 201)

@@ -358,7 +358,7 @@ struct GroupTests {
         }
         refused(
             #"{"type":"subscribe","group":"g","filter":{"topic":"other"}}"#,
-            because: #"group g has another filter, {\"topic\":\"work.>\"}"#)
+            because: #"group g has a different filter, {\"topic\":\"work.>\"}"#)
         refused(
             #"{"type":"subscribe","group":"g","filter":{"topic":"work.>"},"max_attempts":4}"#,
             because: "the max_attempts is 3 in group g")

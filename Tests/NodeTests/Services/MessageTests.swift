@@ -268,7 +268,7 @@ struct MessageTests {
         for _ in 0..<20 { world.run(milliseconds: 20) }
         #expect(world.sent[1].last?.text == #"{"type":"taken","ref":9,"data":[\#(posted.text)]}"#)
         world.sendText(2, #"{"type":"take"}"#, to: 1)
-        #expect(world.sent[1].last?.text.contains("say first whose mailbox it is") == true)
+        #expect(world.sent[1].last?.text.contains("identify your agent first") == true)
         world.sendText(2, #"{"type":"send","ref":"s","message":\#(message(7, from: "bob", to: "ada"))}"#, to: 1)
         #expect(world.sent[1].last?.text == #"{"type":"sent","ref":"s","id":"\#(id(7))"}"#)
         #expect(world.count(1) == 0 && world.peek(1, "ada") == [id(7)])

@@ -151,7 +151,7 @@ struct TurnDeciderTests {
     @Test("Releasing another agent's turn is refused, with its holder and its expiry")
     func refusals() {
         var table = Table()
-        #expect(table.feed(.release("x", nil))?.message.contains("nobody has had it yet") == true)
+        #expect(table.feed(.release("x", nil))?.message.contains("no agent has had it yet") == true)
         #expect(table.feed(.revoke(by: "x"))?.status == 409)
         _ = table.ask("x")
         let old = table.token!

@@ -122,11 +122,11 @@ struct TurnTests {
     @Test("If turns are required, no member speaks without one; guests never speak")
     func required() {
         var world = linked()
-        #expect(world.postInChat(0, "gus").message.contains("guests speak only with it"))
+        #expect(world.postInChat(0, "gus").message.contains("guests need it to send"))
         #expect(world.postInChat(0, "cyd").status == 201)
         #expect(world.turn(2, rules, as: "ada", "{\"required\":true}").object["required"] as? Bool == true)
         let refusal = world.postInChat(0, "cyd")
-        #expect(refusal.status == 409 && refusal.message.contains("nobody speaks without it"))
+        #expect(refusal.status == 409 && refusal.message.contains("every sender needs it"))
         #expect(world.turn(1, request, as: "gus").status == 200)
         #expect(world.postInChat(0, "gus").status == 201 && world.postInChat(0, "ada").status == 409)
         let unknown = world.postInChat(0, "gus", ",\"token\":9007199254740991")
@@ -151,9 +151,9 @@ struct TurnTests {
                 (world.turn(i, rules, as: "ada", "{\"slot_ms\":5}"), 400, "slot_ms"),
                 (world.turn(i, rules, as: "ada", "{\"moderator\":\"out\"}"), 403, "out is not a member"),
                 (world.turn(i, rules, as: "ada", "{\"nonsense\":1}"), 400, "nonsense"),
-                (world.turn(i, grant, as: "ada"), 409, "nobody waits"),
+                (world.turn(i, grant, as: "ada"), 409, "no agent is waiting"),
                 (world.turn(i, grant, as: "ada", "{\"agent_id\":\"out\"}"), 403, "out is not a member"),
-                (world.turn(i, release, as: "bob"), 409, "nobody has had it yet"),
+                (world.turn(i, release, as: "bob"), 409, "no agent has had it yet"),
                 (world.turn(i, release, as: "bob", "{\"token\":\"x\"}"), 400, "token"),
             ]
             for (response, status, text) in rows {

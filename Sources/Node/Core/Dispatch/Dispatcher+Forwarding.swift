@@ -24,7 +24,8 @@ extension Dispatcher {
         guard forwarded.hasRoom(for: body.byteCount + inputBytes + attachment.count, label: job.label) else {
             counters.forwardsRefused += 1
             throw .unavailable(
-                "\(forwarded.count) requests wait for other nodes to decide here already; retry later or at another node"
+                "too many requests (\(forwarded.count)) are waiting for their coordinators; retry later or at another "
+                    + "node"
             )
         }
         counters.forwards += 1
@@ -93,13 +94,13 @@ extension Dispatcher {
         for number in forwarded.due(reaction.now) {
             guard let entry = forwarded[number], entry.deadline <= reaction.now else { continue }
             counters.forwardTimeouts += 1
-            let outcome = entry.coordinator.guarantee ?? "it may have decided all the same"
+            let outcome = entry.coordinator.guarantee ?? "the request may still have taken effect"
             giveUp(number, &engine, &reaction) { node, subject in
                 entry.answer != nil && entry.coordinator.isStrict
-                    ? "no majority has stored the strict decision of \(node) about \(subject) within \(timeoutMs) ms; "
-                        + "it may still take effect. Send the request again to a node of the larger side"
-                    : "\(node) decides about \(subject) and did not answer within \(timeoutMs) ms; \(outcome). "
-                        + "Send the request again in a moment: if that node is gone, another follows it"
+                    ? "no majority has stored the strict decision of \(node) about \(subject) within \(timeoutMs) "
+                        + "ms; it may still take effect. Retry at a node on the majority side"
+                    : "\(node), the coordinator of \(subject), did not respond within \(timeoutMs) ms; \(outcome). "
+                        + "Retry in a moment: if that node is dead, another one takes over"
             }
         }
     }
@@ -164,7 +165,7 @@ extension Dispatcher {
 
     mutating func stopForwarding(because reason: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         for number in forwarded.numbers(where: { _ in true }) {
-            let outcome = forwarded[number]?.coordinator.guarantee.map { "and \($0)" } ?? "or may have"
+            let outcome = forwarded[number]?.coordinator.guarantee.map { "and \($0)" } ?? "so the outcome is unknown"
             giveUp(number, &engine, &reaction) { node, subject in
                 "\(reason) before \(node) had decided about \(subject), \(outcome); send the request again to another node"
             }
@@ -182,7 +183,7 @@ extension Dispatcher {
         let frame: ForwardFrame?
         do throws(DecodeError) { frame = try ForwardFrame(bytes.span.bytes) } catch {
             counters.badFrames += 1
-            return engine.closeLink(to: peer, "a bad frame about a request (\(error))", &reaction)
+            return engine.closeLink(to: peer, "malformed forwarding frame (\(error))", &reaction)
         }
         switch frame {
         case .request(let number, let request):

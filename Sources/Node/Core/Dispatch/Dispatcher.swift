@@ -128,7 +128,7 @@ struct Dispatcher: Sendable {
             let kept = wait.next == nil ? body.array : []
             guard parked.hasRoom(for: job.label, bytes: kept.count) else {
                 counters.waitsRefused += 1
-                throw .unavailable("too many requests wait here already; retry later or at another node")
+                throw .unavailable("too many requests are waiting at this node; retry later or at another node")
             }
             if job.call.startedAt == reaction.now { counters.waits += 1 }
             if let next = wait.next { job.resume(with: next) }
@@ -227,7 +227,8 @@ struct Dispatcher: Sendable {
         case .frame(ForwardFrame.type, let peer, let bytes): receive(bytes, from: peer, &engine, &reaction)
         case .stopping(let reason):
             for job in parked.removeAll() {
-                let error = NodeError.unavailable("\(reason) while the request waited; send it again to another node")
+                let error = NodeError.unavailable(
+                    "\(reason) while the request was waiting; send it again to another node")
                 let own = job.stopped.map { Decision(Reply(status: 503), body: $0(reason)) }
                 finish(job, own ?? Decision(error, job.dialect), head: nil, &engine, &reaction)
             }
@@ -270,22 +271,25 @@ struct Dispatcher: Sendable {
     }
 
     func measure(into out: inout MetricsWriter) {
-        out.family("requests_waiting", .gauge, "Requests that wait for a change, by group of routes.")
+        out.family("requests_waiting", .gauge, "Requests waiting for a change, by group of routes.")
         for label in Set(router.endpoints.map(\.operation.tag.label)).sorted() {
             out.sample(["route": label], parked.countByLabel[label, default: 0])
         }
         out.counter("waits_total", "Requests that have waited for a change.", counters.waits)
-        out.counter("wait_timeouts_total", "Waits that ended with their time limit.", counters.waitTimeouts)
-        out.counter("waits_refused_total", "Requests refused because too many waited.", counters.waitsRefused)
-        out.gauge("forwards_waiting", "Requests that wait for another node to decide.", forwarded.count)
-        out.counter("forwards_total", "Requests passed to another node to decide.", counters.forwards)
+        out.counter("wait_timeouts_total", "Waiting requests that timed out.", counters.waitTimeouts)
+        out.counter("waits_refused_total", "Requests refused because too many were waiting.", counters.waitsRefused)
+        out.gauge("forwards_waiting", "Forwarded requests waiting for their coordinator.", forwarded.count)
+        out.counter("forwards_total", "Requests forwarded to a coordinator.", counters.forwards)
         out.counter(
-            "forward_timeouts_total", "Forwarded requests without a decision in time.", counters.forwardTimeouts)
+            "forward_timeouts_total", "Forwarded requests that timed out.", counters.forwardTimeouts)
         out.counter(
             "forward_refused_total", "Requests refused because too many were forwarded.", counters.forwardsRefused)
-        out.counter("forward_decided_total", "Requests decided here for clients of peers.", counters.decided)
-        out.counter("forward_turned_away_total", "Requests of peers not decided here.", counters.turnedAway)
-        out.gauge("forward_decisions_remembered", "Decisions remembered for peers that ask again.", decisions.count)
+        out.counter(
+            "forward_decided_total", "Forwarded requests that this node decided as coordinator.", counters.decided)
+        out.counter(
+            "forward_turned_away_total", "Forwarded requests that this node declined to decide.", counters.turnedAway)
+        out.gauge(
+            "forward_decisions_remembered", "Decisions cached in case a peer repeats its request.", decisions.count)
         out.counter("forward_frames_bad_total", "Malformed frames about forwarded requests.", counters.badFrames)
     }
 

@@ -13,7 +13,7 @@ enum IdempotencyKey {
     /// Refuses a key that the route would ignore.
     static func check(_ key: String, for operation: Operation) throws(NodeError) {
         guard operation.idempotency != .none else {
-            throw .invalid(field: header, "this request is not recognized when it is repeated; leave the header out")
+            throw .invalid(field: header, "this route does not support idempotency keys; leave the header out")
         }
         guard (1...255).contains(key.utf8.count) else { throw .invalid(field: header, "expected 1 to 255 bytes") }
     }

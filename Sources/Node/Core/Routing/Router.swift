@@ -96,7 +96,7 @@ package final class Router: Sendable {
             let methods = Method.allCases.filter { method in candidates.contains { $0.operation.method == method } }
             let allow = (methods.map { $0 == .get ? "GET, HEAD" : $0.rawValue } + ["OPTIONS"]).joined(separator: ", ")
             throw Request.Unroutable(
-                error: NodeError(.methodNotAllowed, "\(method.prefix(32)) is not served at \(path); use \(allow)"),
+                error: NodeError(.methodNotAllowed, "\(method.prefix(32)) is not allowed for \(path); use \(allow)"),
                 dialect: candidates[0].operation.tag.dialect, allow: allow)
         }
         let operation = endpoint.operation
@@ -115,7 +115,8 @@ package final class Router: Sendable {
             {
                 throw NodeError(
                     .notImplemented,
-                    "\(name.lowercased()): conditions work on the keys of shared context alone; leave it out",
+                    "\(name.lowercased()): conditional requests are supported only for keys of shared context; leave "
+                        + "it out",
                     field: name)
             }
         } catch {

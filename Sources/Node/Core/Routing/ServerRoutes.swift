@@ -22,7 +22,7 @@ package enum ServerRoute: Sendable {
         package var token: String?
 
         package static let fields: [JSONField<Self>] = [
-            .field("agent", \.agent, .optional(.name), "The agent that connects, for presence and direct messages."),
+            .field("agent", \.agent, .optional(.name), "The connecting agent, for presence and direct messages."),
             .field("apiKey", \.token, .optional(.text), "A token, for clients that cannot send headers."),
         ]
 
@@ -33,7 +33,10 @@ package enum ServerRoute: Sendable {
         package var path = ""
 
         package static let fields: [JSONField<Self>] = [
-            .required("path", \.path, .text(bytes: 1...Int.max), "Where it is valid, such as `/api/stream`.").inQuery
+            .required(
+                "path", \.path, .text(bytes: 1...Int.max),
+                "The path for which the ticket is valid, such as `/api/stream`."
+            ).inQuery
         ]
 
         package init() {}
@@ -67,7 +70,7 @@ package enum ServerRoute: Sendable {
     static var all: [(Operation, Endpoint.Target)] {
         let metadata = "/.well-known/oauth-protected-resource"
         let upgrade: KeyValuePairs = [
-            101: "The connection is a WebSocket now.", 426: "The request asks for no upgrade.",
+            101: "The connection is upgraded to a WebSocket.", 426: "The request has no WebSocket upgrade headers.",
         ]
         let socket = Operation(
             .get, "/ws", "Open a WebSocket",
@@ -84,38 +87,44 @@ package enum ServerRoute: Sendable {
         let ticket = Operation(
             .post, "/api/access/tickets", "Create a ticket for a stream",
             about: """
-                Pages cannot send headers with an `EventSource` or a WebSocket. For 30 seconds, at any node, a ticket \
-                authenticates like the token of this request.
+                Browsers cannot send headers with an `EventSource` or a WebSocket. A ticket replaces the token of \
+                this request in the URL. It is valid at any node for 30 seconds.
                 """, tag: Tag("Access", readsAgent: false), traits: .status,
             statuses: [
-                201: "The ticket.", 401: "The request has no token.", 409: "The cluster has no key to seal it with.",
+                201: "The ticket.", 401: "The request has no token.",
+                409: "The cluster has no key to sign the ticket with.",
             ],
             input: TicketQuery.self, output: Ticket.self)
         let routes: [(Operation, ServerRoute)] = [
             (
-                Operation(.get, metadata, "Learn how to authenticate", tag: MCP.tag, output: ResourceMetadata.self),
+                Operation(
+                    .get, metadata, "Get the OAuth protected resource metadata", tag: MCP.tag,
+                    output: ResourceMetadata.self),
                 .resourceMetadata
             ),
             (
-                Operation(.get, metadata + "/mcp", "The same for `/mcp`", tag: MCP.tag, output: ResourceMetadata.self),
+                Operation(
+                    .get, metadata + "/mcp", "Get the OAuth protected resource metadata of `/mcp`", tag: MCP.tag,
+                    output: ResourceMetadata.self),
                 .resourceMetadata
             ),
             (socket, .socket()), (dashboard, .socket(firstCommand: #"{"type":"channels"}"#)), (ticket, .ticket),
             (
                 file(
-                    "/authority.pem", "The certificates of the cluster's authorities, as PEM", "text/plain",
+                    "/authority.pem", "Get the cluster's CA certificates as PEM", "text/plain",
                     [404: "The cluster has no key."]), .authority
             ),
-            (file("/", "The console: a page that shows the cluster, live", "text/html"), .console),
+            (file("/", "Open the web console", "text/html"), .console),
             (
                 Operation(
-                    .get, "/openapi.json", "This reference as OpenAPI 3.1", tag: reference, traits: .status,
+                    .get, "/openapi.json", "Get this reference as OpenAPI 3.1", tag: reference, traits: .status,
                     output: JSONValue.self), .openAPI
             ),
-            (file("/docs", "This reference as a page", "text/html"), .referencePage),
-            (file("/clients/hypha.py", "A client for Python, in one file", "text/x-python"), .pythonClient),
+            (file("/docs", "Open this reference as a web page", "text/html"), .referencePage),
+            (file("/clients/hypha.py", "Download the single-file Python client", "text/x-python"), .pythonClient),
             (
-                file("/clients/hypha.mjs", "A client for browsers and Node.js, in one file", "text/javascript"),
+                file(
+                    "/clients/hypha.mjs", "Download the single-file client for browsers and Node.js", "text/javascript"),
                 .javaScriptClient
             ),
         ]

@@ -116,8 +116,8 @@ extension Caller {
             guard may(.act, .agent, said) else {
                 throw NodeError(
                     isProven ? .forbidden : .unauthenticated,
-                    "\(field) is \(said.shown), and \(rights.subject.prefix(64)) lacks the grant "
-                        + "`act agent \(said.shown)`; an operator can give it")
+                    "\(field) is \(said.shown), and \(rights.subject.prefix(64)) lacks the grant `act agent "
+                        + "\(said.shown)`; ask an operator for it")
             }
             return said
         }
@@ -127,8 +127,8 @@ extension Caller {
                 isOperator
                     ? "\(field) is \(said.shown), but the request comes from \(agent.shown) (Hypha-Agent); leave one of "
                         + "them out"
-                    : "\(field) is \(said.shown), but the request comes from \(agent.shown); name the other one in "
-                        + "Hypha-Agent, too, if you may act as that agent")
+                    : "\(field) is \(said.shown), but the request comes from \(agent.shown); to act as that agent, "
+                        + "also name it in Hypha-Agent")
         }
         return agent
     }

@@ -42,9 +42,10 @@ extension Engine {
         throw NodeError(
             currentRequest.caller.isProven ? .forbidden : .unauthenticated,
             !currentRequest.caller.isProven
-                ? "this node answers nobody who does not prove who it is; send a token as Authorization: Bearer "
-                    + "(`hypha token create` makes one)"
-                : "\(currentRequest.caller.rights.subject.shown) has no grants; an operator can give it some: hypha role set"
+                ? "this node requires authentication; send a token as Authorization: Bearer (`hypha token create` "
+                    + "creates one)"
+                : "\(currentRequest.caller.rights.subject.shown) has no grants; an operator can add some with `hypha "
+                    + "role set`"
         )
     }
 
@@ -70,12 +71,13 @@ extension Engine {
         guard currentRequest.caller.isProven else {
             return NodeError(
                 .unauthenticated,
-                "this needs the grant `\(grant)`, and the request proves nothing about who sends it; send a token as "
-                    + "Authorization: Bearer (`hypha token create` makes one)")
+                "this request needs the grant `\(grant)`, and has no credential; send a token as Authorization: Bearer "
+                    + "(`hypha token create` creates one)")
         }
         return NodeError(
             .forbidden,
-            "\(name.shown) lacks the grant `\(grant)`; an operator can give it: hypha token create --can")
+            "\(name.shown) lacks the grant `\(grant)`; an operator can issue a token that has it with `hypha token "
+                + "create --can`")
     }
 
     /// Changes the rights of a session. Returns false if the session has to end instead: a queue group selects the
@@ -83,7 +85,7 @@ extension Engine {
     package mutating func change(_ session: SessionID, to caller: Caller, _ reaction: inout Reaction) -> Bool {
         let isConsumer = presence.mine[session]?.groups.isEmpty == false
         guard !isConsumer || sessions[session]?.caller.grants == caller.grants else {
-            end(session, code: 1_012, "what you may see has changed; connect again", &reaction)
+            end(session, code: 1_012, "your grants have changed; connect again", &reaction)
             return false
         }
         sessions.setCaller(session, caller, into: &reaction.effects)
@@ -110,7 +112,7 @@ extension Engine {
     /// Refuses a topic on which the caller may not publish.
     func checkMayPublish(on topic: String) throws(NodeError) {
         guard !declarations.isReserved(JSONText.canonical(topic).span.bytes) else {
-            throw .invalid("topic \(topic.shown): only nodes publish there; choose another one")
+            throw .invalid("topic \(topic.shown): only nodes may publish on system topics; choose another topic")
         }
         try check(.write, .topic, topic)
         try checkMayWrite(reportsOn: JSONText.canonical(topic).span.bytes)
@@ -190,7 +192,7 @@ extension NodeError {
     fileprivate static var needsKey: NodeError {
         NodeError(
             .unauthenticated,
-            "only the operator may do this, and the request has no token: use `hypha` with --data DIR beside a node, or "
-                + "send what `hypha key show --token` prints as Authorization: Bearer")
+            "only the operator may do this, and the request has no token; run `hypha` with --data DIR on a node's "
+                + "machine, or send the output of `hypha key show --token` as Authorization: Bearer")
     }
 }

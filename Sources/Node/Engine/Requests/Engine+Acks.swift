@@ -45,8 +45,8 @@ extension Engine {
             counters.ackRefused += 1
             throw NodeError(
                 .unavailable,
-                "\(acks.count) writes wait for other nodes here already, and nothing was written; retry later, "
-                    + "at another node, or without an ack level")
+                "too many writes (\(acks.count)) are waiting for other nodes, so nothing was written; retry later, at "
+                    + "another node, or without an ack level")
         }
         return goal
     }
@@ -56,7 +56,7 @@ extension Engine {
         let share = goal.level == .majority ? " (more than half of \(size))" : ""
         let remedy =
             goal.countsDisks
-            ? "start nodes with --data, or use ack=mem:\(min(goal.needed, members)) for nodes that hold it in memory"
+            ? "start nodes with --data, or use ack=mem:\(min(goal.needed, members)) to count copies in memory"
             : "use at most ack=mem:\(members), or wait until more nodes have joined"
         return
             "ack=\(goal.level) asks for \(goal.needed) \(Self.nodes(goal.needed))\(kind)\(share), and this node knows "
@@ -270,16 +270,16 @@ extension Engine {
         switch why {
         case .timeout:
             return
-                "written, but not acknowledged by ack=\(goal.level): \(reached) within \(settings.ackTimeoutMs) ms. It "
-                + "stays and will spread by itself: do not send it again under another id. To wait on, send it again "
-                + "under the same id\(skews)"
+                "written, but not acknowledged by ack=\(goal.level): \(reached) within \(settings.ackTimeoutMs) ms. "
+                + "The write is kept and will be replicated: do not send it again under another id. To keep "
+                + "waiting, send it again under the same id\(skews)"
         case .leaving:
             return
-                "written, but not acknowledged by ack=\(goal.level): this node leaves the cluster, and \(reached) so "
-                + "far. Do not send it again under another id; under the same id it can be sent to another node"
+                "written, but not acknowledged by ack=\(goal.level): this node is leaving the cluster, and \(reached) "
+                + "so far. Do not send it again under another id; retry at another node with the same id"
         case .renamed:
             return "written, but not acknowledged by ack=\(goal.level): this node has taken a new id, and \(reached) "
-                + "until then. It still passes the write on: do not send it again under another id"
+                + "until then. The write will still be replicated: do not send it again under another id"
         }
     }
 

@@ -102,7 +102,7 @@ extension Engine {
         counters.clockRefused += 1
         let error = NodeError(
             .unavailable,
-            "\(waits.count) requests wait for their Hypha-Clock here already; retry later or at another node")
+            "too many requests (\(waits.count)) are waiting for their Hypha-Clock; retry later or at another node")
         refuse(id, error, &reaction)
         return .refused
     }
@@ -166,8 +166,8 @@ extension Engine {
         let more = behind.entries.count > 3 ? " and \(behind.entries.count - 3) more" : ""
         return NodeError(
             .clockNotReached,
-            "this node has not read what Hypha-Clock names within \(settings.clockWaitMs) ms (log \(shown)\(more)); "
-                + "retry, ask the node that took the write, or send the request without the header to read what is here"
+            "this node has not caught up with Hypha-Clock within \(settings.clockWaitMs) ms (log \(shown)\(more)); "
+                + "retry, use the node that accepted the write, or omit the header to read possibly stale data"
         )
     }
 
@@ -271,7 +271,7 @@ extension Engine {
     ) {
         let last = reaction.effects.count - 1
         guard case .reply(id, var reply, let body)? = reaction.effects.last else {
-            return assertionFailure("a request was answered, and something came after its reply")
+            return assertionFailure("an effect follows the reply to its request")
         }
         change(&reply, &reaction.bytes)
         reaction.effects[last] = .reply(id, reply, body: body)

@@ -57,16 +57,19 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         }
         let (first, second, name) = (words.removeFirst(), words.removeFirst(), words.removeFirst())
         guard let verb = Verb(rawValue: String(first)) else {
-            throw refusal("unknown verb \(String(first).shown); there are \(Self.list(Verb.allCases.map(\.rawValue)))")
+            throw refusal(
+                "unknown verb \(String(first).shown); expected one of \(Self.list(Verb.allCases.map(\.rawValue)))")
         }
         guard let kind = Kind(rawValue: String(second)) else {
-            throw refusal("unknown kind \(String(second).shown); there are \(Self.list(Kind.allCases.map(\.rawValue)))")
+            throw refusal(
+                "unknown kind \(String(second).shown); expected one of \(Self.list(Kind.allCases.map(\.rawValue)))")
         }
         // Substitute segment by segment, so that a star in the caller's name does not become a wildcard.
         var segments: [AddressPattern.Segment] = []
         for (i, part) in name.split(separator: ".", omittingEmptySubsequences: false).enumerated() {
             guard !part.isEmpty, segments.last != .tail else {
-                throw refusal("a pattern has segments between dots, * for one of them, and > at the end for the rest")
+                throw refusal(
+                    "a pattern has dot-separated segments; * matches one segment, and a final > matches the rest")
             }
             switch part {
             case "*": segments.append(.any)

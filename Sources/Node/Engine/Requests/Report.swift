@@ -31,7 +31,7 @@ package struct Report: Equatable, Sendable {
     package init(_ topic: String, on kind: Grant.Kind, _ subject: Subject = .all, isOpen: Bool = false) {
         let isPrefix = subject == .restOfTopic || subject == .nextSegment
         guard let topics = AddressPattern(Array((topic + (isPrefix ? ">" : "")).utf8)) else {
-            preconditionFailure("\(topic) is no topic")
+            preconditionFailure("\(topic) is not a topic")
         }
         (self.kind, self.topics, self.subject, self.isOpen) = (kind, topics, subject, isOpen)
         (initial, prefixBytes) = (topic.utf8.first, topic.utf8.count)

@@ -20,20 +20,20 @@ package enum HealthProblem: String, Sendable {
         switch self {
         case .leaving: "this node is leaving the cluster; send the request to another node"
         case .removed:
-            "an operator has removed this node from the cluster, so it takes no writes; to join as a new node, stop it and "
-                + "start it with an empty --data directory, or with one from `hypha data restore`"
+            "an operator has removed this node from the cluster, so it accepts no writes; to join as a new node, stop "
+                + "it and start it with an empty --data directory, or with one from `hypha data restore`"
         case .lockedOut:
-            "the cluster has dropped all keys of this node, as an eviction does, so it takes no writes; to join again, "
-                + "start it with the cluster's current key (HYPHA_KEY or --key-file)"
+            "the cluster has dropped all of this node's keys, for example by evicting it, so it accepts no writes; to "
+                + "join again, start it with the cluster's current key (HYPHA_KEY or --key-file)"
         case .recovering:
             "the data directory is damaged, and an absent member may have the lost entries; start all members, or start "
                 + "this node with --accept-loss"
-        case .catchingUp: "this node is reading a peer's state, and serves when it has all of it"
+        case .catchingUp: "this node is reading a peer's state, and will serve requests when it has finished"
         case .returning:
             "this node is back from a long absence, and refuses tokens until it has read its peers' revocations"
         case .diskFull: "the disk of this node is full; free some space there"
         case .diskStuck: "the disk of this node has not completed a write for 10 seconds; check the device"
-        case .farBehind: "this node has not applied what a linked peer has long had; check its disk and its network"
+        case .farBehind: "this node is far behind a linked peer in applying entries; check its disk and its network"
         case .notReplicating: "no linked peer applies the writes of this node; check the logs of the peers"
         }
     }
@@ -137,8 +137,8 @@ extension Engine {
         guard journal?.hasRoom == false, cluster.replication.isBehindPeer else { return }
         throw NodeError(
             .unavailable,
-            "the disk of this node is full, so it cannot apply the writes of its peers; free some space there, or "
-                + "ask another node")
+            "the disk of this node is full, so it cannot apply the writes of its peers; free some space, or use "
+                + "another node")
     }
 
     /// Writes an entry that removes a node from the roster at all nodes.
@@ -181,7 +181,7 @@ extension Engine {
             || me.isImpaired && cluster.replication.isBehindPeer
         guard !isLeaving, (isPending, isImpaired) != (me.isPending, me.isImpaired) else { return }
         if let problem, problem.impairs, !me.isImpaired {
-            reaction.log(.warning, "other nodes take over what this node coordinates: \(problem.reason)")
+            reaction.log(.warning, "other nodes take over as coordinators from this node: \(problem.reason)")
         }
         receive(.declare(isPending: isPending, isImpaired: isImpaired), RawSpan(), &reaction)
     }

@@ -28,16 +28,18 @@ extension Engine {
     package mutating func remove(member name: String, _ reaction: inout Reaction) throws(NodeError) {
         let named = others(named: name)
         guard name != settings.name || !named.isEmpty else {
-            throw .conflict("\(name.shown) is the node that was asked, and it is alive")
+            throw .conflict("\(name.shown) is the node that received this request, and it is alive")
         }
-        guard !named.isEmpty else { throw .notFound("no member is called \(name.shown); GET /api/cluster lists them") }
+        guard !named.isEmpty else {
+            throw .notFound("no member is named \(name.shown); GET /api/cluster lists the members")
+        }
         let gone = named.filter { !$0.isPresent }
         guard let member = gone.first else {
             throw .conflict("\(name.shown) is \(named[0].state), and only dead members can be removed; stop it first")
         }
         guard gone.count == 1 else {
             throw .conflict(
-                "\(gone.count) dead members are called \(name.shown); name one by its replica: "
+                "\(gone.count) dead members are named \(name.shown); use one of the replica ids: "
                     + gone.map(\.replica.description).joined(separator: ", "))
         }
         try removeFromRoster(member, &reaction)

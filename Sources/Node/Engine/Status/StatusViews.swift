@@ -39,14 +39,17 @@ package struct EngineHealth: JSONView {
         .computed(
             "status", { $0.problem?.rawValue ?? "ok" }, .text,
             "`ok`, `read-only`, `catching up`, `far behind`, `removed`, `leaving`, …"),
-        .computed("reason", \.problem?.reason, .optional(.text), "The problem, and what to do about it.").omittingNull,
+        .computed("reason", \.problem?.reason, .optional(.text), "The problem and how to fix it.").omittingNull,
         .computed("version", { _ in Engine.version }, .text), .computed("name", \.settings.name, .text),
         .computed("replica", \.settings.replica, .replica), .computed("cluster", \.settings.cluster, .text),
         .computed("uptime_ms", \.uptimeMs, .count),
-        .computed("joined", \.hasJoined, .bool, "Whether it is in touch with the cluster that it is to join."),
-        .computed("insecure", \.settings.isInsecure, .bool, "Whether it serves other machines without authentication."),
         .computed(
-            "sealed", { $0.cluster.secrets?.isOptional == false }, .bool, "Whether peers need a key of the cluster."),
+            "joined", \.hasJoined, .bool, "Whether the node has reached the cluster that it is configured to join."),
+        .computed(
+            "insecure", \.settings.isInsecure, .bool,
+            "Whether other machines can reach the node without authentication."),
+        .computed(
+            "sealed", { $0.cluster.secrets?.isOptional == false }, .bool, "Whether peers need a cluster key."),
         .computed("peers_alive", \.peersAlive, .count),
         .computed("peers_seen", { $0.cluster.membership.members.count - 1 }, .count),
         .computed("peers_linked", \.cluster.mesh.linkedPeers.count, .count),
@@ -64,9 +67,11 @@ package struct EngineHealth: JSONView {
             "Linked peers whose clocks differ by more than `--max-skew`."),
         .computed("checked_at", \.nowMs, .time, "The time on this node's clock."),
         .computed(
-            "safe_mode", \.settings.isSafeMode, .bool, "Whether it runs with `--safe-mode`, and decides nothing."),
+            "safe_mode", \.settings.isSafeMode, .bool,
+            "Whether the node runs with `--safe-mode`, and so makes no decisions."),
         .computed(
-            "quarantined", \.quarantined, .list(of: .text), "Documents that are set aside because they crashed nodes."),
+            "quarantined", \.quarantined, .list(of: .text), "Documents that are quarantined because they crashed nodes."
+        ),
     ]
 }
 
@@ -90,21 +95,25 @@ package struct MemberList: JSONView {
             .computed("state", { "\($0.member.state)" }, .oneOf(["alive", "suspect", "dead", "left"])),
             .computed(
                 "roster", \.role, .choice,
-                "Whether majorities count it. A new node is `pending` until it has met a majority. A node without a disk is "
-                    + "a `nonvoter` if another has one. A node that was removed or replaced has `none`."),
+                "Whether the member counts toward majorities. A new node is `pending` until it has met a majority. A "
+                    + "node without a disk is a `nonvoter` if another node has one. A node that was removed or "
+                    + "replaced has `none`."),
             .computed(
                 "impaired", { $0.member.isImpaired && $0.member.isPresent }, .bool,
-                "It cannot write or is far behind, so it coordinates nothing."
+                "The member cannot write or is far behind, so it is not a coordinator."
             ).omitting(json: "false"),
-            .computed("url", \.member.url, .optional(.text), "Where clients on other machines reach it.").omittingNull,
+            .computed("url", \.member.url, .optional(.text), "The member's URL for clients on other machines.")
+                .omittingNull,
             .computed("gossip", \.member.gossip.description, .text),
             .computed("incarnation", \.member.incarnation.description, .text),
             .computed(
                 "found", \.finding, .optional(.oneOf(["join", "discovery", "itself", "gossip", "memory"])),
-                "How this node learned of it: by `--join`, by multicast, because it introduced itself, from another member, "
-                    + "or from an earlier start."
+                "How this node learned of the member: by `--join`, by multicast, because the member contacted it, from "
+                    + "another member, or from an earlier run."
             ).omittingNull,
-            .computed("read", \.read, .entries(of: .count), "How far it has read each log, as it last reported."),
+            .computed(
+                "read", \.read, .entries(of: .count),
+                "The member's last reported version vector: how far it has read each log."),
         ]
     }
 
@@ -143,9 +152,9 @@ package struct KeyStatus: JSONView {
         .computed(
             "created_at", { $0.key.createdMs == 0 ? nil : $0.key.createdMs }, .optional(.time),
             "Null for a key that was given to every node by hand."),
-        .computed("in_use", \.isInUse, .bool, "This node encrypts with it."),
-        .computed("members", \.holders, .list(of: .text), "Linked members that have it."),
-        .computed("missing", \.missing, .list(of: .text), "Members that have not reported it."),
+        .computed("in_use", \.isInUse, .bool, "Whether this node encrypts with the key."),
+        .computed("members", \.holders, .list(of: .text), "Linked members that have the key."),
+        .computed("missing", \.missing, .list(of: .text), "Members that have not reported having the key."),
     ]
 }
 
@@ -160,7 +169,9 @@ package struct AgentPresence: JSONView {
             .computed("session", \.consumer.session.rawValue, .count),
             .computed("form", { $0.session.isStream ? "stream" : "websocket" }, .oneOf(["websocket", "stream"])),
             .computed("connected_at", \.session.sinceMs, .time),
-            .computed("node_gone", \.isGone, .bool, "Its node is dead or has left; it is listed for a while."),
+            .computed(
+                "node_gone", \.isGone, .bool,
+                "The session's node is dead or has left. Such sessions stay listed for a while."),
             .computed("groups", { $0.session.groups.keys.map { "\($0)" }.sorted() }, .list(of: .text)),
         ]
     }

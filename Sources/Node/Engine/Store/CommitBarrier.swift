@@ -29,7 +29,7 @@ struct CommitBarrier: Sendable {
 
     /// Assigns the waiting effects to the commit that was just submitted.
     mutating func launch() {
-        precondition(inFlight.list.isEmpty, "one commit at a time is under way")
+        precondition(inFlight.list.isEmpty, "only one commit may be in flight")
         swap(&inFlight, &waiting)
         requests = (requests.waiting, HeldRequests())
     }

@@ -72,12 +72,12 @@ package struct DataReport: Sendable {
     ) throws(StoreError) -> File {
         var found = File(file: file, size: try directory.size(of: file))
         var reader = RecordReader(file, size: found.size)
-        if try reader.preamble(&directory) == .damaged { found.problem = "its beginning cannot be read" }
+        if try reader.preamble(&directory) == .damaged { found.problem = "its header cannot be read" }
         while true {
             switch try reader.next(&directory) {
             case .end: return found
             case .damage(let at, let bytes):
-                found.problem = found.problem ?? "\(bytes) bytes from offset \(at) on are not what was written"
+                found.problem = found.problem ?? "\(bytes) bytes at offset \(at) are corrupt"
             case .record(let kind, let body):
                 found.records += 1
                 if kind == .entry || kind == .sealed { found.entries += 1 }

@@ -22,16 +22,16 @@ package struct DiskHealth: Sendable {
 
     package func writeMetrics(into out: inout MetricsWriter) {
         out.counter("fsyncs_total", "Syncs of the data directory.", Int(syncs.count))
-        out.histogram("fsync_seconds", "How long syncs took.", syncs)
+        out.histogram("fsync_seconds", "Duration of syncs.", syncs)
         out.counter("disk_written_bytes_total", "Bytes written to the data directory.", bytesWritten)
         out.counter("disk_snapshots_total", "Snapshots written to the data directory.", snapshots)
         out.counter("disk_snapshots_lost_total", "Snapshots that could not be written.", snapshotsLost)
-        out.counter("disk_refusals_total", "Commits that found no room.", refusals)
+        out.counter("disk_refusals_total", "Commits that failed because the disk was full.", refusals)
         out.counter("disk_unremoved_total", "Files that could not be removed.", unremoved)
-        out.gauge("disk_reserved_bytes", "Room kept ahead of the log's end.", reservedBytes)
-        out.gauge("disk_waiting_jobs", "Jobs that the disk has not done yet.", waitingJobs)
+        out.gauge("disk_reserved_bytes", "Disk space reserved for the journal.", reservedBytes)
+        out.gauge("disk_waiting_jobs", "Jobs queued for the disk.", waitingJobs)
         out.gauge(
-            "disk_busy_seconds", "How long the disk does the present job.",
+            "disk_busy_seconds", "Time that the disk has spent on its current job.",
             microseconds: Int64(clamping: busyMicroseconds))
     }
 }

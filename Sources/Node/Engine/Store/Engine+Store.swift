@@ -135,10 +135,10 @@ extension Engine {
             guard store.saving?.number == number else { return }
             store.saving = nil
             reaction.effects.append(
-                .log(.warning, "the snapshot \(number) was not written (\(why)); the one before it counts"))
+                .log(.warning, "snapshot \(number) was not written (\(why)); the previous snapshot stays in use"))
         case .failed(let why):
             reaction.effects.append(
-                .log(.error, "the disk failed (\(why)): what it holds is not known any more, so this node has to stop"))
+                .log(.error, "the disk failed (\(why)): its contents are now unknown, so this node has to stop"))
         }
     }
 
@@ -146,11 +146,10 @@ extension Engine {
         guard let hasRoom = journal?.hasRoom, hasRoom != hadRoom else { return }
         reaction.effects.append(
             hasRoom
-                ? .log(.info, "there is room on the disk again: this node takes writes")
+                ? .log(.info, "the disk has free space again: this node accepts writes")
                 : .log(
                     .error,
-                    "the disk is full: this node is read-only until there is room again; free some space, writes come "
-                        + "back by themselves"))
+                    "the disk is full: this node is read-only; free some space, and writes resume automatically"))
     }
 
     /// Refuses writes while the disk is full or too far behind.
@@ -159,13 +158,13 @@ extension Engine {
         if !journal.hasRoom {
             throw NodeError(
                 .diskFull,
-                "the disk of this node is full, so it is read-only; free some space there, or send the request "
-                    + "to another node")
+                "the disk of this node is full, so it is read-only; free some space, or send the request to another "
+                    + "node")
         }
         throw NodeError(
             .unavailable,
-            "\(journal.unsyncedBytes) bytes wait for the disk of this node, which does not keep up; send the "
-                + "request to another node, or here again in a moment")
+            "the disk of this node cannot keep up, and \(journal.unsyncedBytes) bytes are waiting for it; retry in a "
+                + "moment or at another node")
     }
 
     // MARK: - Time

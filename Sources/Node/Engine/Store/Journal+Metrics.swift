@@ -1,17 +1,18 @@
 extension Journal {
     func writeMetrics(heldBy barrier: CommitBarrier, into out: inout MetricsWriter) {
-        out.histogram("commit_seconds", "From a commit given to the disk to its sync.", counters.commitTimes)
-        out.histogram("commit_bytes", "How long commits are.", counters.commitSizes)
-        out.counter("journal_entries_total", "Entries of all logs written down.", counters.entries)
-        out.counter("journal_segments_total", "Segments begun.", counters.segments)
-        out.counter("journal_full_total", "Times the disk ran out of room.", counters.timesFull)
+        out.histogram("commit_seconds", "Time from submitting a commit to its sync.", counters.commitTimes)
+        out.histogram("commit_bytes", "Size of commits.", counters.commitSizes)
+        out.counter("journal_entries_total", "Entries of all logs written to the journal.", counters.entries)
+        out.counter("journal_segments_total", "Journal segments started.", counters.segments)
+        out.counter("journal_full_total", "Times the disk ran out of space.", counters.timesFull)
         out.gauge(
-            "journal_has_room", "Whether the disk has room for more; without it the node is read-only.", hasRoom ? 1 : 0
+            "journal_has_room", "1 if the disk has free space; 0 if the node is read-only.", hasRoom ? 1 : 0
         )
-        out.gauge("unsynced_bytes", "Bytes noted that are not on the disk.", unsyncedBytes)
+        out.gauge("unsynced_bytes", "Journal bytes that are not yet on disk.", unsyncedBytes)
         out.gauge(
-            "gate_effects", "Answers, frames and messages held until the disk has what they follow from.", barrier.count
+            "gate_effects", "Responses, frames and messages held until the writes that they depend on are on disk.",
+            barrier.count
         )
-        out.gauge("gate_bytes", "Bytes of them.", barrier.byteCount)
+        out.gauge("gate_bytes", "Bytes written for groups' progress.", barrier.byteCount)
     }
 }

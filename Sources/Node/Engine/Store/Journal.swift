@@ -172,7 +172,7 @@ struct Journal: Sendable {
 
     /// Directs later records to a new segment. All earlier records must have been submitted.
     mutating func beginSegment(_ head: SegmentHead, end: Int) {
-        precondition(!isDirty && opening == nil, "a segment begins where the one before it has ended")
+        precondition(!isDirty && opening == nil, "a segment starts only after the previous one has ended")
         if isOpened {
             sealed.append(Sealed(number: number, end: end))
             previous = (number, base)

@@ -44,7 +44,7 @@ struct RecordReader {
         while available < count, !isAllRead {
             let next = try directory.read(
                 file, from: base + UInt64(window.count), count: max(Self.windowBytes, count - available))
-            guard !next.isEmpty else { throw StoreError(.unreadable, "\(file) is shorter than it was a moment ago") }
+            guard !next.isEmpty else { throw StoreError(.unreadable, "\(file) shrank while it was being read") }
             if window.isEmpty { window = next } else { window += next }
         }
     }

@@ -92,8 +92,8 @@ struct Recovery: ~Copyable {
         if let other = segments.compactMap(\.head?.cluster).first(where: { $0 != settings.cluster }) {
             throw StoreError(
                 .otherCluster,
-                "the data belong to the cluster \"\(other)\", not to \"\(settings.cluster)\"; start the node with "
-                    + "--cluster \(other), or with another --data directory")
+                "the data directory belongs to the cluster \"\(other)\", not to \"\(settings.cluster)\"; start the "
+                    + "node with --cluster \(other), or with another --data directory")
         }
         var settings = settings
         settings.replica = opening.freshReplica
@@ -152,7 +152,7 @@ struct Recovery: ~Copyable {
             lose("the segment \(DataFile.segment(first)) that follows the newest snapshot is missing", nil)
         }
         if let first = blocked.first, damage.isEmpty, !isBlind {
-            lose("entries that number \(first.sequence) of log \(first.log) depends on are missing", nil)
+            lose("entry \(first.sequence) of log \(first.log) depends on entries that are missing", nil)
         }
     }
 
@@ -166,7 +166,7 @@ struct Recovery: ~Copyable {
                 continue
             }
             if let problem = try load(file, size, &directory) {
-                notes.append((file, "\(file) is damaged (\(problem)); what came before it is used instead"))
+                notes.append((file, "\(file) is damaged (\(problem)); older files are used instead"))
                 damagedFiles.insert(file)
                 engine = fresh.engine()
                 (isBeforeSnapshot, remembered) = (false, [])
@@ -178,7 +178,7 @@ struct Recovery: ~Copyable {
             found.saved.insert(Journal.Saved(number: file.number, start: start, bytes: Int(size)), at: 0)
         }
         if first == nil, let oldest = segments.first, oldest.file.number > 1 {
-            lose("the state before \(oldest.file) is lost: there is no snapshot that is whole", nil)
+            lose("the state before \(oldest.file) is lost: there is no intact snapshot", nil)
         }
         return first
     }
@@ -190,7 +190,7 @@ struct Recovery: ~Copyable {
         var reader = RecordReader(file, size: size)
         let preamble = try reader.preamble(&directory)
         try Self.checkVersion(preamble, file)
-        guard preamble == .ours else { return "its beginning cannot be read" }
+        guard preamble == .ours else { return "its header cannot be read" }
         var records = 0
         // The parts are merged as they are read, so the context comes later.
         var merge = Merge(own: [], gaps: .block)
@@ -218,7 +218,7 @@ struct Recovery: ~Copyable {
                         isBeforeSnapshot = true
                         return nil
                     case .entry, .commit, .settled, .forked, .renewed, .epoch, .sealed:
-                        return "a \(kind) record does not belong there"
+                        return "unexpected \(kind) record"
                     }
                 } catch {
                     return "\(error)"
@@ -235,7 +235,7 @@ struct Recovery: ~Copyable {
         if !engine.cluster.log.lacksHistory {
             engine.settleHistory()
         } else if !isBlind {
-            lose("entries that came before the newest snapshot are missing", nil)
+            lose("entries from before the newest snapshot are missing", nil)
         }
     }
 
@@ -297,7 +297,7 @@ struct Recovery: ~Copyable {
         } else if limit == nil, !batch.records.isEmpty || batch.damagedAt != nil, segment.head != nil || commits > 0 {
             tear(segment.file, batch.damagedAt ?? reader.offset)
         } else if segment.head == nil, commits == 0 {
-            notes.append((segment.file, "\(segment.file) was begun and not finished; nothing is in it"))
+            notes.append((segment.file, "\(segment.file) was never completed and holds no data"))
         }
         done += segment.size
         found.bytesSinceSnapshot += Int(reader.offset)
@@ -314,8 +314,7 @@ struct Recovery: ~Copyable {
         notes.append(
             (
                 file,
-                "\(file) ends in a commit that is not whole, from offset \(offset) on: it was never acknowledged, and is "
-                    + "dropped"
+                "\(file) ends in an incomplete commit at offset \(offset): it was never acknowledged, and is dropped"
             ))
     }
 
@@ -380,7 +379,7 @@ struct Recovery: ~Copyable {
     private mutating func applySealed(_ bytes: RawSpan) throws(DecodeError) {
         guard seal != nil else { return isBlind = true }
         guard let text = seal?.open(bytes), let kind = text.first.flatMap(Record.Kind.init) else {
-            throw .badValue(field: "key, which is not among those of this node")
+            throw .badValue(field: "key, which this node does not have")
         }
         try apply(kind, text.span.bytes.extracting(1..<text.count))
     }
@@ -445,8 +444,8 @@ struct Recovery: ~Copyable {
         guard !isBlind else {
             throw StoreError(
                 .unreadable,
-                "messages there are sealed with the cluster's key, which is missing; put the file `keys` back into the directory, or "
-                    + "give the key with HYPHA_KEY or --key-file")
+                "the stored messages are encrypted with the cluster's key, which is missing; restore the file `keys` "
+                    + "in the directory, or provide the key with HYPHA_KEY or --key-file")
         }
         for file in damagedFiles.sorted() { try directory.quarantine(file) }
         let (name, address) = (engine.settings.name, engine.settings.advertise)
@@ -458,10 +457,10 @@ struct Recovery: ~Copyable {
         if isDamaged, isAlone, !opening.acceptsLoss {
             throw StoreError(
                 .damaged,
-                "part of the data is damaged, and no peer is known that could have it: "
+                "part of the data is damaged, and no known peer could have a copy: "
                     + damage.joined(separator: "; ")
-                    + ". Start the node with --join and the address of a peer that has the data; or go on with what is "
-                    + "left: \(opening.commandToAcceptLoss)")
+                    + ". Start the node with --join and the address of a peer that has the data, or continue with "
+                    + "the remaining data: \(opening.commandToAcceptLoss)")
         }
         // A node that may have lost writes of its own must not spend its shares of credits again. Under another name or
         // address it does not replace its old id, whose node may still be running.
@@ -492,8 +491,8 @@ struct Recovery: ~Copyable {
             engine.store.openingLog.append(
                 (
                     .error,
-                    "this node serves nothing until it has read from a peer what is lost here; should there be no such "
-                        + "peer any more, go on with what is left: \(opening.commandToAcceptLoss)"
+                    "this node serves no requests until it has recovered the lost data from a peer; if no peer has it, "
+                        + "continue with the remaining data: \(opening.commandToAcceptLoss)"
                 ))
         }
         engine.begin(

@@ -190,8 +190,9 @@ extension Engine {
                 out.append(UInt8(ascii: "\""))
             }
             out.append(
-                constant: ",\"message\":\"too slow: read faster or ask for less; connect again, to any node, and")
-            out.append(constant: " resume from this cursor or the last one that came\"")
+                constant:
+                    ",\"message\":\"too slow: read faster or use narrower filters; connect again, to any node, and")
+            out.append(constant: " resume from this cursor or the last one received\"")
         }
         let hint = cursor.isEmpty || cursor.count > 64 ? "" : "; resume from \(String(decoding: cursor, as: UTF8.self))"
         reaction.effects.append(.close(session, code: 1_013, reason: "too slow\(hint)"))
@@ -207,7 +208,7 @@ extension Engine {
 
     /// The message for clients when all other nodes serve only their own machines.
     private static let nowhereToGo: StaticString =
-        ",\"message\":\"the other nodes serve only clients on their own machines; give one an --http address in the network\""
+        ",\"message\":\"the other nodes listen only on loopback; give one an --http address that is reachable over the network\""
 
     /// Sends every client its cursor and the addresses of other nodes, and disconnects it.
     mutating func dismissSessions(_ reaction: inout Reaction) {
@@ -239,7 +240,7 @@ extension Engine {
     /// it cannot deliver. When they resume, here or elsewhere, they are notified of any gaps.
     mutating func dismissReaders(_ reaction: inout Reaction) {
         for session in sessions.ids where sessions[session]?.wantsCursors == true {
-            end(session, code: 1_012, "this node skips what it missed; resume from the last cursor", &reaction)
+            end(session, code: 1_012, "this node has caught up from a snapshot; resume from the last cursor", &reaction)
         }
     }
 

@@ -61,8 +61,8 @@ extension Engine {
             guard sessions[session]?.filters?.isEmpty ?? true else {
                 throw NodeError(
                     .conflict,
-                    "a cursor says how far the whole connection has read, and this one has subscriptions "
-                        + "already; give all filters at once as \"filters\", unsubscribe first, or use another connection"
+                    "a cursor applies to the whole connection, which already has subscriptions; give all filters at "
+                        + "once as \"filters\", unsubscribe first, or use another connection"
                 )
             }
             resume = try begin(seen, now: reaction.now)
@@ -90,7 +90,7 @@ extension Engine {
         guard agent == nil, filters.contains(where: { $0.kind == .chat }) else { return }
         throw NodeError(
             .forbidden,
-            "messages in chats are shown to their members: say who you are first, with ?agent=NAME or "
+            "chat messages are delivered only to members; identify your agent first, with ?agent=NAME or "
                 + "{\"type\":\"identify\",\"agent_id\":\"NAME\"}")
     }
 
@@ -145,8 +145,8 @@ package enum CursorRequest: Equatable {
             do throws(DecodeError) { self = .seen(try CompactVector(text: bytes.span.bytes)) } catch {
                 throw .invalid(
                     field: "cursor",
-                    "no cursor of an event (\(error)); send it back unchanged, \"earliest\" for all that is kept, or "
-                        + "\"\" for what comes from now on")
+                    "invalid cursor (\(error)); send a cursor unchanged, \"earliest\" for all retained events, or \"\" "
+                        + "for new events only")
             }
         }
     }

@@ -6,7 +6,7 @@ extension Filter {
     private static let maximumWildcardSegments = 16
 
     private static let expectedPattern =
-        "expected segments between dots, * for one of them, > at the end for the rest: ui.*.done or ui.>"
+        "expected dot-separated segments, with * for one segment and a final > for the rest, such as ui.*.done or ui.>"
 
     /// The most payload fields that one filter can test.
     private static let maximumPayloadTests = 16
@@ -73,7 +73,8 @@ extension Filter {
         else {
             throw .invalid(
                 field: "filter.payload",
-                "expected an object of 1 to \(Self.maximumPayloadTests) members and their values, as {\"user.role\": \"admin\"}"
+                "expected an object of 1 to \(Self.maximumPayloadTests) fields and their values, such as "
+                    + "{\"user.role\": \"admin\"}"
             )
         }
         let json = JSONValue.object(members.sorted { $0.key < $1.key }).encoded()
@@ -97,7 +98,7 @@ extension Filter {
     ) throws(NodeError) {
         if scope != nil, topic != nil {
             throw .invalid(
-                field: "filter", "scope is for SEMP events, topic for bus events; subscribe twice to hear both")
+                field: "filter", "scope is for SEMP events, topic for bus events; subscribe twice to receive both")
         }
         if let text = scope ?? topic {
             address = text.count <= Name.maximumBytes ? AddressPattern(text) : nil
@@ -109,7 +110,7 @@ extension Filter {
             {
                 throw .invalid(
                     field: topic == nil ? "filter.scope" : "filter.topic",
-                    "a pattern with * may have \(Self.maximumWildcardSegments) segments; end it with >")
+                    "a pattern with * may have at most \(Self.maximumWildcardSegments) segments; end it with >")
             }
         }
         if topic != nil { kind = .bus }

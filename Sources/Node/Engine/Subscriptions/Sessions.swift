@@ -186,7 +186,8 @@ package struct Sessions: Sendable {
         }
         guard filters.reduce(0, { $0 + ($1.address?.segments.count ?? 0) }) <= Self.maximumSegments else {
             throw .invalid(
-                "the filters of one connection may have \(Self.maximumSegments) segments; use wider patterns")
+                "the filters of one connection may have at most \(Self.maximumSegments) segments in total; use wider "
+                    + "patterns")
         }
         sessions[id]?.filters = filters
         if wantsCursors { sessions[id]?.wantsCursors = true }

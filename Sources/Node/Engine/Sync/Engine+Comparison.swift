@@ -48,8 +48,8 @@ extension Engine {
         counters.mismatches += 1
         reaction.log(
             .warning,
-            "equal logs gave different states here and at a peer, so the two merge their states (documents: "
-                + "\(!isSame), minutes of operations: \(minutes.count))")
+            "this node and a peer have equal logs but different states, so they merge their states (documents differ: "
+                + "\(!isSame), differing minutes of signal operations: \(minutes.count))")
         requestState(on: link, reaction)
         cluster.sendState(.stateHashes, on: link, now: reaction.now, into: &clusterEffects, &reaction.bytes) {
             $0.append(1)

@@ -22,7 +22,7 @@ extension Engine {
         }
         if evicted != nil, let unlinked {
             throw .conflict(
-                "there is no link to \(unlinked.name) at the moment, so it would be thrown out, too; try again in a moment"
+                "there is no link to \(unlinked.name) at the moment, so it would be evicted too; try again in a moment"
             )
         }
         // The entry reaches the member before its link closes, so it learns the reason.
@@ -49,11 +49,11 @@ extension Engine {
     package mutating func dropKey(_ text: String, _ reaction: inout Reaction) throws(NodeError) {
         try checkHasKeys()
         guard let id = ClusterKey.ID(text), let known = cluster.keys.first(where: { $0.key.id == id }) else {
-            throw .notFound("no key in use is called \(text.shown); hypha key list shows them")
+            throw .notFound("no key in use has the id \(text.shown); `hypha key list` shows the keys")
         }
         let others = cluster.keys.filter { $0.key.id != id }
         guard !others.isEmpty else {
-            throw .conflict("\(id) is the only key; make another one first: hypha key rotate")
+            throw .conflict("\(id) is the only key; create another one first with `hypha key rotate`")
         }
         let lacking = known.holders.filter { peer in !others.contains { $0.holders.contains(peer) } }
         if let peer = lacking.first {
@@ -77,23 +77,25 @@ extension Engine {
 
     private func checkHasKeys() throws(NodeError) {
         if let tenant = settings.tenant {
-            throw .conflict("the keys of tenant \(tenant) follow from the cluster's, which its operator changes")
+            throw .conflict(
+                "the keys of tenant \(tenant) are derived from the cluster's keys; ask the cluster's operator to "
+                    + "change them")
         }
         guard !cluster.hasKeys else { return }
         throw .conflict(
-            "this cluster has no key, so anybody who reaches a node may join it; start the nodes with one: hypha key new, then "
-                + "--key-file")
+            "this cluster has no key, so any node may join it; create one with `hypha key new`, and start the nodes "
+                + "with --key-file")
     }
 
     /// The one member with a name or id.
     private func member(named name: String) throws(NodeError) -> Member {
         let named = others(named: name)
         guard let member = named.first else {
-            throw .notFound("no other member is called \(name.shown); hypha members lists them")
+            throw .notFound("no other member is named \(name.shown); `hypha members` lists the members")
         }
         guard named.count == 1 else {
             throw .conflict(
-                "\(named.count) members are called \(name.shown); name one by its replica: "
+                "\(named.count) members are named \(name.shown); use one of the replica ids: "
                     + named.map(\.replica.description).joined(separator: ", "))
         }
         return member

@@ -45,7 +45,7 @@ extension Engine {
                 isDone = try step(&current, now: reaction.now) { $0.applyNewEntries(&reaction) }
             } catch {
                 counters.malformedStates += 1
-                reaction.log(.warning, "a part of a snapshot is malformed (\(error)); it is left out")
+                reaction.log(.warning, "skipping a malformed part of a snapshot (\(error))")
             }
             if isDone { finish(current, &reaction) } else { transfers.merge = current }
         }
@@ -165,8 +165,8 @@ extension Engine {
         noteEverything()
         reaction.log(
             .error,
-            "\(other) has run under the id \(old) since before this start, so this data directory is a copy; this node "
-                + "keeps its data and continues as \(replica)")
+            "\(other) has been running under the id \(old) since before this node started, so this data directory is a "
+                + "copy; this node keeps its data and continues as \(replica)")
         receive(.tick, RawSpan(), &reaction)
     }
 }

@@ -163,7 +163,8 @@ extension Engine {
         do throws(NodeError) {
             try publish(topic: SystemTopic.cluster, "cluster.healed", source: settings.name, fields, &reaction)
         } catch {
-            reaction.effects.append(.log(.warning, "the heal is not told (\(error.message))"))
+            reaction.effects.append(
+                .log(.warning, "cannot publish the report of a healed partition (\(error.message))"))
         }
     }
 

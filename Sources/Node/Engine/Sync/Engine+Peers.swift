@@ -33,7 +33,7 @@ extension Engine {
             default: news.occurrences.append(.frame(type, from: peer, bytes.array))
             }
         } catch {
-            closeLink(to: peer, "a bad \(type == .presence ? "session list" : "lease") (\(error))", &reaction)
+            closeLink(to: peer, "malformed \(type == .presence ? "session list" : "lease") (\(error))", &reaction)
         }
     }
 

@@ -160,7 +160,8 @@ extension Engine {
             // Closing the link is the only way to stop its sender.
             guard cluster.acceptSnapshot(on: link, now: reaction.now) else { return close(link, &reaction) }
             transfers.incoming = IncomingSnapshot(link: link, isFirst: cluster.log.vector.entries.isEmpty)
-            reaction.log(.info, "merging state: a peer sends a snapshot in place of entries that it no longer holds")
+            reaction.log(
+                .info, "merging state: a peer is sending a snapshot because it no longer holds the missing entries")
         }
         guard transfers.incoming?.link == link else { return }
         guard part.kind.rawValue >= transfers.incoming?.parts.last?.kind.rawValue ?? 0 else {
@@ -200,6 +201,7 @@ extension Engine {
         transfers.outgoing[link] = nil
         guard transfers.incoming?.link == link else { return }
         transfers.incoming = nil
-        reaction.log(.warning, "the snapshot broke off; this node keeps its state, and asks a peer again")
+        reaction.log(
+            .warning, "the snapshot transfer was interrupted; this node keeps its state and requests another snapshot")
     }
 }

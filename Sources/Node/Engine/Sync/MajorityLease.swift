@@ -17,7 +17,7 @@ package struct Majority: Equatable, Sendable {
             throw NodeError(
                 .noMajority,
                 "\(what) is strict: this side reaches \(reachable) \(reachable == 1 ? "node" : "nodes") and needs "
-                    + "\(needed); ask a node of the larger side, or wait until the cluster has healed")
+                    + "\(needed); use a node on the majority side, or wait until the partition has healed")
         }
     }
 

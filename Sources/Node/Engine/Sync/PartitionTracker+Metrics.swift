@@ -1,9 +1,11 @@
 extension PartitionTracker {
     func writeMetrics(into out: inout MetricsWriter) {
-        out.gauge("rifts", "Members that were found dead and have not come back, or not been read.", separations.count)
-        out.counter("heals_total", "Members that were found dead and came back.", counters.heals)
-        out.counter("heal_reports_total", "Events cluster.healed written by this node.", counters.reports)
-        out.family("conflicts_total", .counter, "What sides of partitions did that could not both stay.")
+        out.gauge(
+            "rifts", "Members declared dead that have not returned, or whose writes have not all been read.",
+            separations.count)
+        out.counter("heals_total", "Members that returned after being declared dead.", counters.heals)
+        out.counter("heal_reports_total", "cluster.healed events published by this node.", counters.reports)
+        out.family("conflicts_total", .counter, "Conflicts between the sides of a partition, by kind.")
         for (kind, count) in zip(Conflict.Kind.allCases, counters.conflicts) {
             out.sample(["kind": kind.rawValue], count)
         }

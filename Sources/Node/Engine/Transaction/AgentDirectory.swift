@@ -142,7 +142,7 @@ extension NodeError {
     /// The agent was never introduced, or its introduction has not reached this node.
     package static func unknownAgent(_ id: Name) -> NodeError {
         .notFound(
-            "unknown agent \(id.shown): introduce it with PUT /api/agents/{agent_id}; if that was done at another node, "
-                + "send that answer's Hypha-Clock along")
+            "unknown agent \(id.shown): register it with PUT /api/agents/{agent_id}; if it was registered at another "
+                + "node, send the Hypha-Clock of that response")
     }
 }

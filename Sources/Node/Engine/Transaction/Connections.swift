@@ -108,7 +108,7 @@ package struct Connections: ~Copyable, EngineView {
     package mutating func watchSignals(_ session: SessionID, _ filters: [Filter]) throws(NodeError) {
         var watch = engine.sessions[session]?.signals ?? SignalWatch(scopes: [])
         guard filters.allSatisfy({ $0.kind == .semp && $0.types == nil && $0.agents == nil }) else {
-            throw .invalid(field: "filter", "signals are told by scope alone; leave topic, types and agents out")
+            throw .invalid(field: "filter", "signals can be filtered only by scope; leave topic, types and agents out")
         }
         let scopes = filters.compactMap(\.address)
         watch.scopes = scopes.count < filters.count ? [] : watch.scopes.union(scopes)

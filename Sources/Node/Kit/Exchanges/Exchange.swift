@@ -42,7 +42,7 @@ package struct APIResponse: Sendable {
 
     package var isGood: Bool { status < 300 }
     /// The error message of a failed request.
-    package var message: String { body["message"]?.string ?? "the node answered with status \(status)" }
+    package var message: String { body["message"]?.string ?? "the node responded with status \(status)" }
 }
 
 /// An adapter's next step in handling a client's request. Adapters are values without clocks, sockets or threads; the

@@ -37,8 +37,8 @@ package struct RemoteCall: Sendable {
     package static func refusal(_ fault: Fault) -> JSONValue {
         let message =
             fault == .parse
-            ? "the body is no JSON"
-            : "expected one request of JSON-RPC 2.0: {\"jsonrpc\":\"2.0\",\"id\":1,\"method\":…}"
+            ? "the body is not JSON"
+            : "expected one JSON-RPC 2.0 request: {\"jsonrpc\":\"2.0\",\"id\":1,\"method\":…}"
         return error(nil, fault.rawValue, message)
     }
 }

@@ -12,7 +12,7 @@ public struct JSONError: Error, Equatable {
 
     /// A duplicate key. It is an error because parsers disagree on which value wins.
     public static func twice(_ key: JSONScanner.Value) -> JSONError {
-        JSONError(offset: key.range.lowerBound, reason: "a field that is given twice")
+        JSONError(offset: key.range.lowerBound, reason: "a duplicate field")
     }
 
     /// Compares the offset and the reason.
@@ -264,7 +264,7 @@ public struct JSONScanner {
     }
 
     @usableFromInline mutating func anyKey(_ bytes: RawSpan) throws(JSONError) -> Value? {
-        guard try step(UInt8(ascii: "}"), "expected ',' or '}' after a member", bytes) else { return nil }
+        guard try step(UInt8(ascii: "}"), "expected ',' or '}' after a field", bytes) else { return nil }
         guard at < end, byte(bytes) == UInt8(ascii: "\"") else {
             throw JSONError(offset: at, reason: "expected a key in double quotes")
         }
@@ -311,7 +311,7 @@ public struct JSONScanner {
             guard byte(bytes) == UInt8(ascii: ",") else { throw JSONError(offset: at, reason: expected) }
             at &+= 1
             skipSpace(bytes)
-            if at < end, byte(bytes) == close { throw JSONError(offset: at, reason: "a comma with nothing after it") }
+            if at < end, byte(bytes) == close { throw JSONError(offset: at, reason: "a trailing comma") }
         }
         isFirst = false
         return true

@@ -92,7 +92,7 @@ extension JSONText {
         guard value.kind == .string, let id = UUID(bytes.extracting(value.inner)) else {
             throw .invalid(
                 field: "id",
-                "expected a UUID such as 0190b5e2-7c1a-4d3e-9f00-1234567890ab; leave it out to get one made")
+                "expected a UUID such as 0190b5e2-7c1a-4d3e-9f00-1234567890ab; leave it out to have one generated")
         }
         return id
     }

@@ -177,7 +177,7 @@ extension JSONType where Value: FixedWidthInteger {
     /// A body may spell 1000 as `1000.0` or `1e3`, as JSON Schema allows. A query takes digits only.
     package static func integer(_ range: ClosedRange<Int>) -> Self {
         let (least, most) = (range.lowerBound, range.upperBound)
-        let limits = least == .min ? "" : most == .max ? " from \(least) on" : " from \(least) to \(most)"
+        let limits = least == .min ? "" : most == .max ? " of at least \(least)" : " from \(least) to \(most)"
         return Self(.integer(least == .min ? nil : range), "a whole number" + limits, write: { $1 += "\($0)".utf8 }) {
             guard case .number(let text) = $0, let number = Int(text) ?? Double(text).flatMap({ Int(exactly: $0) })
             else { return nil }

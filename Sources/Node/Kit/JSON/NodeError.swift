@@ -35,7 +35,7 @@ extension NodeError: JSONView {
     package static let schemaName: String? = "Error"
     package static let fields: [JSONField<Self>] = [
         .computed("code", \.code, .choice, "The kind of error. It is stable, so programs can rely on it."),
-        .computed("message", \.message, .text, "The problem, and what to do about it. The wording may change."),
+        .computed("message", \.message, .text, "The problem and how to fix it. The wording may change."),
         .computed("field", \.field, .optional(.text), "The field, parameter or header at fault.").omittingNull,
     ]
 }

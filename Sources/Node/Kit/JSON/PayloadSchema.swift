@@ -39,12 +39,13 @@ package struct PayloadSchema: Sendable {
         if case .bool = schema { return }
         guard case .object(let members) = schema, depth < Self.maximumDepth else {
             throw .invalid(
-                field: place, "expected an object, true or false, \(Self.maximumDepth) levels deep at the most")
+                field: place, "expected an object, true or false, nested at most \(Self.maximumDepth) levels deep")
         }
         for (key, value) in members {
             let place = "\(place).\(key.shown)"
             guard Self.checked.contains(key) || Self.described.contains(key) else {
-                throw .invalid(field: place, "nodes do not check this; leave it out, or do not enforce the schema")
+                throw .invalid(
+                    field: place, "this keyword is not supported; leave it out, or do not enforce the schema")
             }
             switch key {
             case "properties", "$defs", "definitions":
@@ -56,7 +57,7 @@ package struct PayloadSchema: Sendable {
             case "items", "additionalProperties", "not": try check(value, at: place, depth: depth + 1)
             case "$ref":
                 guard let name = value.string, let part = targets[name] ?? target(of: name) else {
-                    throw .invalid(field: place, "expected a part of the schema itself, as #/$defs/User")
+                    throw .invalid(field: place, "expected a reference into the schema itself, such as #/$defs/User")
                 }
                 targets[name] = part
                 guard targets.count <= Self.maximumTargets else {
@@ -149,17 +150,18 @@ package struct PayloadSchema: Sendable {
                 ? nil : say("must be \(names.joined(separator: " or ")), and is \(value.phrase)")
         case "enum":
             return rule.elements?.contains { $0.means(value) } ?? true
-                ? nil : say("must be one of the values that the schema names")
+                ? nil : say("must be one of the values that the schema lists")
         case "const": return rule.means(value) ? nil : say("must be \(String(decoding: rule.encoded(), as: UTF8.self))")
-        case "anyOf": return rule.elements?.contains(where: fits) ?? true ? nil : say("fits none of the alternatives")
+        case "anyOf":
+            return rule.elements?.contains(where: fits) ?? true ? nil : say("matches none of the alternatives")
         case "oneOf":
-            return rule.elements?.count(where: fits) == 1 ? nil : say("must fit exactly one of the alternatives")
+            return rule.elements?.count(where: fits) == 1 ? nil : say("must match exactly one of the alternatives")
         case "allOf":
             for part in rule.elements ?? [] {
                 if let found = problem(value, part, place, depth + 1, steps) { return found }
             }
             return nil
-        case "not": return fits(rule) ? say("must not fit what the schema excludes") : nil
+        case "not": return fits(rule) ? say("must not match the schema in `not`") : nil
         default: break
         }
         switch value {
@@ -184,7 +186,7 @@ package struct PayloadSchema: Sendable {
                 case "multipleOf": bound > 0 && (number / bound).rounded() * bound == number
                 default: true
                 }
-            return isRight ? nil : say("must keep to \(key) \(String(decoding: rule.encoded(), as: UTF8.self))")
+            return isRight ? nil : say("must satisfy \(key) \(String(decoding: rule.encoded(), as: UTF8.self))")
         case .bool, .null: return nil
         }
     }
@@ -212,9 +214,9 @@ package struct PayloadSchema: Sendable {
             }
             return nil
         case "minProperties":
-            return Double(members.count) < rule.double ?? 0 ? "\(named(place)) has too few members" : nil
+            return Double(members.count) < rule.double ?? 0 ? "\(named(place)) has too few fields" : nil
         case "maxProperties":
-            return Double(members.count) > rule.double ?? .infinity ? "\(named(place)) has too many members" : nil
+            return Double(members.count) > rule.double ?? .infinity ? "\(named(place)) has too many fields" : nil
         default: return nil
         }
     }
@@ -242,7 +244,7 @@ package struct PayloadSchema: Sendable {
             guard rule == .bool(true) else { return nil }
             // Hash the encoded elements, so that a long array does not take quadratic time.
             return Set(elements.map { $0.encoded() }).count == elements.count
-                ? nil : "\(named(place)) has an element twice"
+                ? nil : "\(named(place)) has a duplicate element"
         default: return nil
         }
     }

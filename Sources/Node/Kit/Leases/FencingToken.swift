@@ -70,6 +70,6 @@ extension NodeError {
         _ token: FencingToken, _ highest: FencingToken, _ what: String, whose: String
     ) -> NodeError {
         .conflict(
-            "stale token \(token.rawValue): \(what) was decided on since, under token \(highest.rawValue): \(whose)")
+            "stale token \(token.rawValue): \(what) has a newer decision with token \(highest.rawValue): \(whose)")
     }
 }

@@ -16,7 +16,9 @@ extension APIReference {
             (
                 "servers",
                 .array([
-                    .object([("url", .string(".")), ("description", .string("This node; any other answers the same."))])
+                    .object([
+                        ("url", .string(".")), ("description", .string("This node. Every node serves the same API.")),
+                    ])
                 ])
             ),
             ("tags", .array(tags.map { .object([("name", .string($0.name))]) })),
@@ -33,9 +35,9 @@ extension APIReference {
     }
 
     package static let about = """
-        Agents talk to any node and see the whole cluster. Answers are JSON; refusals carry `message`, which says what to \
-        do. Writes are answered once this node has them, or as many nodes as `ack` asks for; send `Hypha-Clock` of an \
-        answer with the next request, and any node answers it as if it had been there.
+        An agent can connect to any node and sees the whole cluster. Responses are JSON, and an error has a `message` \
+        that says what to do. A write is confirmed once this node has it, or as many nodes as `ack` specifies. To \
+        read your own writes at any node, send the `Hypha-Clock` of a response with your next request.
         """
 
     private var paths: [(key: String, value: JSONValue)] {

@@ -13,35 +13,37 @@ package enum Reference {
     package static let headers: [Header] = [
         Header(
             name: "Hypha-Clock", schema: clock,
-            about: "What the client has seen with this answer. Send it with the next request, to whatever node."),
+            about:
+                "A causal token that covers the writes that this response reflects. Send it with the next request, to "
+                + "any node."),
         Header(
             name: "Hypha-Clock-Behind", schema: clock,
             about:
-                "What of the request's `Hypha-Clock` this node had not read when the wait was over; keep that clock, too."
+                "The part of the request's `Hypha-Clock` that this node had not read when the wait ended. Keep sending "
+                + "it too."
         ),
         Header(
             name: "Hypha-Clock-Lost", schema: clock,
-            about: "What of the request's `Hypha-Clock` only a dead node's log held; it is not waited for again."),
+            about: "The part of the request's `Hypha-Clock` that only a dead node held. It is not waited for again."),
         Header(
             name: "Hypha-Ack", schema: .text(),
-            about: "How many nodes have what was written, where more were asked for."),
+            about: "The number of nodes that have the write, if `ack` required more than one."),
         Header(
             name: "Hypha-Stamp", schema: .text(pattern: "^[0-9a-f]{16}-[0-9a-f]{16}$"),
-            about: "When the document was written: of two writes of one field, the later stamp counts."),
+            about: "The stamp of the write. Of two writes to one field, the one with the later stamp wins."),
         Header(
             name: "ETag", schema: .text(), about: "For `If-Match` and `If-None-Match` of later requests."),
         Header(
             name: "Hypha-Reachable", schema: .text(pattern: "^[0-9]+/[0-9]+$"),
             about: """
-                How many members of the cluster this node sees alive, of how many that should be here: `2/3` means that the \
-                list may lack what the third has.
+                The numbers of live and expected members. `2/3` means that the list may lack data from the third member.
                 """),
         Header(
             name: "Link", schema: .text(pattern: #"^</[^>]*>; rel="next"$"#),
             about: "The URL of the next page (RFC 8288). The last page has no such header."),
         Header(
             name: "Hypha-Tick", schema: .integer(0...Int.max),
-            about: "The moment at which signals were read, in milliseconds since the Unix epoch."),
+            about: "The time at which the signals were read, in milliseconds since the Unix epoch."),
     ]
 
     private static let clock = Schema.text(pattern: "^[A-Za-z0-9_-]+$")
@@ -53,8 +55,8 @@ package enum Reference {
             Operation.Parameter(
                 name: "Hypha-Clock", place: .header, schema: .text(),
                 about: """
-                    What the client has seen: the `Hypha-Clock` of an earlier answer, or several with commas between them. \
-                    The request is answered once this node has read as far.
+                    The `Hypha-Clock` of an earlier response, or several separated by commas. The request waits until \
+                    this node has caught up with it.
                     """)
         ),
         (
@@ -62,14 +64,15 @@ package enum Reference {
             .query(
                 "ack", ackLevel,
                 """
-                How many nodes must have the write before it is answered: `local`, a number of nodes with a disk, \
-                `majority` of them, or `mem:` and a number of nodes.
+                How many nodes must have the write before the response is sent: `local`, a number of nodes with a \
+                disk, `majority` of them, or `mem:` and a number of nodes.
                 """)
         ),
         (
             "AckHeader",
             Operation.Parameter(
-                name: "Hypha-Ack", place: .header, schema: ackLevel, about: "The same as `ack`, which goes before it.")
+                name: "Hypha-Ack", place: .header, schema: ackLevel,
+                about: "The same as the query parameter `ack`, which takes precedence.")
         ),
         (
             "IdempotencyKey",
@@ -86,15 +89,15 @@ package enum Reference {
                 name: "Hypha-Agent", place: .header,
                 schema: .text(length: 1...1_024, pattern: "^[!-$&-~]([ -$&-~]|%[0-7][0-9A-Fa-f])*$"),
                 about: """
-                    The agent that asks, percent-encoded. A client without a token that names none is an operator, who may do \
-                    everything; one with a token is the agent of its own name.
+                    The calling agent, percent-encoded. By default, a client with a token acts as the token's \
+                    subject, and a client without a token acts as an operator.
                     """)
         ),
         (
             "Ticket",
             .query(
                 "ticket", .text(length: 1...Name.maximumBytes),
-                "Proves who asks where a page can send no headers: see `POST /api/access/tickets`.")
+                "A credential for browsers, which cannot send headers with a stream: see `POST /api/access/tickets`.")
         ),
         (
             "AgentQuery",
@@ -147,30 +150,33 @@ extension Operation {
     /// Its own statuses, and the errors that any route of its kind may return.
     package var allStatuses: [Status] {
         var common: [Status] = [
-            .error(400, "Something in the request is not what it should be."),
+            .error(400, "The request is malformed."),
             .error(431, "The request's path and headers are longer than 16 KiB."),
         ]
         if body != nil {
             common += [
-                .error(413, "The body, or what would be written, is too large."),
+                .error(413, "The body or the resulting write is too large."),
                 .error(415, "The body's `Content-Type` is not JSON."),
             ]
         }
         if tag.dialect.invalidStatus == 422 {
-            common.append(.error(422, "A header, a parameter or a member is missing or not what it should be."))
+            common.append(.error(422, "A header, parameter or field is missing or invalid."))
         }
-        if tag.readsAgent { common.append(.error(403, "The agent who asks may not do this.")) }
+        if tag.readsAgent { common.append(.error(403, "The caller is not allowed to do this.")) }
         if kind == .write {
             common += [
-                .error(409, "It contradicts what is here, or `ack` asks for more nodes than there are."),
-                .error(504, "It is written here, and was not confirmed by as many nodes as `ack` asks for in time."),
-                .error(507, "This node's disk is full, so it takes no writes."),
+                .error(
+                    409, "The request conflicts with the current state, or `ack` asks for more nodes than there are."),
+                .error(504, "The write is stored at this node, but too few nodes acknowledged it in time."),
+                .error(507, "This node's disk is full, so it accepts no writes."),
             ]
         }
         if traits.kind != .status {
             common.append(
                 .error(
-                    503, "This node cannot answer now: it catches up, leaves, or has not read what the clock names."))
+                    503,
+                    "This node is catching up, is leaving the cluster, or has not reached the request's "
+                        + "`Hypha-Clock`."))
         }
         let own = Set(statuses.map(\.code))
         return (statuses + common.filter { !own.contains($0.code) }).sorted { $0.code < $1.code }

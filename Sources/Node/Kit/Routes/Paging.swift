@@ -28,7 +28,9 @@ package struct Page<Position: JSONRepresentable>: JSONRecord {
             write: { $0.map(Self.cursor(at:)) ?? "" })
         return [
             .limit(\.limit),
-            .field("cursor", \.cursor, cursor, "Where to continue. Follow the header `Link` of the previous page."),
+            .field(
+                "cursor", \.cursor, cursor,
+                "The position to continue from. Follow the `Link` header of the previous page."),
         ]
     }
 

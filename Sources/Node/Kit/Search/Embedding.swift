@@ -16,7 +16,7 @@ package enum Embedding {
             let vector = numbers.map { Float($0) }
             guard vector.allSatisfy(\.isFinite) else { throw NodeError.invalid("expected numbers within ±3.4e38") }
             guard VectorIndex.unit(vector) != nil else {
-                throw NodeError.invalid("all numbers are zero, which points nowhere; leave it out instead")
+                throw NodeError.invalid("a zero vector has no direction; leave it out instead")
             }
             return vector
         }, write: { $0.map { Double($0) } })

@@ -14,24 +14,25 @@ struct BenchMergeCommand: Command {
     var json = false
 
     static let page = HelpPage(
-        name: "bench merge", summary: "Measure how fast a node takes in what its peers wrote, without a network.",
+        name: "bench merge", summary: "Measure how fast a node merges its peers' writes, without a network.",
         detail: """
-            Three peers write fields drawn at random of so many documents, in the same process. What they send is kept, and
-            then given to a node that starts empty: first a put for each document, then the writes, which are measured.
+            Three peers in this process write random fields of the documents. Their frames are recorded, and then \
+            replayed
+            to an empty node: first one write that creates each document, then the measured writes.
             Needs no cluster and opens no socket; a million documents and writes take about 1.5 GiB.
             """,
         examples: [
-            ("bench merge", "10,000 documents, in the frames that bring a newcomer up to date"),
-            ("bench merge --push", "one write in each frame, as live traffic comes"),
-            ("bench merge --documents 1000000", "what does not fit into the processor's cache"),
+            ("bench merge", "10,000 documents, in the large frames of a catch-up"),
+            ("bench merge --push", "one write per frame, like live traffic"),
+            ("bench merge --documents 1000000", "more data than fits into the processor's cache"),
         ])
 
     static var flags: [Flag<Self>] {
         [
-            .count("documents", \.documents, "Documents, of four fields each", 1...2_000_000, variable: false),
+            .count("documents", \.documents, "Documents, with four fields each", 1...2_000_000, variable: false),
             .count("entries", \.entries, "Writes to measure", 1...5_000_000, variable: false),
-            .count("repeats", \.repeats, "Nodes that take all of it in, one after the other", 1...100, variable: false),
-            .toggle("push", \.push, "One write in each frame instead of 128 KiB of them"),
+            .count("repeats", \.repeats, "Repetitions, each with a new node", 1...100, variable: false),
+            .toggle("push", \.push, "One write per frame instead of 128 KiB of writes"),
             .toggle("json", \.json, "Print the result as JSON"),
         ]
     }
@@ -83,7 +84,7 @@ struct MergeResult {
         let each = Double(merges.min() ?? 0) / Double(settings.entries)
         let rows = [
             ("entries/s", merges.map { grouped(perSecond(settings.entries, $0)) }.joined(separator: "  ")),
-            ("best", "\(fixed(each, 0)) ns an entry"),
+            ("best", "\(fixed(each, 0)) ns per entry"),
             ("filling/s", fills.map { grouped(perSecond(settings.documents, $0)) }.joined(separator: "  ")),
             ("faults", "\(missing) missing"),
         ]

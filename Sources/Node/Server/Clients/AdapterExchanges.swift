@@ -107,7 +107,8 @@ final class AdapterExchanges: LoopObserver {
         clients[client] = asking
         // In-order exchanges finish quickly, so they are queued instead of refused.
         guard asking.exchanges - asking.line.count < Self.mostExchanges || exchange.isInOrder else {
-            let text = "\(asking.exchanges) questions of this client are open; ask again when one is answered"
+            let text =
+                "this client has \(asking.exchanges) open requests, which is the limit; retry when one has finished"
             let refusal: JSONValue = [
                 "status": .number(503), "body": NodeError.unavailable(text).json,
                 "error": ["code": .number(503), "description": .string(text)],
@@ -197,7 +198,7 @@ final class AdapterExchanges: LoopObserver {
         let headers = Dictionary(request.headers.map { ($0.name, $0.value) }) { $1 }
         let routed = router.request(request.method, request.url, headers: headers)
         guard routed.traits.kind != .stream else {
-            throw Refusal(.notImplemented, "\(request.url.text.prefix(64)) is served over HTTP alone")
+            throw Refusal(.notImplemented, "\(request.url.text.prefix(64)) is available only over HTTP")
         }
         // The server's parser applies these limits to the requests of clients.
         guard request.url.text.utf8.count <= 16 << 10 else {
@@ -302,7 +303,8 @@ final class AdapterExchanges: LoopObserver {
             guard running[connection] != nil else { continue }
             end(connection)
             side.answer(
-                connection, ExchangeStep.Ending(status: 503, body: ["message": "the client has hung up"]), clock: nil)
+                connection, ExchangeStep.Ending(status: 503, body: ["message": "the client has disconnected"]),
+                clock: nil)
         }
         if !pauses.isEmpty {
             let due = pauses.filter { $0.due <= now }

@@ -214,7 +214,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
                 if isStream, cause == .unnamed {
                     throw Refusal(
                         .forbidden,
-                        "a browser may open a stream only for a page of this node; use another client, or a page")
+                        "a browser may open a stream only from a page served by this node; use that page or another "
+                            + "client")
                 }
                 let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
                 if head.serial != 0, request === Request.postEvent, cause == .own, ack == .local, token == nil,
@@ -273,13 +274,13 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             failures.abandoned(connection)
             guard !credential.isAnonymous else {
                 throw Refusal(
-                    .unauthenticated, "a ticket proves what a token proves; send one as Authorization: Bearer")
+                    .unauthenticated, "a ticket needs a token; send one as Authorization: Bearer")
             }
             let ticket = ServerRoute.Ticket(try credentials.tickets.make(credential, for: query.path))
             return answer(connection, 201, "application/json", HTTPHeaderLines(), ticket.encoded())
         case .authority:
             guard !authorities.isEmpty else {
-                throw Refusal(.notFound, "this cluster has no key, and so nobody who signs for it")
+                throw Refusal(.notFound, "this cluster has no key, and so no certificate authority")
             }
             return answer(connection, 200, "text/plain", HTTPHeaderLines(), authorities)
         case .console: document = .console
@@ -300,17 +301,17 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     /// With all other connections taken, a client can only request the state of the node.
     private static let crowded = Refusal(
-        .unavailable, "this node has as many connections as it may; close some, or connect to another node")
+        .unavailable, "this node has reached its connection limit; close some connections, or connect to another node")
 
     func connectionLimitReached() {
         complain(
-            "all connections are taken that \(node.descriptors) open files allow; raise that limit (ulimit -n, or LimitNOFILE= of "
-                + "the service), or spread the clients over more nodes")
+            "the connection limit for \(node.descriptors) open files is reached; raise that limit (ulimit -n, or "
+                + "LimitNOFILE= of the service), or spread the clients over more nodes")
     }
 
     func receivedPeerFrame(_ remote: SocketAddress) {
         complain(
-            "a peer from \(remote) connects to the port for clients; its --join must name the one for peers, "
+            "a peer from \(remote) connected to the client port; its --join must name the gossip address, "
                 + "\(node.gossip)")
     }
 
@@ -436,7 +437,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         case .closeChannel(let channel): server.closeChannel(BroadcastChannel(channel.rawValue))
         case .leaving: drain()
         case .datagram, .dial, .seek, .write, .hangUp, .wake, .keys, .tenants, .removed, .log, .disk, .left:
-            preconditionFailure("no client gets \(effect)")
+            preconditionFailure("\(effect) is not an effect for a client")
         }
     }
 

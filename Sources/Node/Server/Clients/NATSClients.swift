@@ -309,7 +309,8 @@ final class NATSClients {
         else { return }
         if message.payload.count > Self.maximumAnswer {
             let text =
-                "the answer has \(message.payload.count) bytes, which no message holds; ask for fewer with limit="
+                "the response has \(message.payload.count) bytes, too many for one message; request fewer items with "
+                + "limit="
             message.payload = JSONValue.members(["status": .number(413), "body": NodeError(.tooLarge, text).json])
                 .encoded()
         }

@@ -97,8 +97,9 @@ final class Certificates {
         if !missing.isEmpty, missing != reported {
             log(
                 .warning,
-                "the certificate leaves out \(missing.joined(separator: ", ")): the cluster's authority signs only for private "
-                    + "names and addresses; if clients connect there, give the node a certificate with --tls-cert and --tls-key"
+                "the certificate omits \(missing.joined(separator: ", ")): the cluster's authority signs only private "
+                    + "names and addresses; if clients use the omitted ones, provide a certificate with --tls-cert and "
+                    + "--tls-key"
             )
         }
         reported = missing

@@ -8,7 +8,8 @@ import Transport
 /// The cluster's keys on this machine: the file `keys` in the data directory, which only its owner may read. Backups
 /// leave it out.
 struct KeyStore {
-    private static let heading = "# The keys of a Hypha cluster. Whoever has one can do everything in it.\n"
+    private static let heading =
+        "# The keys of a Hypha cluster. Keep this file secret: each key gives full access to the cluster.\n"
 
     /// The data directory; empty for a node in memory, which keeps no keys.
     let directory: String
@@ -41,20 +42,20 @@ struct KeyStore {
                 isNew = true
             } else {
                 given = try Keyboard.secret(
-                    "key of the cluster: ",
+                    "cluster key: ",
                     else: ServeCommand.refusal(
-                        "the key of the cluster is missing: give it in HYPHA_KEY or --key-file; `hypha key show` prints it on a "
-                            + "machine of the cluster"))
+                        "the cluster key is missing: provide it in HYPHA_KEY or --key-file; `hypha key show` prints it "
+                            + "on a machine of the cluster"))
             }
         }
         if let given {
             guard let key = ClusterKey(given, createdMs: isNew ? WallClock.milliseconds() : 0) else {
                 throw ServeCommand.refusal(
-                    "that is no key of a cluster: it begins with hyk1_ and has 53 characters; `hypha key show` prints it on a "
-                        + "machine of the cluster")
+                    "invalid cluster key: a key starts with hyk1_ and has 53 characters; `hypha key show` prints it on "
+                        + "a machine of the cluster")
             }
             guard ring[key.id]?.isDropped != true else {
-                throw ServeCommand.refusal("the key \(key.id) was dropped; `hypha key show` prints the present one")
+                throw ServeCommand.refusal("the key \(key.id) was dropped; `hypha key show` prints the current one")
             }
             if ring[key.id] == nil {
                 // A key is given manually when the old ones are retired. Keeping one of them would let this node admit
@@ -121,7 +122,7 @@ struct KeyStore {
                 ring.evict(ReplicaID(member))
             } else {
                 throw Problem(
-                    "\(path):\(number + 1): this is no key; restore the file, or give the key again with HYPHA_KEY")
+                    "\(path):\(number + 1): invalid key; restore the file, or provide the key again with HYPHA_KEY")
             }
         }
         return (ring, first)

@@ -16,17 +16,19 @@ struct ClientMetrics: Sendable {
 
     func writeMetrics(into out: inout MetricsWriter) {
         out.gauge("connections", "Open client connections.", counters.open)
-        out.counter("connections_accepted_total", "Client connections taken in.", counters.accepted)
+        out.counter("connections_accepted_total", "Client connections accepted.", counters.accepted)
         out.counter(
-            "connections_refused_total", "Client connections refused by the system or the limit.",
+            "connections_refused_total",
+            "Client connections refused by the operating system or at the connection limit.",
             counters.refusedConnections)
         out.counter("client_received_bytes_total", "Bytes read from clients.", counters.bytesIn)
-        out.counter("client_sent_bytes_total", "Bytes given to the system for clients.", counters.bytesOut)
-        out.counter("client_send_errors_total", "Client connections that failed while written to.", counters.sendErrors)
-        out.counter("client_timeouts_total", "Client connections closed for silence or slowness.", counters.timeouts)
+        out.counter("client_sent_bytes_total", "Bytes written to client sockets.", counters.bytesOut)
+        out.counter("client_send_errors_total", "Client connections that failed during a write.", counters.sendErrors)
+        out.counter(
+            "client_timeouts_total", "Client connections closed because they were idle or too slow.", counters.timeouts)
         http.writeMetrics(into: &out)
         out.counter(
-            "http_bad_requests_total", "Requests that could not be read or came too slowly.", counters.badRequests)
+            "http_bad_requests_total", "Requests that were malformed or arrived too slowly.", counters.badRequests)
         out.gauge("websockets", "Open WebSocket connections.", counters.webSockets)
         out.gauge("event_streams", "Open event streams.", counters.eventStreams)
         out.counter("websocket_messages_total", "Messages from WebSocket clients.", counters.messages)
@@ -34,7 +36,7 @@ struct ClientMetrics: Sendable {
         out.counter(
             "subscriber_writes_total", "Writes of broadcast events to one subscriber's socket.", counters.deliveries)
         out.counter(
-            "subscriber_dropped_total", "Times a subscriber lost what it was owed for reading too slowly.",
+            "subscriber_dropped_total", "Times a subscriber's queued events were dropped because it read too slowly.",
             counters.slowSubscribers)
     }
 }

@@ -65,14 +65,15 @@ struct HTTPMetrics: Sendable {
 
     /// Routes without any requests are omitted.
     func writeMetrics(into out: inout MetricsWriter) {
-        out.family("http_requests_total", .counter, "Requests answered.")
+        out.family("http_requests_total", .counter, "HTTP responses sent.")
         for (index, label) in labels.enumerated() {
             for (rank, code) in Self.classes.enumerated() {
                 let count = answers[index * 5 + rank]
                 if count > 0 { out.sample(["route": label, "code": code], Int(count)) }
             }
         }
-        out.family("http_request_seconds", .histogram, "From a whole request to its answer given to the system.")
+        out.family(
+            "http_request_seconds", .histogram, "Time from receiving a complete request to writing its response.")
         for (index, label) in labels.enumerated() {
             let time = times[index]
             if time.count > 0 { out.sample(["route": label], time) }

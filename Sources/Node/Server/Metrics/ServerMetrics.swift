@@ -30,29 +30,32 @@ struct ServerMetrics: Sendable {
     private func write(_ cluster: borrowing Cluster, into out: inout MetricsWriter) {
         clients.writeMetrics(into: &out)
         out.gauge("links", "Open connections between this node and others.", links.open)
-        out.counter("link_received_frames_total", "Frames that came over links.", links.framesIn)
+        out.counter("link_received_frames_total", "Frames received over links.", links.framesIn)
         out.counter("link_sent_frames_total", "Frames written to links.", links.framesOut)
         out.counter("link_received_bytes_total", "Bytes read from links.", links.bytesIn)
-        out.counter("link_sent_bytes_total", "Bytes given to the system for links.", links.bytesOut)
-        out.counter("link_dials_failed_total", "Dials that came to nothing.", links.dialsFailed)
+        out.counter("link_sent_bytes_total", "Bytes written to links.", links.bytesOut)
+        out.counter("link_dials_failed_total", "Failed attempts to connect to a peer.", links.dialsFailed)
         out.counter(
-            "link_connections_refused_total", "Connections of others that the limit or system refused.", links.refused)
+            "link_connections_refused_total",
+            "Incoming peer connections refused by the operating system or at the limit.", links.refused)
         out.counter("link_oversized_total", "Links closed for a frame above the limit.", links.oversized)
-        out.counter("link_overflowed_total", "Links closed because too much waited to be sent.", links.overflowed)
+        out.counter("link_overflowed_total", "Links closed because their send queue was full.", links.overflowed)
         out.counter("link_errors_total", "Links that failed.", links.errors)
         out.counter(
-            "link_strangers_total", "Connections of others that have no key of the cluster.", links.failedHandshakes)
+            "link_strangers_total", "Incoming peer connections without a cluster key.", links.failedHandshakes)
         writePeers(cluster, into: &out)
-        out.counter("datagrams_unsent_total", "Datagrams that the system had no room for.", datagrams.dropped)
-        out.counter("datagram_errors_total", "Datagrams that the system refused to send or receive.", datagrams.errors)
-        let errors = clients.counters.sendErrors + links.errors + datagrams.dropped + datagrams.errors
-        out.counter("network_errors_total", "Sends the system refused.", errors)
         out.counter(
-            "cpu_seconds_total", "What the process has computed, on all processors.",
+            "datagrams_unsent_total", "Datagrams dropped because the socket buffer was full.", datagrams.dropped)
+        out.counter(
+            "datagram_errors_total", "Datagrams that the operating system failed to send or receive.", datagrams.errors)
+        let errors = clients.counters.sendErrors + links.errors + datagrams.dropped + datagrams.errors
+        out.counter("network_errors_total", "Sends that the operating system refused.", errors)
+        out.counter(
+            "cpu_seconds_total", "CPU time used by the process.",
             microseconds: processorMicroseconds)
-        out.histogram("loop_turn_seconds", "Turns of the event loop, without the wait before each.", turns)
+        out.histogram("loop_turn_seconds", "Duration of event loop iterations, excluding idle time.", turns)
         out.gauge(
-            "loop_longest_turn_seconds", "The longest turn of the last ten seconds.",
+            "loop_longest_turn_seconds", "The longest event loop iteration of the last ten seconds.",
             microseconds: Int64(clamping: longestTurnMicroseconds))
         disk?.writeMetrics(into: &out)
     }
@@ -71,15 +74,17 @@ struct ServerMetrics: Sendable {
             { peer in cluster.mesh.link(to: peer).flatMap { byID[$0]?[keyPath: count] } }
         }
         family(
-            "peer_received_frames_total", .counter, "Frames that came over the peer's present link.", link(\.framesIn))
-        family("peer_sent_frames_total", .counter, "Frames written to the peer's present link.", link(\.framesOut))
-        family("peer_received_bytes_total", .counter, "Bytes read from the peer's present link.", link(\.bytesIn))
+            "peer_received_frames_total", .counter, "Frames received over the current link to the peer.",
+            link(\.framesIn))
+        family("peer_sent_frames_total", .counter, "Frames written to the current link to the peer.", link(\.framesOut))
+        family("peer_received_bytes_total", .counter, "Bytes read from the current link to the peer.", link(\.bytesIn))
         family(
-            "peer_sent_bytes_total", .counter, "Bytes given to the system for the peer's present link.",
+            "peer_sent_bytes_total", .counter, "Bytes written to the current link to the peer.",
             link(\.bytesOut))
-        family("peer_unsent_bytes", .gauge, "Bytes for the peer that the system has not taken.", link(\.unsentBytes))
+        family("peer_unsent_bytes", .gauge, "Bytes queued for the peer.", link(\.unsentBytes))
         let head = cluster.log.head(of: cluster.log.mine)
-        family("peer_unread_entries", .gauge, "Own entries that the peer has not said to have read.") { peer in
+        family("peer_unread_entries", .gauge, "Entries of this node's log that the peer has not acknowledged.") {
+            peer in
             cluster.replication.vector(of: peer).map { Int(head - min(head, $0[cluster.log.me])) }
         }
     }

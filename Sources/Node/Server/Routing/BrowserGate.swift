@@ -46,7 +46,7 @@ struct BrowserGate {
             } else if isOverLoopback() || !Self.isLocal(name(in: text)) {
                 throw Refusal(
                     .misdirected,
-                    "Host: \(text.prefix(128)) is no name of this node; use its address, or start it with --host "
+                    "Host: \(text.prefix(128)) is not a name of this node; use its address, or start it with --host "
                         + "\(name(in: text).prefix(128))")
             }
         }
@@ -58,7 +58,7 @@ struct BrowserGate {
         guard origins.contains(text) || members.contains(where: { Self.site(of: $0) == text }) else {
             throw Refusal(
                 .forbidden,
-                "pages of \(text.prefix(128)) may not use this node; start it with --origin to allow a site")
+                "the origin \(text.prefix(128)) may not use this node; start the node with --origin to allow it")
         }
         return .page(origin)
     }

@@ -40,8 +40,8 @@ struct Credentials {
         default:
             throw Refusal(
                 found == nil ? .unauthenticated : .forbidden,
-                "Hypha-Tenant: only the operator of the cluster may name any tenant, with `hypha key show --token`; the "
-                    + "tokens of a tenant's own callers say which one it is")
+                "Hypha-Tenant: only the cluster's operator may select a tenant (`hypha key show --token` prints the "
+                    + "token); a tenant's own tokens already identify the tenant")
         }
     }
 
@@ -69,7 +69,7 @@ struct Credentials {
         if let key { return try check(key) }
         guard isStream, let ticket = head.parameter("ticket", bytes) else { return nil }
         guard let found = tickets.open(ticket, for: bytes.text(head.path.range)) else {
-            throw Self.refusal("the ticket is false, for another path, or older than 30 s; get a new one")
+            throw Self.refusal("the ticket is invalid, for another path, or older than 30 s; get a new one")
         }
         return found
     }
@@ -95,7 +95,7 @@ struct Credentials {
     mutating func refreshWebTokens() {
         guard webTokens.hasChanged else { return }
         do throws(Problem) { try webTokens.read() } catch {
-            problem = "the keys for JSON Web Tokens stay as they were: \(error)"
+            problem = "the keys for JSON Web Tokens were not reloaded: \(error)"
         }
     }
 
@@ -112,12 +112,12 @@ struct Credentials {
                 return .key(found.key)
             }
             throw Self.refusal(
-                "this is no token of this cluster's operator; `hypha key show --token` prints the present one")
+                "this is not the operator token of this cluster; `hypha key show --token` prints the current one")
         }
         let parts = token.split(separator: "_", maxSplits: 2, omittingEmptySubsequences: false)
         guard token.hasPrefix(Self.tokenPrefix), parts.count == 3, !parts[1].isEmpty else {
             throw Self.refusal(
-                "the request brings a text that is no token of this cluster; `hypha token create` makes one")
+                "the credential is not a token of this cluster; `hypha token create` creates one")
         }
         // The tenant precedes the id, and the cluster's fingerprint follows the secret.
         let name = parts[1].split(separator: ".", omittingEmptySubsequences: false)

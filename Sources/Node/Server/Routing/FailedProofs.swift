@@ -25,7 +25,7 @@ struct FailedProofs {
         if let host, let known = counts[host], now < known.since + Self.minute, known.count >= Self.mostInAMinute {
             let seconds = (known.since + Self.minute - now) / 1_000_000 + 1
             let message =
-                "too many false tokens came from \(HostPort("\(host)")?.host ?? "there"); retry in \(seconds) s"
+                "too many invalid tokens came from \(HostPort("\(host)")?.host ?? "there"); retry in \(seconds) s"
             throw Refusal(error: NodeError(.rateLimited, message), header: ("Retry-After", "\(seconds)"))
         }
         asked[connection] = credential

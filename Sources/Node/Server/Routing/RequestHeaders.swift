@@ -54,8 +54,8 @@ extension HTTPRequestHead {
         guard let problem else { return token }
         throw Refusal(
             .invalidRequest,
-            "Hypha-Clock is no clock of an answer (\(problem)); send it back unchanged, several with commas "
-                + "between them, or leave the header out")
+            "Hypha-Clock is invalid (\(problem)); send the value from a response unchanged, or several separated by "
+                + "commas, or leave the header out")
     }
 
     /// The agent that `Hypha-Agent` or else `?agent=` names. A malformed one is refused, because a request without an

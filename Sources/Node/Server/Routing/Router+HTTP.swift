@@ -38,7 +38,7 @@ extension Router {
             isCoded = isCoded || bytes.text($0).lowercased() != "identity"
         }
         if isCoded {
-            let message = "Content-Encoding: bodies are read as they are; send this one without a coding"
+            let message = "Content-Encoding: compressed bodies are not supported; send the body without an encoding"
             throw Refusal(
                 error: NodeError(.unsupportedMediaType, message, field: "Content-Encoding"),
                 header: ("Accept-Encoding", "identity"))

@@ -24,7 +24,7 @@ struct Tickets: Sendable {
     func make(_ credential: Credential, for path: String) throws(Refusal) -> String {
         guard let key = keys.first, let library = try? OpenSSL.shared.get() else {
             throw Refusal(
-                .conflict, "this cluster has no key to seal a ticket with; hypha key new makes one")
+                .conflict, "this cluster has no key to sign a ticket with; `hypha key new` creates one")
         }
         var members: [(key: String, value: JSONValue)] = [
             ("until", .number("\(WallClock.milliseconds() + Self.lifetimeMs)")), ("path", .string(path)),

@@ -70,7 +70,7 @@ struct WebTokens: Sendable {
         }
         let set = try? JSONValue(Array(text.utf8))
         guard let list = set?["keys"]?.elements else {
-            throw Problem("\(file) is no key set; expected {\"keys\": [{\"kty\": …}]} (RFC 7517)")
+            throw Problem("\(file) is not a key set; expected {\"keys\": [{\"kty\": …}]} (RFC 7517)")
         }
         var found: [Key] = []
         for value in list {
@@ -97,8 +97,8 @@ struct WebTokens: Sendable {
         }
         guard !found.isEmpty || list.isEmpty else {
             throw Problem(
-                "\(file): no key is understood; there are oct (32 bytes and more), RSA (2048 bits and more), EC with P-256, and "
-                    + "OKP with Ed25519")
+                "\(file): no supported key; supported are oct (at least 32 bytes), RSA (at least 2048 bits), EC with "
+                    + "P-256, and OKP with Ed25519")
         }
         (keys, signers) = (found, Set(found.map(\.fingerprint)))
     }
@@ -111,13 +111,13 @@ struct WebTokens: Sendable {
         let parts = token.split(separator: ".", omittingEmptySubsequences: false).map { Array($0.utf8) }
         guard parts.count == 3, let head = Self.object(parts[0]), let claims = Self.object(parts[1]),
             let signature = Self.bytes(parts[2])
-        else { throw Problem("it is no JSON Web Token, or has a member twice") }
-        guard head["crit"] == nil else { throw Problem("crit: it demands extensions that are not known here") }
+        else { throw Problem("it is not a JSON Web Token, or has a duplicate field") }
+        guard head["crit"] == nil else { throw Problem("crit: it requires unsupported extensions") }
         guard let name = head["alg"]?.string, let algorithm = SignatureKey.Algorithm(rawValue: name) else {
             throw Problem(
                 "alg: expected HS256, RS256, ES256 or EdDSA, found \(head["alg"]?.string?.shown ?? "nothing")")
         }
-        guard head["kid"].map({ $0.string != nil }) ?? true else { throw Problem("kid: expected a text") }
+        guard head["kid"].map({ $0.string != nil }) ?? true else { throw Problem("kid: expected a string") }
         let id = head["kid"]?.string
         let named = keys.filter { id == nil || $0.id == id }
         guard !named.isEmpty else { throw Problem("kid: no key \(id?.shown ?? "") is trusted here") }
@@ -125,7 +125,7 @@ struct WebTokens: Sendable {
         guard !fitting.isEmpty else { throw Problem("alg: the key is not for \(name)") }
         let signed = parts[0] + [UInt8(ascii: ".")] + parts[1]
         guard let signer = fitting.first(where: { $0.key.verify(signature, of: signed) }) else {
-            throw Problem("its signature is false")
+            throw Problem("its signature is invalid")
         }
         return try read(claims, signer: signer.fingerprint)
     }
@@ -151,29 +151,29 @@ struct WebTokens: Sendable {
             return UInt64(seconds * 1_000)
         }
         let now = WallClock.milliseconds()
-        guard let until = try moment("exp") else { throw Problem("exp: required, as it must end") }
+        guard let until = try moment("exp") else { throw Problem("exp: required") }
         guard until > now else { throw Problem("exp: it has expired") }
-        guard try moment("nbf") ?? 0 <= now + Self.skewMs else { throw Problem("nbf: it does not count yet") }
+        guard try moment("nbf") ?? 0 <= now + Self.skewMs else { throw Problem("nbf: it is not valid yet") }
         guard settings.issuer.isEmpty || claims["iss"]?.string == settings.issuer else {
-            throw Problem("iss: another issuer than --jwt-issuer")
+            throw Problem("iss: does not match --jwt-issuer")
         }
         let audiences = claims["aud"]?.elements?.compactMap(\.string) ?? [claims["aud"]?.string ?? ""]
         guard settings.audience.isEmpty || audiences.contains(settings.audience) else {
-            throw Problem("aud: it is not for --jwt-audience")
+            throw Problem("aud: does not include --jwt-audience")
         }
         guard let subject = claims["sub"]?.string, (1...255).contains(subject.utf8.count) else {
-            throw Problem("sub: required, the name of who sends it")
+            throw Problem("sub: required, the caller's name")
         }
         var roles = ["agent"]
         if let given = claims["roles"] {
             roles = given.elements?.compactMap(\.string) ?? []
             guard let count = given.elements?.count, roles.count == count else {
-                throw Problem("roles: expected an array of texts")
+                throw Problem("roles: expected an array of strings")
             }
         }
         let proof = Credential.statement(.init(subject: subject, roles: roles, untilMs: until, signers: [signer]))
         guard let tenant = claims["tenant"] else { return proof }
-        guard let name = tenant.string else { throw Problem("tenant: expected a text") }
+        guard let name = tenant.string else { throw Problem("tenant: expected a string") }
         return .tenant(name, proof, issuedMs: try moment("iat") ?? 0)
     }
 }

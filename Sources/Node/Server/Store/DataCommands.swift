@@ -6,8 +6,10 @@ struct DataCheckCommand: Command {
     var directory = ""
 
     static let page = HelpPage(
-        name: "data check", summary: "Read every record of a data directory and say what is damaged.",
-        detail: "Changes nothing, and may run beside the node. Exits 0 if all is whole, 1 if something is damaged.",
+        name: "data check", summary: "Read every record of a data directory and report any damage.",
+        detail:
+            "Changes nothing, and may run while the node runs. Exits with 0 if the data is intact, and with 1 if it is "
+            + "damaged.",
         examples: [
             ("data check data/node-1", "a node's directory"), ("data check backups/monday", "a backup"),
         ])
@@ -25,10 +27,10 @@ struct DataShowCommand: Command {
     var json = false
 
     static let page = HelpPage(
-        name: "data show", summary: "Show whose data a directory holds, and how much.",
-        detail: "Changes nothing, and may run beside the node.",
-        examples: [("data show data/node-1", "as a table"), ("data show --json data/node-1", "for programs")])
-    static var flags: [Flag<Self>] { [.toggle("json", \.json, "Print JSON, one value on a line")] }
+        name: "data show", summary: "Show which node a data directory belongs to, and its size.",
+        detail: "Changes nothing, and may run while the node runs.",
+        examples: [("data show data/node-1", "as a table"), ("data show --json data/node-1", "for scripts")])
+    static var flags: [Flag<Self>] { [.toggle("json", \.json, "Print JSON, one value per line")] }
     static var operands: [Operand<Self>] { [Operand("DIR", \.directory, "A node's directory or a backup of one")] }
 
     func run() throws {
@@ -42,16 +44,17 @@ struct DataBackupCommand: Command {
     var target = ""
 
     static let page = HelpPage(
-        name: "data backup", summary: "Copy a node's data directory, while the node runs or not, and check the copy.",
+        name: "data backup", summary: "Copy the data directory of a running or stopped node, and check the copy.",
         detail: """
-            The copy holds everything that the node had acknowledged when the command began. If it is not whole, nothing
-            is left of it.
+            The copy holds everything that the node had acknowledged when the command started. A copy that fails the \
+            check
+            is removed.
             """,
-        examples: [("data backup data/node-1 backups/monday", "a copy of this moment")])
+        examples: [("data backup data/node-1 backups/monday", "a point-in-time copy")])
     static var operands: [Operand<Self>] {
         [
             Operand("DIR", \.directory, "A node's directory"),
-            Operand("TARGET", \.target, "Where the copy goes: a new or empty directory"),
+            Operand("TARGET", \.target, "The destination: a new or empty directory"),
         ]
     }
 
@@ -60,7 +63,7 @@ struct DataBackupCommand: Command {
         say(
             """
             backed up \(directory) to \(target): \(report.size)
-            to make a node's directory of it: \(programName) data restore \(shellQuoted(target)) NEWDIR
+            to restore it: \(programName) data restore \(shellQuoted(target)) NEWDIR
 
             """)
     }
@@ -72,17 +75,17 @@ struct DataRestoreCommand: Command {
     var acceptsLoss = false
 
     static let page = HelpPage(
-        name: "data restore", summary: "Make a node's data directory of a backup, or of a copied directory.",
+        name: "data restore", summary: "Create a node's data directory from a backup or a copied directory.",
         detail: """
-            The node that is started on it goes on under a new id, and takes from its peers what the backup lacks. The
-            backup stays as it is.
+            A node started on the new directory takes a new id, and fetches newer data from its peers. The backup is not
+            changed.
             """,
         examples: [
             ("data restore backups/monday data/node-1", "then: hypha serve --data data/node-1"),
             ("data restore --accept-loss backups/monday data/node-1", "even if the backup is damaged"),
         ])
     static var flags: [Flag<Self>] {
-        [.toggle("accept-loss", \.acceptsLoss, "Restore what is left of a damaged backup", variable: false)]
+        [.toggle("accept-loss", \.acceptsLoss, "Restore the intact part of a damaged backup", variable: false)]
     }
     static var operands: [Operand<Self>] {
         [

@@ -23,7 +23,7 @@ extension DataReport {
         let directory = try DirectoryPath.open(path)
         defer { close(directory) }
         var reader = try DirectoryReader(directory, path: path)
-        guard !(try reader.files()).isEmpty else { throw Problem("\(path) holds no data of a node") }
+        guard !(try reader.files()).isEmpty else { throw Problem("\(path) is not a data directory") }
         return (try DataReport.of(&reader, secrets), DirectoryLock.state(directory))
     }
 
@@ -60,7 +60,7 @@ func checkText(_ report: DataReport, directory: String) -> String {
         let state = file.problem.map { "damaged: \($0)" } ?? file.note ?? "whole"
         table.add([path, "\(file.size)", "\(file.records)", "\(file.entries)", state])
     }
-    if report.isWhole { return table.text + "\(printable(directory)) is whole: \(report.size)\n" }
+    if report.isWhole { return table.text + "\(printable(directory)) is intact: \(report.size)\n" }
     let damage = report.allDamage.map { "  \(printable($0))\n" }.joined()
     return table.text + "\(printable(directory)) is damaged:\n\(damage)"
 }

@@ -49,11 +49,11 @@ enum DirectoryCopy {
         let from = try DirectoryPath.open(source)
         defer { close(from) }
         if DirectoryLock.state(from) == .copying {
-            throw Problem("the copy into \(source) was never finished; take another one")
+            throw Problem("the copy into \(source) was never finished; create a new backup")
         }
         let reader = try DirectoryReader(from, path: source)
         let files = try reader.files()
-        guard !files.isEmpty else { throw Problem("\(source) holds no data of a node") }
+        guard !files.isEmpty else { throw Problem("\(source) is not a data directory") }
 
         if access(target, F_OK) != 0 { undo.append { rmdir(target) } }
         try DirectoryPath.make(target)
@@ -78,11 +78,12 @@ enum DirectoryCopy {
     ) -> Problem {
         let inFiles = report.allFiles.compactMap { path, file in file.problem.map { "\(path): \($0)" } }
         let damage = (inFiles.isEmpty ? report.allDamage : inFiles).map { "\n  \($0)" }.joined()
-        let whole = "\(source) is damaged, and so would be its copy:" + damage
+        let whole = "\(source) is damaged, so its copy would be too:" + damage
         guard purpose == .renew else { return Problem(whole) }
         return Problem(
-            whole + "\nrestore what is left of it with\n  \(programName) data restore --accept-loss "
-                + "\(shellQuoted(source)) \(shellQuoted(target))")
+            whole
+                + "\nrestore the intact part with\n  \(programName) data restore --accept-loss \(shellQuoted(source)) "
+                + "\(shellQuoted(target))")
     }
 
     private static func copy(_ file: DataFile, of reader: DirectoryReader, _ to: Int32, _ target: String) throws {

@@ -87,8 +87,8 @@ final class DirectoryLock {
                 if errno == EWOULDBLOCK {
                     let holder = LockMark.pid(in: (try? read(file, path)) ?? []).map { "process \($0)" }
                     throw Problem(
-                        "the data directory \(path) is in use by \(holder ?? "another process"); stop that one "
-                            + "first, or name another directory with --data")
+                        "the data directory \(path) is in use by \(holder ?? "another process"); stop it first, or "
+                            + "name another directory with --data")
                 }
                 if descriptor == directory { break }  // some network file systems lock files only
                 throw DirectoryPath.refusal("lock", "\(path)/\(name)", errno)
@@ -124,19 +124,18 @@ final class DirectoryLock {
                 if !hasData { return (fresh, [written]) }
                 // Another node may write a log with the same id. A new id is safe in any case.
                 let renewed = LockMark(state: .renew, inode: fresh.inode, born: fresh.born)
-                return (renewed, [written + "; as the directory may be a copy, the node goes on under a new id"])
+                return (renewed, [written + "; as the directory may be a copy, the node continues under a new id"])
             }
         }
         switch mark.state {
         case .live, .renew:
             if mark.fits(inode: fresh.inode, born: fresh.born) { return (mark, []) }
             throw Problem(
-                "\(path) is a copy of a data directory, and two nodes must never write one log; make a node's "
-                    + "directory of it, with an id of its own:\n  \(restoreCommand(path))")
+                "\(path) is a copy of a data directory, and two nodes must never write one log; restore it to give it "
+                    + "its own id:\n  \(restoreCommand(path))")
         case .backup:
             throw Problem(
-                "\(path) is a backup, which no node may change; make a node's directory of it:\n"
-                    + "  \(restoreCommand(path))")
+                "\(path) is a backup, which no node may change; restore it first:\n  \(restoreCommand(path))")
         case .copying:
             throw Problem(
                 "a copy into \(path) was never finished; remove it, and copy again:\n"
@@ -209,14 +208,14 @@ enum DirectoryPath {
         let remedy =
             switch code {
             case EACCES, EPERM:
-                "give it to the user that runs this (chown \(geteuid()) \(shellQuoted(path)); chmod u+rwX), or name "
-                    + "another directory"
+                "give the current user access (chown \(geteuid()) \(shellQuoted(path)); chmod u+rwX), or name another "
+                    + "directory"
             case ENOTDIR: "name a directory"
             case ENOENT: "name a directory that exists"
             case EROFS: "its file system is read-only: mount it writable, or name another directory"
             case ENOSPC, EDQUOT: "free some space there, or name another directory"
-            case ENOLCK, EOPNOTSUPP: "its file system knows no locks: name a directory on a local disk"
-            default: "name another directory if this one cannot be mended"
+            case ENOLCK, EOPNOTSUPP: "its file system does not support locks: name a directory on a local disk"
+            default: "name another directory if this one cannot be fixed"
             }
         return Problem("cannot \(call) \(path): \(systemMessage(code)); \(remedy)")
     }

@@ -87,7 +87,7 @@ final class DirectoryReader: DataDirectory {
             try syncNames(folder)
             return
         }
-        throw StoreError(.unreadable, "\(path)/\(folder) is full of copies of \(file.name); move them away")
+        throw StoreError(.unreadable, "\(path)/\(folder) holds too many copies of \(file.name); move them away")
     }
 
     /// Frees the space that a killed node had reserved after its log.

@@ -74,7 +74,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
             try retrying("fdatasync", newest.name) { () throws(SystemCode) in try calls.resync(newest.name) }
             try retrying("fsync", ".") { () throws(SystemCode) in try calls.syncDirectory() }
         } catch {
-            throw StoreError(.unreadable, "\(words(error)); see to the disk, then start the node again")
+            throw StoreError(.unreadable, "\(words(error)); repair the disk, then start the node again")
         }
     }
 

@@ -10,7 +10,7 @@ extension Access {
     private static let revoking = RequestTraits(.write, frees: true, needsWritable: false)
     private static let tag = Tag("Access")
     private static let manage = [Need.manage("access")]
-    private static let unknown = "There is none of that name."
+    private static let unknown = "The name is unknown."
 
     // Removals use `revoking`, because revoking a leaked token cannot wait for free document space.
     package static let routes: [Route<Self>] = [
@@ -18,18 +18,22 @@ extension Access {
             (_, _: NoInput, tx) in .ok(Identity(caller: tx.caller))
         },
         Route(
-            .get, "/api/access/check", "Check a grant", about: "With `subject`, it needs `manage cluster access`.",
+            .get, "/api/access/check", "Check a grant",
+            about: "Checking another `subject` requires the grant `manage cluster access`.",
             tag: tag, needs: [], statuses: [404: "The subject has no valid token."]
         ) { .ok(try $0.check($1, $2)) },
         Route(
             .get, "/api/access/tokens", "List the tokens",
-            about: "This includes tokens that ended in the last week. Secrets are never shown.", tag: tag, needs: manage
+            about: "Includes tokens that expired or were revoked in the last week. Secrets are never shown.", tag: tag,
+            needs: manage
         ) { (_, page: Page<Name>, tx) in
             try page.response(sorting: names(Token.prefix, tx.documents), tx.meter) { try Token($0, tx.documents) }
         },
         Route(
             .post, "/api/access/tokens", "Create a token",
-            about: "A node accepts the token as soon as it has read it. With `ack=mem:3`, three nodes have.", tag: tag,
+            about:
+                "A node accepts the token as soon as it has replicated it. With `ack=mem:3`, the response waits until "
+                + "three nodes have.", tag: tag,
             needs: manage,
             statuses: [
                 201: "The token. It cannot be shown again.", 404: "There is no such role.",
@@ -38,7 +42,8 @@ extension Access {
         ) { try $0.createToken($1, &$2) }.with { $0.attachment = NewToken.self },
         Route(
             .delete, "/api/access/tokens/{id}", "Revoke a token",
-            about: "Its streams and waiting requests end at every node that has read the revocation.", tag: tag,
+            about: "Each node closes the token's streams and waiting requests when it receives the revocation.",
+            tag: tag,
             needs: manage, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown]
         ) { (access, path: TokenPath, tx) -> Response<NoContent> in
             guard let token = try Token(path.id, tx.documents) else {
@@ -47,7 +52,7 @@ extension Access {
             return .noContent(stamp: token.revokedMs == nil ? try access.revoke(path.id, &tx) : nil)
         },
         Route(
-            .get, "/api/access/roles", "List the roles", about: "This includes the built-in ones.", tag: tag,
+            .get, "/api/access/roles", "List the roles", about: "Includes the built-in roles.", tag: tag,
             needs: manage
         ) {
             (_, page: Page<Name>, tx) in
@@ -76,18 +81,19 @@ extension Access {
         },
         Route(
             .put, "/api/access/tenants/{name}", "Create a tenant",
-            about: "Tenants share the nodes and nothing else: each has its own events, agents and documents.", tag: tag,
+            about: "Tenants share only the nodes: each has its own events, agents and documents.", tag: tag,
             needs: manage,
             statuses: [
-                200: "The tenant exists already.", 201: "Every node will serve it in a moment.",
+                200: "The tenant already exists.", 201: "The tenant is created. Every node will serve it shortly.",
                 409: "The cluster has no key.",
             ]
         ) { try $0.create($1, &$2) },
         Route(
             .delete, "/api/access/tenants/{name}", "Remove a tenant",
             about:
-                "Its tokens end. Its files stay on the nodes' disks, and a new tenant of the same name starts empty.",
-            tag: tag, needs: manage, traits: revoking, statuses: [204: "No node serves it any more.", 404: unknown]
+                "The tenant's tokens stop working. Its files stay on the nodes' disks, and a new tenant of the same "
+                + "name starts empty.",
+            tag: tag, needs: manage, traits: revoking, statuses: [204: "The tenant is removed.", 404: unknown]
         ) { try $0.remove($1, &$2) },
     ]
 
@@ -107,10 +113,10 @@ extension Access {
 
         static let fields: [JSONField<Self>] = [
             .computed("subject", \.caller.subject, .optional(.text), "The caller's name; null without a credential."),
-            .computed("agent_id", \.caller.agent, .optional(.anyName), "The agent that it acts as."),
+            .computed("agent_id", \.caller.agent, .optional(.anyName), "The agent that the caller acts as."),
             .computed(
                 "grants", { $0.caller.grants?.all.map(\.description) ?? ["everything"] }, .list(of: .text),
-                "`everything`, or each grant."),
+                "`everything`, or the list of grants."),
         ]
     }
 
@@ -119,7 +125,7 @@ extension Access {
 
         static let fields: [JSONField<Self>] = [
             .required("grant", \.grant, grantText, grantForm),
-            .field("subject", \.subject, .optional(.anyName), "A holder of tokens. By default the caller."),
+            .field("subject", \.subject, .optional(.anyName), "The token holder to check. By default the caller."),
         ]
     }
 
@@ -148,7 +154,7 @@ extension Access {
             .field(
                 "roles", \.roles, .distinct(roleName, count: 0...16),
                 "`agent`, `reader`, `gateway`, `operator`, or your own. Without roles and grants, it is `agent`."),
-            .field("grants", \.grants, grantTexts, "Further grants: \(grantForm)"),
+            .field("grants", \.grants, grantTexts, "Additional grants: \(grantForm)"),
             .field("expires_at", \.untilMs, .optional(.time), "By default, the token does not expire."),
         ]
     }
@@ -177,7 +183,7 @@ extension Access {
 
         static let fields: [JSONField<Self>] = [
             .inline(\.path), .required("grants", \.grants, grantTexts, grantForm + " `{me}` is the caller's own name."),
-            .field("limits", \.limits, .optional(.record), "For each caller, at each node."),
+            .field("limits", \.limits, .optional(.record), "Limits for each caller at each node."),
         ]
     }
 
@@ -192,7 +198,7 @@ extension Access {
             let rights = try Self.rights(subject, roles: token.roles, more: token.grants, tx.documents)
             return Verdict.OfToken(id: token.id, isAllowed: allows(rights.grants))
         }
-        guard !tokens.isEmpty else { throw NodeError.notFound("\(subject.shown) has no token that is accepted") }
+        guard !tokens.isEmpty else { throw NodeError.notFound("\(subject.shown) has no valid token") }
         return Verdict(isAllowed: tokens.contains(where: \.isAllowed), tokens: tokens)
     }
 
@@ -213,12 +219,12 @@ extension Access {
     private func setRole(_ body: RoleRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Role> {
         let name = body.path.name
         guard !Role.standard.contains(where: { $0.name == name }) else {
-            throw .conflict("the role \(name) is built in; make one under another name")
+            throw .conflict("the role \(name) is built in; choose another name")
         }
         for grant in body.grants { _ = try Grant(grant, me: "somebody") }
         let isNew = !tx.documents.exists(Role.document(name))
         guard !isNew || Self.names(Role.prefix, tx.documents).count < Self.maximumRoles else {
-            throw NodeError(.limitReached, "there are \(Self.maximumRoles) roles, which is the most; remove one")
+            throw NodeError(.limitReached, "the limit of \(Self.maximumRoles) roles is reached; remove one")
         }
         let stamp = try tx.putOrCreate(
             Role.document(name),

@@ -70,14 +70,16 @@ extension Access {
     }
 
     func create(_ tenant: Tenant, _ tx: inout Transaction) throws(NodeError) -> Response<Tenant> {
-        guard tx.settings.tenant == nil else { throw .conflict("a tenant has no tenants") }
+        guard tx.settings.tenant == nil else { throw .conflict("a tenant cannot have tenants") }
         guard tx.cluster.keyRing != nil else {
-            throw .conflict("tenants need a cluster with a key: `hypha key new` makes one, and --key-file names it")
+            throw .conflict(
+                "tenants need a cluster with a key; create one with `hypha key new`, and start the nodes with "
+                    + "--key-file")
         }
         let known = Tenant.all(tx.documents).map(\.name)
         guard !known.contains(tenant.name) else { return .ok(tenant) }
         guard known.count < Self.maximumTenants else {
-            throw NodeError(.limitReached, "there are \(known.count) tenants, which is the most; remove one")
+            throw NodeError(.limitReached, "the limit of \(known.count) tenants is reached; remove one")
         }
         let field = "created.\(Self.generation(tenant.name, tx.documents)).\(tx.cluster.myLog)"
         let stamp = try tx.putOrCreate(Self.tenantDocument(tenant.name), [.set(field: field, value: [])])

@@ -17,10 +17,10 @@ extension Access {
     ) throws(NodeError) -> String {
         guard let new else { throw .unavailable("tokens need OpenSSL 3 on this machine: apt-get install libssl3") }
         guard (1...LogEntry.maximumByBytes).contains(subject.text.utf8.count) else {
-            throw .invalid("the name of somebody with a token has 1 to \(LogEntry.maximumByBytes) bytes")
+            throw .invalid("a token's subject must have 1 to \(LogEntry.maximumByBytes) bytes")
         }
         for role in roles where try Role(role, tx.documents) == nil {
-            throw .notFound("there is no role \(role.shown); hypha role list shows them")
+            throw .notFound("there is no role \(role.shown); `hypha role list` shows the roles")
         }
         for grant in grants { _ = try Grant(grant, me: subject.text) }
         let now = tx.nowMs
@@ -35,7 +35,7 @@ extension Access {
         }
         guard count < Self.maximumTokens else {
             throw NodeError(
-                .limitReached, "there are \(count) tokens, which is the most; revoke some that nobody needs")
+                .limitReached, "the limit of \(count) tokens is reached; revoke unused ones")
         }
         typealias Field = Token.Field
         var changes: [DocumentMap.Change] = [

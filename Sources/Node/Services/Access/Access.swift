@@ -91,7 +91,7 @@ package struct Access: Service {
             // The server starts a tenant's core only after this core has loaded its state.
             let exists = Self.identities(tx.documents).contains { $0.name == name && issuedMs >= $0.notBeforeMs }
             if exists || tx.cluster.isCatchingUp {
-                throw .unavailable("this node has not started the tenant \(name.shown); retry, or ask another node")
+                throw .unavailable("this node has not started the tenant \(name.shown); retry, or use another node")
             }
             throw refusal(
                 "is for the tenant \(name.shown), which is unknown here or was created again after the token's `iat`; if "
@@ -105,13 +105,13 @@ package struct Access: Service {
             guard let token = try Token(Name(id), tx.documents) else {
                 throw refusal("is unknown here; if it is new, this node may be behind its peers: retry in a moment")
             }
-            guard token.digest.equalsInConstantTime(digest) else { throw refusal("is false") }
+            guard token.digest.equalsInConstantTime(digest) else { throw refusal("is invalid") }
             guard token.revokedMs == nil else { throw refusal("was revoked") }
-            guard token.untilMs > now else { throw refusal("has expired; an operator can make another") }
+            guard token.untilMs > now else { throw refusal("has expired; ask an operator for a new one") }
             found = try Self.rights(
                 token.subject, roles: token.roles, more: token.grants, untilMs: token.untilMs, tx.documents)
         case .statement(let statement):
-            guard statement.untilMs > now else { throw refusal("has expired; get another where this one came from") }
+            guard statement.untilMs > now else { throw refusal("has expired; get a new one from its issuer") }
             let trusted = tx.settings.signers.values.joined()
             guard !statement.signers.isEmpty, Set(statement.signers).isSubset(of: trusted) else {
                 throw refusal("was verified with a key that is no longer trusted; connect again with a current one")
@@ -146,7 +146,7 @@ package struct Access: Service {
 
     private mutating func refusal(_ problem: String) -> NodeError {
         counters.unknown += 1
-        return NodeError(.unauthenticated, "the token that the request brings \(problem)")
+        return NodeError(.unauthenticated, "the token \(problem)")
     }
 
     /// The current rights of a subject with these roles and additional grants.
@@ -225,14 +225,14 @@ package struct Access: Service {
             } catch {
                 counters.ended += 1
                 tx.clients.send("revoked", to: session) { error.appendFields(to: &$0) }
-                tx.clients.end(session, code: 1_008, "the token is not accepted any more")
+                tx.clients.end(session, code: 1_008, "the token is no longer valid")
             }
         }
         for (id, caller) in tx.clients.waitingCallers where caller.credential != nil {
             do throws(NodeError) {
                 guard try identifyAgain(caller, tx).grants != caller.grants else { continue }
                 throw .forbidden(
-                    "the grants of \(caller.rights.subject.shown) changed while the request waited; send it again")
+                    "the grants of \(caller.rights.subject.shown) changed while the request was waiting; send it again")
             } catch {
                 counters.ended += 1
                 tx.clients.dismiss(id, error)
@@ -272,11 +272,13 @@ package struct Access: Service {
     package var wake: Instant? { .earliest(due, refusals.wake) }
 
     package func measure(into out: inout MetricsWriter) {
-        out.gauge("tenants", "Tenants, each with a core of its own at this node.", tenants.count)
+        out.gauge("tenants", "Tenants that this node serves.", tenants.count)
         out.counter(
-            "access_refused_total", "Requests whose token was unknown, false, revoked or expired.", counters.unknown)
-        out.counter("access_ended_total", "Streams and waiting requests ended as their token was.", counters.ended)
-        out.counter("access_limited_total", "Requests refused beyond the limits of a caller.", rates.refused)
+            "access_refused_total", "Requests whose token was unknown, invalid, revoked or expired.", counters.unknown)
+        out.counter(
+            "access_ended_total", "Streams and waiting requests closed because their token became invalid.",
+            counters.ended)
+        out.counter("access_limited_total", "Requests refused by a caller's rate limit.", rates.refused)
     }
 
     /// The names of the tokens, roles or tenants, in order.
@@ -290,7 +292,7 @@ package struct Access: Service {
     ) {
         let source = Name(source ?? tx.caller.subject ?? "operator")
         do throws(NodeError) { try tx.publish(topic: SystemTopic.audit, type, source: source, data) } catch {
-            tx.log(.warning, "\(type) by \(source.shown) is not on the topic hypha.audit: \(error.message)")
+            tx.log(.warning, "cannot publish \(type) by \(source.shown) on the topic hypha.audit: \(error.message)")
         }
     }
 }

@@ -118,7 +118,8 @@ struct Role: JSONView {
         private static let positive = JSONType<Int?>.optional(.integer(1...Int.max))
         static let fields: [JSONField<Self>] = [
             .field("requests", \.value.requests, positive).omittingNull,
-            .field("bytes", \.value.bytes, positive, "The bytes of request bodies.").omittingNull,
+            .field("bytes", \.value.bytes, positive, "The maximum total size of request bodies in the window.")
+                .omittingNull,
             .field("within_ms", \.value.withinMs, .integer(1_000...86_400_000), "The window of both limits."),
             .field("documents_bytes", \.value.documentsBytes, positive, "By default a quarter of `--documents-bytes`.")
                 .omittingNull,
@@ -133,7 +134,7 @@ struct Role: JSONView {
     static let schemaName: String? = "Role"
     static let fields: [JSONField<Self>] = [
         .computed("name", \.name, .anyName),
-        .computed("grants", { $0.grants ?? ["everything"] }, .list(of: .text), "`everything`, or each grant."),
+        .computed("grants", { $0.grants ?? ["everything"] }, .list(of: .text), "`everything`, or the list of grants."),
         .computed("limits", \.limits, .optional(.record)).omittingNull,
     ]
 

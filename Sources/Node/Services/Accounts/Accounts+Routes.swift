@@ -20,12 +20,13 @@ extension Accounts {
         },
         Route(
             .get, "/api/accounts/{agent_id}/statement", "List an agent's earnings and expenses",
-            about: "The newest first, as long as events are kept. They are also events on the topic `hypha.accounts`.",
+            about: "Newest first, as far back as events are retained. The entries are also events on the topic "
+                + "`hypha.accounts`.",
             tag: tag, needs: [.read(.agent, "{agent_id}")], statuses: [200: "The entries.", 404: "Unknown agent."]
         ) { (_, query: StatementQuery, tx) in try statement(query, tx) },
         Route(
             .post, "/api/accounts/{agent_id}/grants", "Give an agent new credits",
-            about: "For operators. Credits are created in no other way.", tag: tag, needs: [.manage("accounts")],
+            about: "For operators. This is the only way to create credits.", tag: tag, needs: [.manage("accounts")],
             statuses: [200: "The updated account.", 403: "The caller is not an operator.", 404: "Unknown agent."]
         ) { try $0.grant($1, &$2) }.idempotent(.byID),
         Route(
@@ -63,7 +64,7 @@ extension Accounts {
         static let fields: [JSONField<Self>] = [
             .inline(\.owner), .required("amount", \.amount, .integer(amounts)),
             .field("note", \.note, .optional(.shortText)),
-            .field("id", \.id, .optional(.uuid), "Chosen by the client. Repeating the request then moves nothing."),
+            .field("id", \.id, .optional(.uuid), "An id chosen by the client, which makes the request safe to repeat."),
         ]
     }
 
@@ -84,14 +85,15 @@ extension Accounts {
         static let schemaName: String? = "Account"
         static let fields: [JSONField<Self>] = [
             .computed("agent_id", \.agent, .anyName), .computed("balance", \.balance, .integer),
-            .computed("granted", \.granted, .count, "The credits that operators have given it."),
+            .computed("granted", \.granted, .count, "The credits that operators have granted to the agent."),
             .computed(
                 "spendable_here", \.spendable, .optional(.count),
                 "The credits that this node can spend without its peers."
             ).omittingNull,
             .computed(
                 "waiting", \.waiting, .map(of: .count),
-                "The credits that absent nodes hold, by replica. They wait for the node, or for `hypha members remove`."
+                "The credits that absent nodes hold, by replica id. They become available when the node returns, or "
+                    + "after `hypha members remove`."
             ).omitting(json: "{}"),
         ]
 

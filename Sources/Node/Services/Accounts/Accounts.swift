@@ -129,9 +129,10 @@ package struct Accounts: Service {
         let counter = try credits(of: agent, tx)
         let names = tx.cluster.names(of: counter.holders.filter { $0 != tx.cluster.me })
         let refusal = NodeError.conflict(
-            "of the \(counter.value) credits of \(agent.shown), this side of the cluster may spend "
-                + "\(counter.share(of: tx.cluster.me)), and this takes \(amount); the others are held by \(names), which is not "
-                + "reachable: ask there, wait for it, or run `hypha members remove` if it is gone for good")
+            "\(agent.shown) has \(counter.value) credits, but this side of the cluster may spend only "
+                + "\(counter.share(of: tx.cluster.me)), and \(amount) are needed; the others are held by \(names), "
+                + "which is not reachable: send the request there, wait for it, or run `hypha members remove` if it "
+                + "is gone for good")
         return .lacking(SharesWanted(DocumentKind.account.name(agent), [("credits", UInt64(amount))]), refusal: refusal)
     }
 
@@ -143,7 +144,7 @@ package struct Accounts: Service {
         var counter = try credits(of: agent, tx)
         let balance = try balance(counter, of: DocumentKind.account.name(agent), tx)
         guard balance >= amount else {
-            throw .conflict("\(agent.shown) has \(balance) credits, and this takes \(amount)")
+            throw .conflict("\(agent.shown) has \(balance) credits, and \(amount) are needed")
         }
         guard counter.spend(UInt64(amount), by: tx.cluster.me) else { return false }
         try write(counter, of: agent, -amount, reason, id: id, &tx)
@@ -155,7 +156,7 @@ package struct Accounts: Service {
         let earned =
             try tx.documents.counter("credits", of: DocumentKind.account.name(agent))?[tx.cluster.me].added ?? 0
         guard earned + UInt64(amount) <= mostEarned else {
-            throw .conflict("\(agent.shown) has earned \(earned) credits at this node, and \(mostEarned) is the most")
+            throw .conflict("\(agent.shown) has earned \(earned) credits at this node, and the limit is \(mostEarned)")
         }
     }
 
@@ -203,10 +204,10 @@ package struct Accounts: Service {
             transfer.payment.agent, transfer.to, transfer.payment.amount, transfer.payment.note
         )
         if let asker = tx.caller.agent, asker != from {
-            throw NodeError.forbidden("\(asker.shown) asks to spend what \(from.shown) has; only that agent may")
+            throw NodeError.forbidden("\(asker.shown) may not spend the credits of \(from.shown); only that agent may")
         }
         for agent in [from, to] { try tx.agents.check(agent) }
-        guard to != from else { throw NodeError.invalid(field: "to", "names the account itself") }
+        guard to != from else { throw NodeError.invalid(field: "to", "must differ from the paying agent") }
         let id = transfer.payment.id ?? tx.newID()
         return try .spending(&self, &tx, refusals: \Self.refused) { accounts, tx in
             if try !Self.isKnown(id, from, -amount, other: to, tx) {
@@ -228,7 +229,7 @@ package struct Accounts: Service {
         guard let id, let position = tx.events.position(of: id) else { return false }
         guard let known = try movement(at: position, for: .node, tx)?.movement, known.agent == agent,
             known.entry.amount == amount, known.entry.reason.other == other
-        else { throw .conflict("\(id.text) is the id of something else; give each transfer an id of its own") }
+        else { throw .conflict("the id \(id.text) is already in use; give each transfer a unique id") }
         return true
     }
 
@@ -240,7 +241,9 @@ package struct Accounts: Service {
             guard let wanted = try? SharesWanted(bytes.span.bytes),
                 wanted.document.dropping(prefix: DocumentKind.account.prefix) != nil
             else { return }
-            do { try wanted.give(to: peer, &tx) } catch { tx.report(error, while: "a peer gets nothing of an account") }
+            do { try wanted.give(to: peer, &tx) } catch {
+                tx.report(error, while: "transferring a share of an account to a peer")
+            }
         case .leaving: handOver(&tx)
         default: break
         }
@@ -281,6 +284,6 @@ package struct Accounts: Service {
     package func measure(into out: inout MetricsWriter) {
         out.gauge("accounts_overdrawn", "Accounts with a negative balance.", overdrawn.count)
         out.counter("account_moves_total", "Grants and transfers carried out by this node.", moved)
-        out.counter("account_refused_total", "Transfers refused as other nodes hold the credits.", refused)
+        out.counter("account_refused_total", "Transfers refused because other nodes hold the credits.", refused)
     }
 }

@@ -115,7 +115,8 @@ package struct AgentChanges {
 
     private static func check(count: Int, _ name: String) throws(NodeError) {
         guard count > maximumMembers else { return }
-        throw .invalid(field: "\(name)", "may have at most \(maximumMembers) members; put more inside one of them")
+        throw .invalid(
+            field: "\(name)", "may have at most \(maximumMembers) fields; nest further data inside one of them")
     }
 }
 

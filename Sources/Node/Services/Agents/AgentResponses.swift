@@ -9,10 +9,12 @@ struct Profile: JSONView {
     static let schemaName: String? = "Profile"
     static let fields: [JSONField<Self>] = [
         .computed("agent_id", \.agent.id, .anyName), .computed("status", \.agent.status, .text),
-        .computed("online_status", \.online, .oneOf(["online", "offline"]), "Whether it is connected to any node."),
+        .computed(
+            "online_status", \.online, .oneOf(["online", "offline"]), "Whether the agent is connected to any node."),
         .computed("available_resources", { $0.agent.names(.resource) }, .list(of: .anyName)),
         .computed("public_profile", { $0.agent[.profile] }, .members),
-        .computed("reputation", \.reputation, .integer, "Its merits less its faults."),
+        .computed(
+            "reputation", \.reputation, .integer, "The agent's score, which good results raise and failures lower."),
     ]
 
     init(_ agent: AgentView, _ tx: borrowing Transaction) {
@@ -38,11 +40,15 @@ struct Manifest: JSONView {
         .computed("public_profile", { $0.agent[.profile] }, .members),
         .computed("metadata", { $0.agent[.metadata] }, .members),
         .computed(
-            "online_status", \.profile.online, .oneOf(["online", "offline"]), "Whether it is connected to any node."),
+            "online_status", \.profile.online, .oneOf(["online", "offline"]),
+            "Whether the agent is connected to any node."),
         .computed(
-            "last_seen_at", \.lastSeenMs, .optional(.time), "Its last heartbeat, or the end of its last session."),
-        .computed("current_focus", \.focus, .optional(.anyName), "The dialogue that it attends to."),
-        .computed("reputation", \.profile.reputation, .integer, "Its merits less its faults."),
+            "last_seen_at", \.lastSeenMs, .optional(.time),
+            "The time of the agent's last heartbeat, or the end of its last session."),
+        .computed("current_focus", \.focus, .optional(.anyName), "The dialogue that the agent is working on."),
+        .computed(
+            "reputation", \.profile.reputation, .integer,
+            "The agent's score, which good results raise and failures lower."),
         .computed("updated_at", \.agent.updatedMs, .time),
     ]
 

@@ -21,7 +21,7 @@ struct ManifestDraft: JSONRecord {
         .inline(\.path), .field("status", \.status, status, "Any text. A patch cannot remove it.").refusingNull,
         .field("agent_type", \.type, .optional(.nullable(.shortText))),
         .field("description", \.description, .optional(.nullable(.text))),
-        .field("price", \.price, .optional(.nullable(.count)), "The credits that it charges for a task."),
+        .field("price", \.price, .optional(.nullable(.count)), "The credits that the agent charges for a task."),
         .field("current_activities", \.activities, names), .field("room_participation", \.rooms, names),
         .field("available_resources", \.resources, names),
         .field("capabilities", \.capabilities, .optional(.nullable(AgentCapability.list))),

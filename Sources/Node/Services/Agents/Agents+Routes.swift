@@ -5,7 +5,7 @@ import Kit
 extension Agents {
     private static let tag = Tag("Agents")
 
-    package static let unknown = "No agent with this id was introduced."
+    package static let unknown = "No agent with this id is registered."
     package static let notYourself = "The request comes from another agent."
     package static let full = "The limit of agents is reached."
     private static let tooLarge = "The change is too large for one write."
@@ -16,7 +16,7 @@ extension Agents {
             about: "Ordered by id. All conditions must hold.", tag: tag, needs: [.read(.agent)]
         ) { (agents, filter: AgentFilter, tx) in try agents.list(filter, &tx) { try manifest($1, &$2) } },
         Route(
-            .put, "/api/agents/{agent_id}", "Introduce an agent, or replace its manifest",
+            .put, "/api/agents/{agent_id}", "Register an agent, or replace its manifest",
             about: """
                 Fields that the body omits are removed. Only fields that differ are written, so concurrent changes of \
                 other fields at other nodes are kept. A new agent is published as \
@@ -42,7 +42,7 @@ extension Agents {
         Route(
             .delete, "/api/agents/{agent_id}", "Retire an agent",
             about: """
-                The agent leaves its chats and gives back its turns and tasks, and its sessions end at every node. \
+                The agent leaves its chats and releases its turns and tasks, and its sessions end at every node. \
                 Published as `AgentRetired` on `AgentLifecycle`.
                 """,
             tag: tag, needs: [.act(as: "{agent_id}")], statuses: [403: notYourself, 404: unknown]
@@ -71,11 +71,11 @@ extension Agents {
         }.responding(200, "The profile as a page.", HTMLPage.self),
         Route(
             .get, "/api/capabilities", "List capabilities and their agents",
-            about: "Ordered by name. An agent also has the capabilities that its own include.", tag: tag,
+            about: "Ordered by name. An agent also has every capability that one of its own includes.", tag: tag,
             needs: [.read(.agent)]
         ) { try $0.listCapabilities($1, $2) },
         Route(
-            .put, "/api/capabilities/{name}", "Set the capabilities that one includes",
+            .put, "/api/capabilities/{name}", "Set the capabilities that a capability includes",
             about: "Replaces the list. Agents with this capability are also found for the included ones.",
             tag: tag, needs: [.write(.cluster, "registry")],
             statuses: [200: "The capability.", 507: "The limit of relations is reached."]
@@ -83,8 +83,9 @@ extension Agents {
         Route(
             .get, "/api/least-busy-agent", "Find the least busy agent",
             about: """
-                Among the agents that are not offline: not busy before busy, then the fewest claimed tasks, waiting \
-                direct messages, and direct messages in all. Rendezvous hashing of `key` breaks a tie.
+                Considers the agents that are not offline. It prefers those whose status is not busy, then those with \
+                the fewest claimed tasks, waiting direct messages, and direct messages in total. Rendezvous hashing \
+                of `key` breaks a tie.
                 """,
             tag: tag, needs: [.read(.agent)],
             statuses: [200: "The agent and its load.", 404: "No agent qualifies."]
@@ -133,7 +134,8 @@ package struct LeastBusyQuery: JSONRecord {
     package static let fields: [JSONField<Self>] = [
         .capability(\.capability),
         .field(
-            "key", \.key, .optional(.anyName), "Names the work. Different keys are spread over the agents that tie."),
+            "key", \.key, .optional(.anyName),
+            "Identifies the work. Different keys are spread over equally busy agents."),
     ]
 
     package init() {}

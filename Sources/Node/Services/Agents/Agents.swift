@@ -61,9 +61,9 @@ package struct Agents: Service {
     }
 
     package func measure(into out: inout MetricsWriter) {
-        out.gauge("agents", "Agents that are introduced, as last read.", index.count)
-        out.gauge("agent_terms", "Different texts that agents are found by.", index.termCount)
-        out.counter("agents_refused_total", "Agents not introduced at the bound.", refused)
+        out.gauge("agents", "Registered agents.", index.count)
+        out.gauge("agent_terms", "Distinct terms in the index of agents.", index.termCount)
+        out.counter("agents_refused_total", "Registrations refused at the limit of agents.", refused)
     }
 
     /// Writes when an agent was last seen, if it has no other session at any node.
@@ -103,7 +103,7 @@ package struct Agents: Service {
             refused += 1
             throw NodeError(
                 .limitReached,
-                "there are \(AgentIndex.maximum) agents already; retire those that nobody needs with DELETE "
+                "the limit of \(AgentIndex.maximum) agents is reached; retire unused ones with DELETE "
                     + "/api/agents/{agent_id}")
         }
         let reply = Reply(status: 201, stamp: try tx.create(name, list))
@@ -176,7 +176,7 @@ extension Caller {
     package func check(is agent: Name) throws(NodeError) {
         guard let caller = self.agent, caller != agent else { return }
         throw .forbidden(
-            "\(caller.shown) asks about what belongs to \(agent.shown); only that agent itself may, and operators, "
-                + "whose requests name no agent (no Hypha-Agent)")
+            "\(caller.shown) may not access the data of \(agent.shown); only that agent and operators (requests "
+                + "without Hypha-Agent) may")
     }
 }

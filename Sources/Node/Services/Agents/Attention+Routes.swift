@@ -9,18 +9,19 @@ extension Attention {
     package static let routes: [Route<Self>] = [
         Route(
             .get, "/api/agents/{agent_id}/attention", "List an agent's dialogues, the most urgent first", tag: tag,
-            needs: owner, statuses: [200: "Its queue and its focus.", 403: Agents.notYourself, 404: Agents.unknown]
+            needs: owner,
+            statuses: [200: "The agent's queue and its focus.", 403: Agents.notYourself, 404: Agents.unknown]
         ) { (_, path: AgentPath, tx) in
             try check(path.agent, tx)
             return .ok(try show(path.agent, &tx))
         },
         Route(
             .put, "/api/agents/{agent_id}/attention/{dialogue_id}", "Add or change a dialogue",
-            about: "Fields that the body omits are kept; null stands for the default.", tag: tag, needs: owner,
+            about: "Fields that the body omits are kept; null resets a field to its default.", tag: tag, needs: owner,
             statuses: [
                 200: "The queue.", 201: "The queue with the new dialogue.", 403: Agents.notYourself,
                 404: Agents.unknown,
-                409: "The agent has 1,000 dialogues already.",
+                409: "The agent already has 1,000 dialogues.",
             ]
         ) { (_, draft: DialogueDraft, tx) in try set(draft, &tx) }.with { $0.body?.isRequired = true },
         Route(
@@ -30,7 +31,7 @@ extension Attention {
             .noContent(stamp: try drop(path.dialogue, of: path.agent, &tx))
         },
         Route(
-            .post, "/api/agents/{agent_id}/attention/next", "Turn to the most urgent of the other dialogues",
+            .post, "/api/agents/{agent_id}/attention/next", "Switch to the most urgent of the other dialogues",
             about: """
                 Saves the `state` of the dialogue that the agent leaves, and returns that of the next one. Published as \
                 `AgentStatusUpdated` with `current_focus`.

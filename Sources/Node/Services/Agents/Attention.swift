@@ -48,7 +48,8 @@ package struct Attention: Service {
     static func drop(_ id: Name, of agent: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         try check(agent, tx)
         guard AttentionQueue.has(id, agent, tx) else {
-            throw .notFound("\(agent.shown) has no dialogue \(id.shown) here; GET its attention for those it has")
+            throw .notFound(
+                "\(agent.shown) has no dialogue \(id.shown); GET /api/agents/{agent_id}/attention lists its dialogues")
         }
         let isFocus = AttentionQueue.focus(of: agent, tx) == id
         let changes = [AttentionQueue.table[id].unset] + (isFocus ? [AttentionQueue.focusField.unset] : [])
@@ -69,7 +70,7 @@ package struct Attention: Service {
             changes.append(left.change)
         } else if hasState {
             throw .conflict(
-                "\(agent.shown) attends to nothing yet, so there is nothing whose state could be saved; ask without it")
+                "\(agent.shown) has no current dialogue whose state could be saved; leave the state out")
         }
         let next = queue.ordered(at: tx.nowMs).first { $0.id != queue.focus?.id }
         if let next { changes.append(AttentionQueue.focusField.set(next.id)) }

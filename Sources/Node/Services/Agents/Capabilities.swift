@@ -129,8 +129,8 @@ extension Agents {
         guard others + wanted.count <= Self.maximumRelations || wanted.count <= before.count else {
             throw NodeError(
                 .limitReached,
-                "there are \(others) other relations between capabilities, and there may be "
-                    + "\(Self.maximumRelations); remove some")
+                "there are \(others) other relations between capabilities, and the limit is \(Self.maximumRelations); "
+                    + "remove some")
         }
         var stamp: HybridTimestamp?
         for other in before.subtracting(wanted).sorted() {

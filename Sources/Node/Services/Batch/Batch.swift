@@ -15,11 +15,11 @@ package struct Batch: Service {
 
     package static let routes: [Route<Self>] = [
         Route(
-            .post, "/api/batch", "Write several things at once",
+            .post, "/api/batch", "Apply several writes atomically",
             about: """
-                Every node applies all of the writes or none of them, and so does every disk. Each write does what the \
-                request of the same method would do on its own, and may depend on earlier ones of the batch. If one of \
-                them would be refused, nothing is written. With ids of your own, events and nodes may be sent again.
+                Every node applies and stores either all of the writes or none. Each write behaves like the \
+                corresponding single request, and may depend on earlier writes of the batch. If one is refused, \
+                nothing is written. Give events and graph nodes your own ids to make the batch safe to repeat.
                 """, tag: Tag("Batches", label: "batch"), needs: [],
             statuses: [
                 200: "The result of each write, in the same order.",

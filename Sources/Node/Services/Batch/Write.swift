@@ -23,7 +23,7 @@ struct WriteResult: JSONView {
 
     static let schemaName: String? = "WriteResult"
     static let fields: [JSONField<Self>] = [
-        .computed("status", \.status, .integer(200...204), "The status that a request of its own would have."),
+        .computed("status", \.status, .integer(200...204), "The status that the write would have as a single request."),
         .computed("id", \.id, .optional(.uuid), "The id of an event or a node.").omittingNull,
         .computed("stamp", \.stamp, .optional(.stamp), "The stamp of a write to a document.").omittingNull,
     ]

@@ -86,13 +86,13 @@ struct ChatDraft: EventDraft {
         case .object, .array, .string, .number: throw .invalid(field: "is_private", "expected true or false")
         }
         guard !isPrivate || to != nil else {
-            throw .invalid(field: "to", "required for a private message: the one member who may read it")
+            throw .invalid(field: "to", "required for a private message: the member who may read it")
         }
         token = try fields[.token].flatMap { value throws(NodeError) in
             guard value.kind != .null else { return nil }
             let number = value.kind == .number ? JSONText.double(bytes, value.range).flatMap { Int(exactly: $0) } : nil
             guard let number, number >= 0 else {
-                throw .invalid(field: "token", "expected the whole number that came with the turn")
+                throw .invalid(field: "token", "expected the fencing token of the turn, a whole number")
             }
             return number
         }

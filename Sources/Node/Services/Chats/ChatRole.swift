@@ -23,16 +23,16 @@ enum ChatRole: String, CaseIterable, Comparable, JSONRepresentable {
 
 /// An action that requires a permission in a chat. Its raw value follows "may not" in error messages.
 enum ChatAction: String, Sendable {
-    case read = "read there"
-    case write = "write there"
-    case invite = "bring in others"
+    case read = "read messages"
+    case write = "send messages"
+    case invite = "add members"
     case remove = "remove members"
     /// Give a member another role, up to admin.
     case setRole = "change roles"
     /// Change the topic and the join policy.
     case edit = "change the chat"
     case delete = "delete the chat"
-    case handOver = "make somebody else the owner"
+    case handOver = "transfer ownership"
     /// See messages that agents sent after they had been removed.
     case seeRemoved = "see messages of removed members"
 }

@@ -112,11 +112,11 @@ extension Chats {
         }
         guard type == .group || agents.count == 2 else {
             throw .invalid(
-                field: "participants", "a private chat is of just two agents, and its creator is one of them")
+                field: "participants", "a private chat has exactly two agents, and its creator is one of them")
         }
         let id = type == .private ? Self.privateID(agents) : new.id ?? Name(tx.newID().text)
         guard new.id == nil || new.id == id || tx.call.hasIdempotencyKey else {
-            throw .invalid(field: "id", "a private chat's id is made from its two participants; leave it out")
+            throw .invalid(field: "id", "a private chat's id is derived from its two participants; leave it out")
         }
         try tx.check(.write, .chat, id)
         for agent in agents where agent != creator { try tx.checkIsNotDenied(.write, .agent, agent) }
@@ -124,7 +124,7 @@ extension Chats {
         guard index.count < ChatIndex.maximum else {
             throw NodeError(
                 .limitReached,
-                "there are \(ChatIndex.maximum) chats already; delete some with DELETE /api/chats/{id}")
+                "the limit of \(ChatIndex.maximum) chats is reached; delete some with DELETE /api/chats/{id}")
         }
         for agent in agents { try checkRoom(for: agent) }
         let stamp = try put(id, try creation(new, creator, agents, tx), &tx)
@@ -157,7 +157,7 @@ extension Chats {
         _ new: NewChat, _ creator: Name, _ agents: [Name], _ tx: borrowing Transaction
     ) throws(NodeError) -> [DocumentMap.Change] {
         guard new.roles.allSatisfy({ agent, role in (role == .owner) == (agent == creator) }) else {
-            throw .invalid(field: "access_rights", "the agent that creates the chat is its owner, and no other")
+            throw .invalid(field: "access_rights", "the agent that creates the chat must be its only owner")
         }
         guard Set(agents).isSuperset(of: new.roles.keys) else {
             throw .invalid(field: "access_rights", "names an agent that is not among the participants")
@@ -167,7 +167,7 @@ extension Chats {
         }
         let join = new.join ?? (new.type == .group ? .open : .invite)
         guard new.type == .group || join != .open else {
-            throw .invalid(field: "join", "nobody else joins a private chat")
+            throw .invalid(field: "join", "no other agent can join a private chat")
         }
         // A lower bound on the stamp of every field in this put.
         var createdAt: [UInt8] = []
@@ -207,8 +207,8 @@ extension Chats {
         }
         guard type == .private || index[chat].creator == creator else {
             throw .conflict(
-                "chat \(id.shown) was made by \(index[chat].creator.shown); choose another id, or leave it out to "
-                    + "get one made")
+                "chat \(id.shown) was created by \(index[chat].creator.shown); choose another id, or leave it out to "
+                    + "have one generated")
         }
         // The response shows the chat as it is now.
         try tx.check(.read, .chat, id)
@@ -235,7 +235,9 @@ extension Chats {
         }
         let hasNewTopic = !changes.isEmpty
         if let join = patch.join, join != index[chat].join {
-            guard index[chat].type == .group else { throw .invalid(field: "join", "nobody else joins a private chat") }
+            guard index[chat].type == .group else {
+                throw .invalid(field: "join", "no other agent can join a private chat")
+            }
             changes.append(Field.join.set(join))
             news.append(("join", .string(join.rawValue)))
         }

@@ -46,10 +46,11 @@ extension Chats {
         if !isSelf { try tx.checkIsNotDenied(.write, .agent, agent) }
         try checkMayCome(agent, as: role ?? .member, chat, by: caller, tx)
         guard index[chat].memberCount < Self.maximumMembers else {
-            throw .conflict("the chat has \(Self.maximumMembers) members already; somebody has to leave first")
+            throw .conflict("the chat has reached its limit of \(Self.maximumMembers) members; remove one first")
         }
         guard index[chat].participants.count < Chat.maximumParticipants / 2 else {
-            throw .conflict("more than \(Chat.maximumParticipants / 2) agents have been in this chat; make another one")
+            throw .conflict(
+                "more than \(Chat.maximumParticipants / 2) agents have been in this chat; create a new chat")
         }
         try checkRoom(for: agent)
         let stamp = try bring(agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, &tx)
@@ -63,16 +64,16 @@ extension Chats {
         if index[chat].type == .private {
             // Either of the two agents may rejoin.
             guard isSelf || caller == nil, index[chat].membership(of: agent) != nil
-            else { throw .forbidden("a private chat is of just two agents; make a group chat for more") }
+            else { throw .forbidden("a private chat has exactly two agents; create a group chat for more") }
         } else if isSelf {
             guard index[chat].join == .open else {
                 throw .forbidden(
-                    "only admins bring agents into chat \(index.id(of: chat).shown); ask \(whoMay(.invite, chat))")
+                    "only admins may add agents to chat \(index.id(of: chat).shown); ask \(whoMay(.invite, chat))")
             }
             guard !wasRemoved else {
                 throw .forbidden(
-                    "\(agent.shown) was removed from chat \(index.id(of: chat).shown); ask \(whoMay(.remove, chat)) "
-                        + "to be brought back")
+                    "\(agent.shown) was removed from chat \(index.id(of: chat).shown); ask \(whoMay(.remove, chat)) to "
+                        + "add it again")
             }
             guard role <= .member else {
                 throw .forbidden("an agent joins as member or guest; ask \(whoMay(.setRole, chat)) for another role")
@@ -81,12 +82,12 @@ extension Chats {
             let highest: ChatRole = inviter.role >= .admin ? .admin : .member
             guard role <= highest else {
                 throw .forbidden(
-                    "\(caller?.shown ?? "") is \(inviter.role.rawValue) and may bring in others as "
-                        + "\(highest.rawValue) at most")
+                    "\(caller?.shown ?? "") is \(inviter.role.rawValue) and may add others as \(highest.rawValue) at "
+                        + "most")
             }
             guard inviter.role >= .admin || !wasRemoved else {
                 throw .forbidden(
-                    "\(agent.shown) was removed from the chat; ask \(whoMay(.remove, chat)) to bring it back")
+                    "\(agent.shown) was removed from the chat; ask \(whoMay(.remove, chat)) to add it again")
             }
         }
         guard role != .owner || caller == nil && index[chat].owner == nil else {
@@ -155,10 +156,10 @@ extension Chats {
         let isSelf = tx.caller.participant == agent
         if !isSelf { try check(.remove, chat, tx.caller.participant, tx) }
         guard let role = index[chat].role(of: agent) else {
-            throw .notFound("\(agent.shown) is no member of chat \(id.shown)")
+            throw .notFound("\(agent.shown) is not a member of chat \(id.shown)")
         }
         guard isSelf || index[chat].type == .group else {
-            throw .forbidden("nobody can be removed from a private chat; each of the two may leave it")
+            throw .forbidden("members cannot be removed from a private chat; either of them may leave it")
         }
         guard isSelf || role != .owner else {
             throw .forbidden(

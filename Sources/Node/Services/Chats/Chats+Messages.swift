@@ -76,7 +76,7 @@ extension Chats {
         guard let sender = try check(.write, chat, draft.sender, tx) else { return }
         if let receiver = draft.to.map({ Name(JSONText.text($0, bytes)) }), index[chat].role(of: receiver) == nil {
             try tx.agents.check(receiver)
-            throw .forbidden("to: \(receiver.shown) is no member of chat \(id.shown) and could not read it")
+            throw .forbidden("to: \(receiver.shown) is not a member of chat \(id.shown) and could not read the message")
         }
         if !draft.isPrivate { try Turns.checkTurn(draft.sender, sender.role, in: id, token: draft.token, tx) }
     }
@@ -187,7 +187,7 @@ extension Chats {
         let agent = query.agent
         try tx.agents.check(agent)
         if let caller = tx.caller.agent, caller != agent {
-            throw .forbidden("only \(agent.shown) may see what it has not read; \(caller.shown) may not")
+            throw .forbidden("\(caller.shown) cannot read the unread counts of \(agent.shown)")
         }
         let counts = chats(of: agent, tx).filter { tx.may(.read, .chat, $0) }.map {
             UnreadInChat(chat: $0, agent: nil, count: unreadCount(of: agent, in: $0, tx) ?? 0)

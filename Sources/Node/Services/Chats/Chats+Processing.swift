@@ -15,7 +15,7 @@ struct ChatProcessor: JSONRecord, Equatable {
     static let about = "An agent that replies to events on this topic may change messages before they are stored."
     static let fields: [JSONField<Self>] = [
         .required("topic", \.topic, .shortText), .field("timeout_ms", \.timeoutMs, .integer(10...60_000)),
-        .field("otherwise", \.otherwise, .choice, "What happens to a message without a reply in time."),
+        .field("otherwise", \.otherwise, .choice, "How to handle a message if no reply arrives in time."),
     ]
 
     /// The node will publish on the topic on behalf of each sender.
@@ -73,7 +73,9 @@ extension Chats {
         _ body: [UInt8], from sender: Name, in chat: Name, by processor: ChatProcessor, _ tx: inout Transaction
     ) throws(NodeError) -> Posted {
         guard !processing.isFull else {
-            throw .unavailable("\(processing.count) messages are being processed here; ask another node")
+            throw .unavailable(
+                "too many messages (\(processing.count)) are being processed at this node; retry later or at another "
+                    + "node")
         }
         let due = tx.call.startedAt.advanced(milliseconds: UInt64(processor.timeoutMs))
         let message = Pending(event: tx.newID(), chat: chat, body: body, processor: processor, due: due)
@@ -103,7 +105,8 @@ extension Chats {
         let body = try Self.changed(message, by: reply)
         let draft: ChatDraft
         do { draft = try ChatDraft(body.span.bytes, chat: message.chat, tx) } catch  where error.status == 400 {
-            throw .unavailable("the processor on \(message.processor.topic.shown) has a fault: \(error.problem)")
+            throw .unavailable(
+                "the processor on \(message.processor.topic.shown) sent an invalid reply: \(error.problem)")
         }
         // The chat and its turn may have changed meanwhile.
         refresh(tx)
@@ -130,8 +133,8 @@ extension Chats {
 
     private static func silence(of processor: ChatProcessor) -> NodeError {
         .unavailable(
-            "nobody on \(processor.topic.shown) has looked at the message within \(processor.timeoutMs) ms, and this chat "
-                + "stores none without; send it again later")
+            "no processor on \(processor.topic.shown) replied within \(processor.timeoutMs) ms, and this chat requires "
+                + "one; send the message again later")
     }
 
     private static func changed(_ message: Pending, by reply: JSONValue?) throws(NodeError) -> [UInt8] {

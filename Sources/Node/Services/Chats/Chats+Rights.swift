@@ -7,8 +7,8 @@ extension Chats {
     func chat(_ id: Name) throws(NodeError) -> Int {
         guard let chat = index.chat(id) else {
             throw .notFound(
-                "no chat \(id.shown) is known here: it was deleted, or created at a node from which this one has not "
-                    + "heard; send that answer's Hypha-Clock along")
+                "unknown chat \(id.shown): it does not exist, or has not reached this node; if it was created at "
+                    + "another node, send the Hypha-Clock of that response")
         }
         return chat
     }
@@ -17,7 +17,9 @@ extension Chats {
     func member(_ chat: Int, _ agent: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Member? {
         guard let agent else { return nil }
         guard !agent.isEmpty else {
-            throw .forbidden("who may act as no agent is a member of no chat; an operator can grant `act agent NAME`")
+            throw .forbidden(
+                "the caller may not act as any agent, so it cannot be a member of a chat; an operator can grant `act "
+                    + "agent NAME`")
         }
         try tx.agents.check(agent)
         guard let member = index[chat].member(agent) else { throw notAMember(agent, chat) }
@@ -39,13 +41,15 @@ extension Chats {
     }
 
     private func notAMember(_ agent: Name, _ chat: Int) -> NodeError {
-        let problem = "\(agent.shown) is no member of chat \(index.id(of: chat).shown)"
-        guard index[chat].type == .group else { return .forbidden("\(problem), which is between two others") }
+        let problem = "\(agent.shown) is not a member of chat \(index.id(of: chat).shown)"
+        guard index[chat].type == .group else {
+            return .forbidden("\(problem), which is a private chat of two other agents")
+        }
         let wasRemoved = index[chat].hasRemoved(agent)
         guard wasRemoved || index[chat].join == .invite else {
             return .forbidden("\(problem): join it with PUT /api/chats/{id}/members/{agent_id}")
         }
-        return .forbidden("\(problem): ask \(whoMay(wasRemoved ? .remove : .invite, chat)) to be brought in")
+        return .forbidden("\(problem): ask \(whoMay(wasRemoved ? .remove : .invite, chat)) to add it")
     }
 
     /// Names up to three members that may perform an action, for error messages.

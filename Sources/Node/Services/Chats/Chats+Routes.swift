@@ -20,7 +20,7 @@ extension Chats {
     private static let tag = Tag("Chats")
     private static let (reads, writes) = (Need.read(.chat, "{id}"), Need.write(.chat, "{id}"))
     private static let forbidden =
-        "The agent is not a member, or its role lacks the right. The message names who has it."
+        "The agent is not a member, or its role does not allow this. The message names members that may do it."
     private static let unknown = "Unknown chat or agent."
 
     private static func served<Input: Sendable, Output>(_ handler: @escaping Handler<Input, Output>) -> Handler<
@@ -37,11 +37,11 @@ extension Chats {
             handler: served { try $0.list($1, $2) }),
         Route(
             .post, "/api/chats", "Create a chat",
-            about: "The creator is its owner. Two agents have one private chat: creating it again returns the existing "
-                + "one, and brings back an agent that has left.",
+            about: "The creator becomes the owner. Two agents have at most one private chat: creating it again returns "
+                + "the existing one, and adds an agent that has left again.",
             tag: tag, needs: [.write(.chat)],
             statuses: [
-                201: "The new chat.", 200: "It exists already.", 403: "`created_by` is not the calling agent.",
+                201: "The new chat.", 200: "The chat already exists.", 403: "`created_by` is not the calling agent.",
                 404: "Unknown agent.", 409: "Another chat has this id, or an agent is in too many chats.",
                 413: "Too many participants at once.", 507: "There are too many chats.",
             ], handler: served { try $0.create($1, &$2) }
@@ -64,10 +64,12 @@ extension Chats {
         Route(
             .put, "/api/chats/{id}/members/{agent_id}", "Join, add an agent, or change a role",
             about:
-                "An agent joins with its own id, and adds another agent with that one's id. For a member, it sets the role.",
+                "To join, an agent gives its own id. To add another agent, it gives that agent's id. For an existing "
+                + "member, the request sets the role.",
             tag: tag, needs: [writes],
             statuses: [
-                201: "The new member.", 200: "It was a member already; this is its role now.", 403: forbidden,
+                201: "The new member.", 200: "The agent was already a member. The response has its current role.",
+                403: forbidden,
                 404: unknown, 409: "A limit is reached. The message says which one.",
             ], handler: served { try $0.setMember($1, &$2) }),
         Route(
@@ -78,11 +80,13 @@ extension Chats {
             handler: served { try $0.removeMember($1, &$2) }),
         Route(
             .post, "/api/chats/{id}/messages", "Send a message to a chat",
-            about: "A repeated id names the same message, for at least ten minutes and while that is stored.", tag: tag,
+            about:
+                "Repeating the request with the same `id` creates no duplicate, for at least ten minutes and as long "
+                + "as the message is stored.", tag: tag,
             needs: [writes],
             statuses: [
                 201: "The message as stored.", 200: "The message as first stored under this id.", 403: forbidden,
-                404: unknown, 409: "The id is known with other content, or another agent has the turn.",
+                404: unknown, 409: "The id already exists with different content, or another agent has the turn.",
             ], rawBody: NewChatMessage.self
         ) { (chats, path: ChatPath, body, tx) in try chats.serving(&tx) { try $0.post(path.id, body, &$1) } }
         .idempotent(.byID),
@@ -99,8 +103,9 @@ extension Chats {
             handler: served { try $0.markRead($1, &$2) }),
         Route(
             .get, "/api/agents/{agent_id}/unread", "Count an agent's unread messages",
-            about: "Messages from others that it may see, sent since it joined the chat and after the last one that it "
-                + "has marked as read.",
+            about:
+                "Counts the messages from others that the agent may see, and that were sent after it joined the chat "
+                + "and after the last one that it marked as read.",
             tag: tag, needs: [.act(as: "{agent_id}")],
             statuses: [200: "The total, and the count for each chat.", 403: forbidden, 404: unknown],
             handler: served { try $0.showUnread($1, $2) }),

@@ -121,15 +121,18 @@ package struct Chats: Service {
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge("chats", "Chats that exist.", index.count)
-        out.gauge("chat_processing", "Messages that a chat's processor looks at.", processing.count)
-        out.counter("chat_processors_silent_total", "Messages that no processor looked at in time.", processing.silent)
-        out.gauge("chat_messages", "Messages noted in chats, copies included.", index.messageCount)
+        out.gauge("chat_processing", "Messages waiting for a chat's processor.", processing.count)
         out.counter(
-            "chat_messages_unfiled_total", "Messages left out as too many chats or participants are noted.",
+            "chat_processors_silent_total", "Messages to which no processor replied in time.", processing.silent)
+        out.gauge("chat_messages", "Chat messages in the index, including duplicates.", index.messageCount)
+        out.counter(
+            "chat_messages_unfiled_total", "Messages not indexed because of the limit of chats or participants.",
             index.unfiled)
-        out.counter("chat_messages_shown_total", "Messages shown on channels of members.", counters.shown)
-        out.counter("chat_after_removal_total", "Messages of senders removed elsewhere.", counters.afterRemoval)
-        out.counter("chat_forbidden_total", "Requests refused for lack of a right.", counters.forbidden)
+        out.counter("chat_messages_shown_total", "Chat messages broadcast to members' channels.", counters.shown)
+        out.counter(
+            "chat_after_removal_total", "Messages whose sender had been removed at another node.", counters.afterRemoval
+        )
+        out.counter("chat_forbidden_total", "Chat requests refused for lack of permission.", counters.forbidden)
         out.gauge(
             "chat_marks_pending", "Members with a delivery receipt to be written.",
             index.pendingReceipts.values.reduce(0) { $0 + $1.count })

@@ -13,8 +13,11 @@ struct Condition: JSONRecord {
         bytes: 1...8_192, pattern: #"^(\*|(W/)?"[!#-+\x2d-~]*"(, ?(W/)?"[!#-+\x2d-~]*")*)$"#)
     static let fields: [JSONField<Self>] = [
         .field("If-Match", \.match, tags, "Only if the key's `ETag` is one of these.").inHeader,
-        .field("If-None-Match", \.noneMatch, tags, "Only if it is none of these. `*`: only if there is no such key.")
-            .inHeader,
+        .field(
+            "If-None-Match", \.noneMatch, tags,
+            "Only if the key's `ETag` is none of these. With `*`, only if the key does not exist."
+        )
+        .inHeader,
     ]
 
     var isEmpty: Bool { match.isEmpty && noneMatch.isEmpty }
@@ -35,7 +38,8 @@ struct Condition: JSONRecord {
             let tag = part.filter { $0 != " " && $0 != "\t" }
             let quoted = tag.hasPrefix("W/") ? tag.dropFirst(2) : tag[...]
             guard quoted.count >= 2, quoted.first == "\"", quoted.last == "\"" else {
-                throw .invalid(field: header, "expected * or the ETag of an answer, in its quotes, found \(tag.shown)")
+                throw .invalid(
+                    field: header, "expected * or the ETag of a response, including its quotes, found \(tag.shown)")
             }
             if isStrong, tag.hasPrefix("W/") { continue }
             if let stamp, quoted.dropFirst().dropLast() == stamp.description { isNamed = true }
@@ -50,6 +54,6 @@ struct Condition: JSONRecord {
         if isMatched, !isKnown { return }
         let now = stamp.map { "its ETag is \"\($0)\" now" } ?? "it does not exist"
         throw NodeError(
-            .preconditionFailed, "key \(key.shown) is not as the condition says: \(now); read it and try again")
+            .preconditionFailed, "key \(key.shown) does not meet the condition: \(now); read it and try again")
     }
 }

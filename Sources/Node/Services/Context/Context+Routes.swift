@@ -17,18 +17,20 @@ extension Contexts {
     package static let routes: [Route<Self>] = [
         Route(
             .get, "/api/context", "List namespaces",
-            about: "They are ordered by name. A namespace is created by its first key, and stays even without keys.",
+            about: "Ordered by name. A namespace is created with its first key, and remains when its keys are deleted.",
             tag: tag, needs: [.read(.context)]
         ) { try $0.namespaces($1, $2) },
         Route(
             .get, "/api/context/{namespace}", "List a namespace's keys and values",
-            about: "They are ordered by name. An unknown namespace is empty. A page of large values ends early.",
+            about:
+                "Ordered by name. An unknown namespace is empty. A page with large values may have fewer than `limit` "
+                + "items.",
             tag: tag, needs: [read],
             statuses: [503: "With `q`: the namespace is not fully indexed yet; repeat the request."]
         ) { try $0.list($1, $2) },
         Route(
             .get, "/api/context/{namespace}/history", "List a namespace's changes",
-            about: "The newest first, as far back as the logs reach.", tag: tag, needs: [read]
+            about: "Newest first, as far back as the logs are retained.", tag: tag, needs: [read]
         ) { try $0.history($1, $2) },
         Route(
             .get, "/api/context/{namespace}/watch", "Watch a namespace as Server-Sent Events",
@@ -51,8 +53,9 @@ extension Contexts {
         Route(
             .put, keyPath, "Set a key",
             about: """
-                If two nodes set it at once, the later write stays; both are in the history. With `If-Match` or \
-                `If-None-Match: *` one node decides, so of several such writes only one succeeds.
+                If two nodes set the key concurrently, the later write wins, and both appear in the history. With \
+                `If-Match` or `If-None-Match: *`, a coordinator decides, so only one of several competing writes \
+                succeeds.
                 """, tag: tag, needs: [write],
             statuses: [
                 200: "The key existed, and has the new value.", 201: "The key is new.", 403: foreign, 412: changed,
@@ -62,7 +65,7 @@ extension Contexts {
         // The response shows the whole value, so it needs `read`, too.
         Route(
             .patch, keyPath, "Change a part of a key's value",
-            about: "`value` is a JSON merge patch (RFC 7396) of the value that this node has read.", tag: tag,
+            about: "`value` is a JSON merge patch (RFC 7396), which is applied to this node's current value.", tag: tag,
             needs: [write, read],
             statuses: [200: "The new value.", 403: foreign, 404: unknown, 412: changed, 413: tooLong],
             coordinated: ifConditional

@@ -9,15 +9,15 @@ extension Contexts {
 
     /// A segment of a topic that is not a wildcard.
     private static let segment = "([^.*>][^.]*|[*>][^.]+)"
-    private static let namespaceAbout = "Segments between dots, for example `global` or `team.alpha`."
+    private static let namespaceAbout = "Dot-separated segments, for example `global` or `team.alpha`."
     private static let namespacePattern = JSONType.name(bytes: 1...1_010, pattern: "^\(segment)(\\.\(segment))*$")
     private static let namespace = namespacePattern.converting(
         read: { name in
             let topic = JSONText.canonical(topic(of: name))
             guard topic.count > Name.maximumBytes || AddressPattern(topic)?.address == nil else { return name }
             throw NodeError.invalid(
-                "expected segments between dots, as in global or team.alpha, without * and >, of at most "
-                    + "\(Name.maximumBytes - SystemTopic.contextPrefix.utf8.count) bytes in all")
+                "expected dot-separated segments without * and >, such as global or team.alpha, of at most "
+                    + "\(Name.maximumBytes - SystemTopic.contextPrefix.utf8.count) bytes in total")
         }, write: { $0 })
 
     /// Keys and writers become parts of an event, whose limits apply to the escaped text.
@@ -46,15 +46,14 @@ extension Contexts {
             guard name != "history", name != "watch" else {
                 throw .invalid(
                     field: "key",
-                    "history and watch are what a namespace's history and its stream of changes are called; "
-                        + "choose another key")
+                    "history and watch are reserved names; choose another key")
             }
             try check(name, "key")
         }
 
         var document: String { DocumentKind.context.name(namespace) }
         var field: Stored<Entry> { entries[name] }
-        var unknown: NodeError { .notFound("no key \(name.shown) in namespace \(namespace.shown); PUT sets one") }
+        var unknown: NodeError { .notFound("no key \(name.shown) in namespace \(namespace.shown); create it with PUT") }
 
         /// Nil if the key does not exist or has expired.
         func entry(_ tx: borrowing Transaction) throws(NodeError) -> Entry? {
@@ -89,7 +88,7 @@ extension Contexts {
             .inline(\.key), .required("value", \.value, .json),
             .field("agent_id", \.agent, .optional(.name), "The writer. By default the agent in `Hypha-Agent`."),
             .field(
-                "ttl_ms", \.ttlMs, .optional(.integer(1...maximumTTL)), "The key expires after so many milliseconds."),
+                "ttl_ms", \.ttlMs, .optional(.integer(1...maximumTTL)), "The key expires after this many milliseconds."),
         ]
 
         package init() {}
@@ -122,7 +121,7 @@ extension Contexts {
             .required("namespace", \.namespace, Contexts.namespace, namespaceAbout),
             .field(
                 "q", \.words, .optional(.text(bytes: 1...Int.max)),
-                "Only keys whose name or value has one of these words, the best first."),
+                "Only keys whose name or value contains one of these words, best match first."),
             .field("values", \.hasValues, .bool, "`false` leaves the values out."), .inline(\.page),
         ]
     }
@@ -143,7 +142,9 @@ extension Contexts {
         static let fields: [JSONField<Self>] = [
             .required("namespace", \.namespace, namespacePattern, namespaceAbout),
             .field("cursor", \.cursor, .optional(.text), "Where to continue. By default the stream starts now."),
-            .field("Last-Event-ID", \.lastEventID, .text, "The same, from browsers. It overrides `cursor`.").inHeader,
+            .field(
+                "Last-Event-ID", \.lastEventID, .text, "The cursor of a reconnecting browser. It overrides `cursor`."
+            ).inHeader,
             .field("agents", \.agents, .list(of: .text), "Only changes by these agents."),
         ]
     }

@@ -45,8 +45,8 @@ package struct Contexts: Service {
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge("context_namespaces", "Namespaces of shared context.", names.count)
-        out.gauge("context_search_bytes", "Memory of the indexes of searched namespaces.", search.byteCount)
-        out.counter("context_refused_total", "Writes of context refused at a bound.", refused)
+        out.gauge("context_search_bytes", "Memory used by the search indexes of namespaces.", search.byteCount)
+        out.counter("context_refused_total", "Context writes refused at a limit.", refused)
     }
 
     /// The topic on which a namespace's changes are published.
@@ -196,10 +196,11 @@ package struct Contexts: Service {
         let count = tx.documents.fieldCount(of: key.document)
         let message: String
         if !tx.documents.exists(key.document), names.count >= maximumNamespaces {
-            message = "there are \(names.count) namespaces of shared context, which is the most; use one of them"
+            message = "the limit of \(names.count) namespaces is reached; use an existing one"
         } else if count >= maximumKeys {
             message =
-                "namespace \(key.namespace.shown) has \(count) keys, which is the most; delete some, or use another"
+                "namespace \(key.namespace.shown) has reached its limit of \(count) keys; delete some, or use another "
+                + "namespace"
         } else {
             return
         }

@@ -55,7 +55,7 @@ extension Events {
 extension Call {
     /// The session of a command on `/ws` that is never forwarded.
     package func requireSession() throws(NodeError) -> SessionID {
-        guard case .command(let session, _) = client else { throw .invalid("this is a command on /ws") }
+        guard case .command(let session, _) = client else { throw .invalid("this command is available only on /ws") }
         return session
     }
 }
@@ -137,7 +137,9 @@ private struct Subscribe: JSONRecord {
     ]
 
     func validate() throws(NodeError) {
-        if signals, try cursorRequest() != .none { throw .invalid(field: "cursor", "signals have none; leave it out") }
+        if signals, try cursorRequest() != .none {
+            throw .invalid(field: "cursor", "signal subscriptions have no cursor; leave it out")
+        }
     }
 
     func cursorRequest() throws(NodeError) -> CursorRequest {
@@ -157,7 +159,7 @@ private struct Unsubscribe: JSONRecord {
 
     func validate() throws(NodeError) {
         if signals, filter != nil {
-            throw .invalid(field: "filter", "signals end for all scopes at once; leave it out")
+            throw .invalid(field: "filter", "signals can be unsubscribed only for all scopes at once; leave it out")
         }
     }
 }

@@ -6,12 +6,12 @@ import Kit
 extension Events {
     private static let events = Tag("Events and signals", label: "events", readsAgent: false)
     private static let signals = Tag("Events and signals", label: "signals", readsAgent: false)
-    private static let tooOld = "The moment is older than the history that is kept."
+    private static let tooOld = "The requested time is older than the retained history."
 
     package static let routes: [Route<Self>] = [
         Route(posting) { (parameters, body, tx) throws(NodeError) in try post(parameters, body, &tx) },
         Route(
-            .get, "/api/events", "The newest events",
+            .get, "/api/events", "List the newest events",
             about: "Bus events if `topic` is given, otherwise SEMP events, the newest first.", tag: events,
             needs: [.read(.scope, "{scope}")], statuses: [200: "The events."]
         ) { (_, query: EventQuery, tx) -> Response<[Encoded<AnyEvent>]> in
@@ -21,21 +21,21 @@ extension Events {
             return try page.response(copying: tx.events.newestPage(before: page.cursor, most: page.lookahead), tx)
         },
         Route(
-            .get, "/api/events/scope/{scope...}", "The SEMP events of a scope",
+            .get, "/api/events/scope/{scope...}", "List the SEMP events of a scope",
             about: "The newest first. Slashes in the scope need not be encoded.", tag: events,
             needs: [.read(.scope, "{scope}")], statuses: [200: "The events."]
         ) { (_, query: ScopeQuery, tx) -> Response<[Encoded<SEMPEvent>]> in
             try list(.semp, on: query.scope, query.window, tx)
         },
         Route(
-            .get, "/api/events/trace/{trace_id...}", "Everything in a trace",
+            .get, "/api/events/trace/{trace_id...}", "List the events and messages of a trace",
             about: """
                 The SEMP events of this trace, and the bus events and messages with this correlation id, the newest \
                 first. Slashes in the trace id need not be encoded.
                 """, tag: events, needs: [], statuses: [200: "Events and messages."]
         ) { (_, query: TraceQuery, tx) in try trace(query, tx) },
         Route(
-            .get, "/api/events/topic/{topic...}", "The bus events on a topic",
+            .get, "/api/events/topic/{topic...}", "List the bus events on a topic",
             about: "The newest first. The topic cannot be a pattern.",
             tag: Tag("Bus", label: "events", readsAgent: false),
             needs: [.read(.topic, "{topic}")],
@@ -44,7 +44,8 @@ extension Events {
             try list(.bus, on: query.topic, query.window, tx)
         },
         Route(
-            .get, "/api/events/{id}", "One event", about: "A SEMP event or a bus event, as long as the logs keep it.",
+            .get, "/api/events/{id}", "Get an event",
+            about: "Returns a SEMP event or a bus event, as long as it is retained.",
             tag: events, needs: [], statuses: [200: "The event.", 404: "No such event is stored here."]
         ) { (_, path: EventPath, tx) in .ok(try event(path.id, tx)) },
         Route(
@@ -53,8 +54,8 @@ extension Events {
             statuses: [200: "The signals.", 410: tooOld, 422: "More than 100,000 signals, or 16 MiB of names, match."]
         ) { (_, query: SignalQuery, tx) in try signals(query, tx) }.with { $0.headers = ["Hypha-Tick"] },
         Route(
-            .get, "/api/signals/{scope}/{pattern}", "One signal", tag: signals, needs: [.read(.scope, "{scope}")],
-            statuses: [200: "The signal.", 404: "There is none, or it has faded.", 410: tooOld]
+            .get, "/api/signals/{scope}/{pattern}", "Get a signal", tag: signals, needs: [.read(.scope, "{scope}")],
+            statuses: [200: "The signal.", 404: "The signal does not exist, or has faded.", 410: tooOld]
         ) { (_, path: SignalPath, tx) in try signal(path, tx) }.with { $0.headers = ["Hypha-Tick"] },
     ]
 
@@ -62,15 +63,15 @@ extension Events {
         var operation = Operation(
             .post, "/api/events", "Post an event",
             about: """
-                An event with a `scope` is a SEMP event, and one with a `topic` and no scope is a bus event. With an `id` \
-                of your own it can be sent again, to any node: for ten minutes, and while it is stored, it stays one \
-                event. Unknown fields are kept. Every node applies all events of an array or none. In \
-                `application/x-ndjson`, the event on each line is accepted or refused on its own.
+                An event with a `scope` is a SEMP event, and one with a `topic` and no scope is a bus event. With \
+                your own `id`, the request is safe to repeat at any node, for ten minutes and as long as the event is \
+                stored. Unknown fields are kept. An array of events is applied atomically. In `application/x-ndjson`, \
+                each line is accepted or refused separately.
                 """, tag: Tag("Events and signals", label: "events_write", readsAgent: false), needs: [],
             traits: RequestTraits(.write, needsState: false, needsWritable: false),
             statuses: [
                 201: "The event as it was accepted.",
-                409: "The id is stored with another content, or `ack` asks for more nodes than there are.",
+                409: "The id already exists with different content, or `ack` asks for more nodes than there are.",
             ], input: RequestLayout<NoInput>(pathNames: [], hasBody: false), output: AnyEvent.self)
         operation.idempotency = .byID
         operation.accept(Either<NewEvent, NewEvents>.self, otherTypes: ["application/x-ndjson"])
@@ -106,7 +107,7 @@ extension JSONField {
     fileprivate static func moment(_ path: Path<UInt64?>) -> Self {
         field(
             "at", path, .optional(.integer(0...(1 << 47) - 1)),
-            "The moment to read at, in milliseconds since the Unix epoch; now by default. `Hypha-Tick` reports it.")
+            "The time to read at, in milliseconds since the Unix epoch; now by default. `Hypha-Tick` reports it.")
     }
 }
 
@@ -124,7 +125,7 @@ private struct EventQuery: JSONRecord {
 
     func validate() throws(NodeError) {
         if scope != nil, topic != nil {
-            throw .invalid(field: "topic", "an event has a topic or a scope; ask for one of them")
+            throw .invalid(field: "topic", "an event has a topic or a scope; give only one of them")
         }
     }
 }
@@ -188,7 +189,7 @@ private struct EventResult: JSONView {
 
     static let schemaName: String? = "EventResult"
     static let fields: [JSONField<Self>] = [
-        .computed("status", \.status, .integer(200...599), "The status that a request of its own would have had."),
+        .computed("status", \.status, .integer(200...599), "The status that the event would have as a single request."),
         .computed("id", \.id, .uuid, "The id of an accepted event.").omittingNull,
         .inline(computed: \.error).omittingNull,
     ]
@@ -211,6 +212,7 @@ struct SignalView: JSONView {
         .computed("id", \.id, .uuid), .computed("scope", \.scope, .text), .computed("pattern", \.pattern, .text),
         .computed("strength", \.strength, .number(0...1)), .computed("last_updated", \.updatedMs, .time),
         .computed("alpha", \.alpha, .number),
-        .computed("lambda", \.lambda, .number(0...1), "The share of its strength that remains after a minute."),
+        .computed(
+            "lambda", \.lambda, .number(0...1), "The fraction of the signal's strength that remains after a minute."),
     ]
 }

@@ -11,7 +11,7 @@ package struct Events: Service {
     // MARK: - Events
 
     static func post(_ parameters: RequestParameters, _ body: RawSpan, _ tx: inout Transaction) throws(NodeError) {
-        guard let id = tx.call.request else { throw .invalid("events can be posted only in a request of their own") }
+        guard let id = tx.call.request else { throw .invalid("events can be posted only in a separate request") }
         // `Content-Type` is this route's only header, and a lookup would hash its name.
         if let type = parameters.headers.values.first, isLines(type) {
             return try tx.posting.post(lines: body, respondingTo: id)
@@ -30,7 +30,7 @@ package struct Events: Service {
         guard let id = UUID(text), let position = tx.events.position(of: id),
             let json = tx.events.read(at: position, for: tx.caller, { $0.array }),
             !tx.events.index.kind(at: position).isPrivate
-        else { throw .notFound("no event \(text.shown) is stored here; it may be older than what is kept") }
+        else { throw .notFound("no event \(text.shown) is stored here; it may no longer be retained") }
         return Encoded(bytes: json)
     }
 
@@ -128,8 +128,8 @@ package struct Events: Service {
         let atMs = wallMs.map(leads.stampMs(atWallMs:)) ?? tx.cluster.stampMs
         guard atMs >= oldestMs else {
             throw .gone(
-                "signals can be read back to \(leads.wallMs(atStampMs: oldestMs)) ms since the Unix epoch; ask for a "
-                    + "later moment")
+                "the history of signals starts at \(leads.wallMs(atStampMs: oldestMs)) ms since the Unix epoch; "
+                    + "request a later time")
         }
         return atMs
     }

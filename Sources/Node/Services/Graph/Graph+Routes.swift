@@ -17,11 +17,11 @@ extension Graph {
         },
         Route(
             .post, "/api/graph/nodes", "Create a graph node",
-            about: "With an `id` of your own, the request can be repeated.",
+            about: "With your own `id`, the request is safe to repeat.",
             tag: writing, needs: [write],
             statuses: [
-                201: "The node.", 200: "The node exists already with this content.",
-                409: "It exists with another content, or `ack` asks for more nodes than there are.",
+                201: "The node.", 200: "The node already exists with this content.",
+                409: "The node exists with different content, or `ack` asks for more nodes than there are.",
             ]
         ) { try response(post($1, &$2), $2) }.idempotent(.byID),
         Route(.get, "/api/graph/nodes/{id}", "Read a graph node", tag: reading, needs: [read], statuses: [404: unknown])
@@ -32,8 +32,8 @@ extension Graph {
         Route(
             .patch, "/api/graph/nodes/{id}", "Change a graph node",
             about: """
-                A merge patch (RFC 7396) of the type and the data: null removes a field, and an object is merged into the \
-                existing one. Changes of different fields at two sides of a partition both stay.
+                A merge patch (RFC 7396) of the type and the data: null removes a field, and an object is merged into \
+                the existing one. If two sides of a partition change different fields, both changes are kept.
                 """, tag: writing, needs: [write, read], statuses: [404: unknown]
         ) { (_, request: PatchRequest, tx) -> Response<Node> in
             let (id, reply) = try patch(request.patch, &tx)
@@ -42,19 +42,20 @@ extension Graph {
             $0.body?.isRequired = true
         },
         Route(
-            .delete, "/api/graph/nodes/{id}", "Remove a graph node", about: "Edges to it stay.", tag: writing,
+            .delete, "/api/graph/nodes/{id}", "Remove a graph node", about: "Edges that point to the node are kept.",
+            tag: writing,
             needs: [write],
             statuses: [404: unknown]
         ) { (_, node: NodeID, tx) -> Response<NoContent> in .noContent(stamp: try delete(node, &tx).reply.stamp) },
         Route(
             .post, "/api/graph/nodes/{id}/edges", "Add an edge",
-            about: "An edge that exists already is not written again. Its target need not be known here.", tag: writing,
+            about: "An existing edge is not written again. The target does not have to exist.", tag: writing,
             needs: [write], statuses: [201: "The node with its edges.", 404: unknown]
         ) { (_, request: EdgeRequest, tx) in try response(post(request.edge, from: request.node.id, &tx), tx) }
         .idempotent(.inherent),
         Route(
             .delete, "/api/graph/nodes/{id}/edges/{target}", "Remove edges",
-            about: "Those of one type, or all that lead to the target.", tag: writing, needs: [write],
+            about: "Removes the edges to the target, either all or those of one type.", tag: writing, needs: [write],
             statuses: [404: "There is no such node or edge here."]
         ) { (_, edges: EdgeQuery, tx) -> Response<NoContent> in
             .noContent(stamp: try deleteEdges(from: edges.node.id, to: edges.target, edges.type, &tx).reply.stamp)
@@ -79,7 +80,7 @@ extension Graph {
 
         static let schemaName: String? = "WrittenGraphNode"
         static let fields: [JSONField<Self>] = [
-            .computed("id", \.id, .uuid, "The only field for a caller that may not read the graph."),
+            .computed("id", \.id, .uuid, "The only field returned to a caller that may not read the graph."),
             .computed("type", \.node?.type, .optional(.name)),
             .computed("data", \.node?.data, .optional(.entries(of: .record))),
             .computed("edges", \.node?.edges, .optional(.record)),
@@ -147,7 +148,7 @@ extension Graph {
         var node = NodeID(), target = "", type: Name?
 
         static let fields: [JSONField<Self>] = [
-            .inline(\.node), .required("target", \.target, reference, "The node that they lead to."),
+            .inline(\.node), .required("target", \.target, reference, "The target node of the edges."),
             .field("type", \.type, .optional(.anyName), "Only edges of this type."),
         ]
     }

@@ -90,7 +90,7 @@ package struct Graph: Service {
             guard stored.count == known.count, tx.documents.value(of: typeField, in: name) == new.type.canonical,
                 JSONValue.object(new.data.map { ($0.text, $1) }).means(.object(stored))
             else {
-                throw .conflict("node \(id.text) exists with another content; use a new id, or PATCH it")
+                throw .conflict("node \(id.text) already exists with different content; use a new id, or PATCH it")
             }
             return (id, Reply(status: 200, stamp: created))
         }
@@ -144,7 +144,8 @@ package struct Graph: Service {
             count += 1
         }
         guard count <= maximumFields else {
-            throw .invalid(field: "data", "may have at most \(maximumFields) members; put more inside one of them")
+            throw .invalid(
+                field: "data", "may have at most \(maximumFields) fields; nest further data inside one of them")
         }
         return changes
     }
@@ -189,7 +190,7 @@ package struct Graph: Service {
             throw .notFound("no edge\(kind) from graph node \(id.text) to \(target.shown) exists here")
         }
         guard found.count <= DocumentMap.maximumChanges else {
-            throw .conflict("\(found.count) edges are too many for one request; name their types one by one: ?type=")
+            throw .conflict("\(found.count) edges are too many for one request; remove one type at a time with ?type=")
         }
         return (id, Reply(status: 204, stamp: try tx.put(document(id), found.map { .unset(field: $0) })))
     }

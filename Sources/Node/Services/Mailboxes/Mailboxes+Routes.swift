@@ -11,13 +11,13 @@ extension Mailboxes {
         Route(
             .post, "/api/bus/messages", "Send a message",
             about: """
-                To one agent, or with the receiver `broadcast` to all agents that have a mailbox. The message waits at \
-                every node until it is taken at one. With your own `id`, the request is safe to repeat.
+                Sends to one agent or, with the receiver `broadcast`, to all agents that have a mailbox. The message \
+                is replicated, and can be taken at any node. With your own `id`, the request is safe to repeat.
                 """,
             tag: tag, needs: [], traits: RequestTraits(.write, needsState: false),
             statuses: [
                 201: "The message.", 200: "The id is known: the message as it was first stored.",
-                409: "The id is stored with other content, or `ack` asks for more nodes than there are.",
+                409: "The id already exists with different content, or `ack` asks for more nodes than there are.",
                 507: "The limit of mailboxes is reached, or the disk is full.",
             ], rawBody: NewMessage.self
         ) { (mailboxes, _: NoInput, body, tx) in
@@ -27,8 +27,9 @@ extension Mailboxes {
         Route(
             .post, "/api/bus/mailbox/{agent_id...}/take", "Take messages",
             about: """
-                No other client gets them. The highest priority comes first, then the oldest; a response ends at 8 MiB. \
-                With `wait_ms`, an empty mailbox responds when a message arrives or the time is up.
+                Removes messages from the mailbox and returns them, highest priority first, then oldest first. A \
+                response holds at most 8 MiB. With `wait_ms`, a request to an empty mailbox waits until a message \
+                arrives or the time is up.
                 """,
             tag: tag, needs: owner, traits: .end,
             statuses: [
@@ -41,7 +42,8 @@ extension Mailboxes {
             tag: tag, needs: owner, statuses: [204: "The mailbox is closed.", 404: "The agent has no mailbox."]
         ) { (mailboxes, path: MailboxPath, tx) in try mailboxes.close(path.agent, &tx) },
         Route(
-            .get, "/api/bus/peek", "List waiting messages", about: "They stay in the mailbox.", tag: tag, needs: owner
+            .get, "/api/bus/peek", "List waiting messages", about: "The messages stay in the mailbox.", tag: tag,
+            needs: owner
         ) {
             (mailboxes, peek: Peek, tx) in try mailboxes.peek(peek, tx)
         },
@@ -67,7 +69,8 @@ extension Mailboxes {
         },
         Route(
             .get, "/api/bus/stats", "Get message statistics",
-            about: "As far as this node has read. `by_agent` has the 1,000 busiest agents.", tag: tag,
+            about: "Counts the messages that have reached this node. `by_agent` has the 1,000 busiest agents.",
+            tag: tag,
             needs: [.read(.cluster, "status")]
         ) { (mailboxes, _: NoInput, tx) in .ok(mailboxes.statistics(tx)) },
     ]
@@ -97,7 +100,8 @@ private struct Take: TakeInput {
 
     static let fields: [JSONField<Self>] = [
         .inline(\.path), .messageType("type", \.type).inQuery,
-        .field("max", \.most, .integer(1...Int.max), "The most messages; never more than a mailbox holds.").inQuery,
+        .field("max", \.most, .integer(1...Int.max), "The maximum number of messages, up to the size of a mailbox.")
+            .inQuery,
         .waitMs(\.waitMs).inQuery,
     ]
 
@@ -118,8 +122,8 @@ private struct TakeCommand: TakeInput {
         guard let agent = tx.call.session.flatMap({ tx.clients.sessions[$0]?.agent }) else {
             throw NodeError(
                 .invalidRequest,
-                "say first whose mailbox it is: connect with ?agent=NAME, or send {\"type\":\"identify\","
-                    + "\"agent_id\":NAME}")
+                "identify your agent first: connect with ?agent=NAME, or send "
+                    + "{\"type\":\"identify\",\"agent_id\":NAME}")
         }
         guard limit ?? 1 <= tx.settings.mailboxSize else {
             throw .invalid(field: "max", "expected a whole number from 1 to \(tx.settings.mailboxSize)")

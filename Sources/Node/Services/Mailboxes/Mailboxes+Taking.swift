@@ -74,7 +74,7 @@ extension Mailboxes {
         guard index.mailbox(of: agent, tx) != nil else {
             throw NodeError(
                 .limitReached,
-                "too many agents are known here; take at another node, or after a restart of this one")
+                "this node's mailbox index has reached its limit of agents; use another node, or restart this one")
         }
         let node = coordinator(of: agent, tx)
         guard node != tx.cluster.me || tx.cluster.isStale else {
@@ -145,8 +145,8 @@ extension Mailboxes {
         // After a partition, the coordinator may not know yet that they were taken.
         guard tx.now < tx.call.startedAt.advanced(milliseconds: UInt64(input.waitMs) + tx.settings.ackTimeoutMs) else {
             throw .unavailable(
-                "the coordinator of the mailbox of \(agent.shown) offers only messages that are gone; nothing was taken. "
-                    + "Take again in a moment")
+                "the coordinator of the mailbox of \(agent.shown) offers only messages that no longer exist; nothing "
+                    + "was taken. Retry in a moment")
         }
         return .restart
     }

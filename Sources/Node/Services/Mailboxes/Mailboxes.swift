@@ -76,7 +76,7 @@ package struct Mailboxes: Service {
             throw .badQuery("agent_id", "expected a name of 1 to \(Name.maximumBytes) bytes")
         }
         guard agent != MailboxIndex.everybody else {
-            throw .badQuery("agent_id", "\"broadcast\" is the receiver that means everybody, and has no mailbox")
+            throw .badQuery("agent_id", "\"broadcast\" is reserved for sending to all agents, and has no mailbox")
         }
         return Name(bytes: key)
     }
@@ -101,7 +101,7 @@ package struct Mailboxes: Service {
             counters.refusedMailboxes += 1
             throw NodeError(
                 .limitReached,
-                "there are \(MailboxIndex.maximum) mailboxes already; close one that nobody needs with DELETE "
+                "the limit of \(MailboxIndex.maximum) mailboxes is reached; close an unused one with DELETE "
                     + "/api/bus/mailbox/{agent_id}")
         }
         let time = tx.cluster.uniqueStamp().time
@@ -202,14 +202,16 @@ package struct Mailboxes: Service {
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge("mailboxes", "Mailboxes that are open.", index.openCount)
-        out.counter("mailboxes_refused_total", "Mailboxes not opened at the bound.", counters.refusedMailboxes)
+        out.counter("mailboxes_refused_total", "Mailboxes refused at the limit.", counters.refusedMailboxes)
         out.gauge("mailbox_agents", "Agents that have sent or been sent a message.", index.agentCount)
         out.gauge("messages_waiting", "Messages that may wait in mailboxes.", index.waitingCount)
         out.counter("messages_shown_total", "Messages sent to connected receivers.", counters.shown)
         out.counter("messages_taken_total", "Messages taken by clients of this node.", counters.taken)
         out.counter("messages_dropped_total", "Messages dropped from full mailboxes.", counters.dropped)
-        out.counter("messages_forgotten_total", "Messages forgotten here at twice the bound.", index.forgotten)
-        out.counter("messages_unfiled_total", "Messages for more agents than are noted.", index.unfiled)
-        out.gauge("grants", "Takings of peers that messages are set aside for.", reservations.count)
+        out.counter(
+            "messages_forgotten_total",
+            "Messages removed from this node's index because a mailbox held twice its limit.", index.forgotten)
+        out.counter("messages_unfiled_total", "Messages not indexed because of the limit of agents.", index.unfiled)
+        out.gauge("grants", "Reservations of messages for take requests at other nodes.", reservations.count)
     }
 }

@@ -26,7 +26,8 @@ struct MessageDraft: EventDraft {
         id = try JSONText.id(fields[.id], bytes)
         sender = try JSONText.nonEmpty(fields[.sender], "sender")
         guard !JSONText.matches(sender, Self.everybody, bytes) else {
-            throw .invalid(field: "sender", "\"broadcast\" is the receiver that means everybody, no agent")
+            throw .invalid(
+                field: "sender", "\"broadcast\" is reserved for sending to all agents, and cannot be a sender")
         }
         receiver = try JSONText.nonEmpty(fields[.receiver], "receiver")
         type = try Self.type(fields[.messageType], bytes)

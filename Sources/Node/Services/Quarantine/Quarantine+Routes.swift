@@ -12,7 +12,7 @@ extension Quarantine {
 
         static let fields: [JSONField<Self>] = [
             .computed("document", \.document, .anyName),
-            .computed("died", \.nodes, .list(of: .text), "The node of each death."),
+            .computed("died", \.nodes, .list(of: .text), "The node that crashed, for each crash."),
         ]
     }
 
@@ -22,14 +22,16 @@ extension Quarantine {
         static let fields: [JSONField<Self>] = [
             .required(
                 "document", \.document, .name(bytes: 1...DocumentMap.maximumNameBytes),
-                "Its name, as in `execution/monday`.")
+                "The document's name, such as `execution/monday`.")
         ]
     }
 
     package static let routes: [Route<Self>] = [
         Route(
             .get, "/api/quarantine", "List quarantined documents",
-            about: "No node decides a document after two nodes, or one node twice, died while deciding it.", tag: tag,
+            about:
+                "A document is quarantined when two nodes, or one node twice, crashed while processing it. Nodes make "
+                + "no decisions about it.", tag: tag,
             needs: [.read(.cluster, "quarantine")]
         ) { (_, page: Page<Name>, tx) in
             try page.response(sorting: tx.cluster.quarantined, tx.meter) {
@@ -39,12 +41,13 @@ extension Quarantine {
         Route(
             .post, "/api/quarantine/release", "Release a quarantined document", tag: tag,
             needs: [.manage("quarantine")],
-            traits: .end, statuses: [204: "Nodes decide it again.", 404: unknown]
+            traits: .end, statuses: [204: "Nodes process the document again.", 404: unknown]
         ) { (quarantine, target: Target, tx) in try quarantine.end(target.document, deleting: false, &tx) },
         Route(
             .post, "/api/quarantine/delete", "Delete a quarantined document",
-            about: "A node in safe mode deletes any document.", tag: tag, needs: [.manage("quarantine")], traits: .end,
-            statuses: [204: "It is deleted.", 404: unknown]
+            about: "A node in safe mode can delete any document.", tag: tag, needs: [.manage("quarantine")],
+            traits: .end,
+            statuses: [204: "The document is deleted.", 404: unknown]
         ) { (quarantine, target: Target, tx) in try quarantine.end(target.document, deleting: true, &tx) },
     ]
 }

@@ -97,7 +97,8 @@ package struct Quarantine: Service {
             guard isNew else { return }
             tx.log(
                 .error,
-                "nodes died \(deaths.count) times while deciding \(document.shown), so it is quarantined; see GET /api/quarantine"
+                "nodes crashed \(deaths.count) times while deciding \(document.shown), so it is quarantined; see GET "
+                    + "/api/quarantine"
             )
             try Self.publish("document.quarantined", Case(document: document, nodes: deaths.map(\.node)), &tx)
         }
@@ -110,7 +111,7 @@ package struct Quarantine: Service {
     }
 
     package func measure(into out: inout MetricsWriter) {
-        out.gauge("quarantined_documents", "Documents that no node decides, because nodes died deciding them.", count)
+        out.gauge("quarantined_documents", "Documents that are quarantined because they crashed nodes.", count)
     }
 
     /// Ends a quarantine by deleting or releasing the document.

@@ -87,16 +87,19 @@ extension GroupOptions.Overrides {
     package static let fields: [JSONField<Self>] = [
         .field(
             "ack_deadline_ms", \.ackDeadlineMs, .optional(GroupOptions.deadlines),
-            "The time after which a group gives an event to another consumer."),
+            "The time after which an unacknowledged event is redelivered."),
         .field(
-            "max_attempts", \.maxAttempts, .optional(GroupOptions.attempts), "How often a group hands out an event."),
+            "max_attempts", \.maxAttempts, .optional(GroupOptions.attempts),
+            "The maximum number of deliveries of an event."),
         .field(
             "max_in_flight", \.maxInFlight, .optional(.integer(1...GroupOptions.maximumInFlight)),
-            "The most unacknowledged events of this consumer."),
+            "The maximum number of unacknowledged events for this consumer."),
         .field(
             "dead_letter_topic", \.deadLetterTopic, .optional(.name),
-            "Where a group publishes the events that no consumer has acknowledged."),
-        .field("takeover", \.takeover, .optional(.choice), "When a group lets another node replace one that is gone."),
+            "The topic for events that are still unacknowledged after `max_attempts`."),
+        .field(
+            "takeover", \.takeover, .optional(.choice),
+            "When another node may take over from a coordinator that is gone."),
         .field(
             "sharing", \.sharing, .optional(.choice),
             "Whether a group prefers a consumer at the event's node, shares evenly, or gives the events of one "

@@ -74,7 +74,7 @@ extension Queues {
         guard !filter.kind.isPrivate else {
             throw .invalid(
                 field: "filter.topic",
-                "messages in chats go to their members, never to a queue group; subscribe without one")
+                "chat messages are delivered only to members; subscribe without a group")
         }
         guard !tx.cluster.isCatchingUp else { throw .catchingUp }
         // A consumer receives the group's events and takes them away from other consumers, so it needs both grants.
@@ -89,7 +89,8 @@ extension Queues {
         try tx.check(.read, .group, Name(name))
         guard group.filter == filter else {
             let known = String(decoding: group.options.filter, as: UTF8.self)
-            throw .conflict("group \(name) has another filter, \(known); give the same one, or delete the group first")
+            throw .conflict(
+                "group \(name) has a different filter, \(known); give the same one, or delete the group first")
         }
         if let conflict = overrides.conflict(with: group.options) {
             throw .conflict(
@@ -107,15 +108,15 @@ extension Queues {
         guard AddressPattern(options.deadLetterTopic.canonical)?.address != nil else {
             throw .invalid(
                 field: "dead_letter_topic",
-                "\"\(options.deadLetterTopic)\" is no topic; give one with segments between dots, as in "
-                    + "builds.failed, without * and >")
+                "\"\(options.deadLetterTopic)\" is not a topic; use dot-separated segments without * and >, such as "
+                    + "builds.failed")
         }
         // Nodes publish on this topic on the group's behalf.
         try tx.posting.checkMayPublish(on: options.deadLetterTopic.text)
         if groups.count >= Self.maximumGroups { deleteIdlestGroup(&tx) }
         guard groups.count < Self.maximumGroups else {
             throw .conflict(
-                "there are \(groups.count) groups already, which is the most; delete one that is no longer needed")
+                "the limit of \(groups.count) groups is reached; delete an unused one")
         }
         // The ordinary vector omits logs that have ended, but their entries predate the group, too.
         var since: [UInt8] = []
@@ -125,7 +126,7 @@ extension Queues {
             [.create, Self.storedOptions.set(options), .set(field: "since/\(tx.cluster.myLog)", value: since)])
         readGroup(name, &tx)
         guard groups[name] != nil else {
-            throw .conflict("group \(name) could not be made: a node whose clock is ahead has removed its document")
+            throw .conflict("group \(name) could not be created: a node whose clock is ahead has removed its document")
         }
     }
 

@@ -46,7 +46,7 @@ extension Queues {
             // The event may be too large or too deep to be wrapped.
             if let status = failure?.status, status < 500 { failure = post(with: .null, &tx) }
             if let failure {
-                tx.log(.warning, "group \(name): a dead letter is not written (\(failure.message))")
+                tx.log(.warning, "group \(name): cannot write a dead letter (\(failure.message))")
                 // Retry only failures of the node, such as a full disk, because only those are transient.
                 guard failure.status < 500 else { return postpone(key, of: name, ms: 1_000, &tx) }
             }

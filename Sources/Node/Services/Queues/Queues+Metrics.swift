@@ -12,23 +12,28 @@ extension Queues {
             recent += group.consumers.recent.count
         }
         out.gauge("groups", "Queue groups.", groups.count)
-        out.counter("groups_ignored_total", "Times a group beyond the bound was left out.", counters.ignored)
-        out.gauge("group_waiting", "Events found that wait for a consumer, coordinated here.", waiting)
-        out.gauge("group_in_flight", "Events handed out and not acknowledged, coordinated here.", inFlight)
-        out.gauge("group_held", "Events that consumers connected here have.", held)
+        out.counter(
+            "groups_ignored_total", "Times a group was ignored because of the limit of groups.", counters.ignored)
+        out.gauge("group_waiting", "Events coordinated by this node that are waiting for a consumer.", waiting)
+        out.gauge(
+            "group_in_flight", "Events coordinated by this node that are delivered and not acknowledged.", inFlight)
+        out.gauge("group_held", "Unacknowledged events held by this node's consumers.", held)
         out.gauge("group_recent_acks", "Acknowledgements remembered for new links and coordinators.", recent)
-        out.counter("group_delivered_total", "Events handed out.", sum.delivered)
-        out.counter("group_redelivered_total", "Of them, those that were tried before.", sum.redelivered)
+        out.counter("group_delivered_total", "Events delivered to consumers.", sum.delivered)
+        out.counter("group_redelivered_total", "Deliveries of events that had been delivered before.", sum.redelivered)
         out.counter("group_acked_total", "Events acknowledged.", sum.acked)
-        out.counter("group_returned_total", "Events given back.", sum.nacked)
-        out.counter("group_missed_total", "Deadlines missed.", sum.missedDeadlines)
-        out.counter("group_bounced_total", "Events for which a consumer of a peer had no room.", sum.rejected)
+        out.counter("group_returned_total", "Events returned by consumers without an acknowledgement.", sum.nacked)
+        out.counter("group_missed_total", "Ack deadlines missed.", sum.missedDeadlines)
+        out.counter(
+            "group_bounced_total", "Events returned because a peer's consumer was at its in-flight limit.", sum.rejected
+        )
         out.counter("group_takeovers_total", "Events taken over from a node that is gone.", sum.takenOver)
-        out.counter("group_dead_letters_total", "Events tried in vain until the end.", sum.deadLettered)
-        out.counter("group_frames_total", "Frames of peers about groups.", counters.frames)
-        out.counter("group_frames_malformed_total", "Of them, those refused.", counters.malformed)
-        out.counter("group_scanned_total", "Entries of the log looked at once more.", counters.scanned)
-        out.counter("group_progress_writes_total", "Writes of progress.", counters.progressWrites)
-        out.counter("group_progress_bytes_total", "Bytes of them.", counters.progressBytes)
+        out.counter(
+            "group_dead_letters_total", "Events that used up their attempts and became dead letters.", sum.deadLettered)
+        out.counter("group_frames_total", "Queue group frames received from peers.", counters.frames)
+        out.counter("group_frames_malformed_total", "Malformed queue group frames.", counters.malformed)
+        out.counter("group_scanned_total", "Log entries rescanned for undelivered events.", counters.scanned)
+        out.counter("group_progress_writes_total", "Writes of a group's progress.", counters.progressWrites)
+        out.counter("group_progress_bytes_total", "Bytes written for groups' progress.", counters.progressBytes)
     }
 }

@@ -13,20 +13,21 @@ extension Queues {
 
     package static let routes: [Route<Self>] = [
         Route(
-            .get, "/api/stream", "Events as they happen, as Server-Sent Events",
+            .get, "/api/stream", "Subscribe to events as Server-Sent Events",
             about: """
-                Each event comes as `event: message` with its cursor as `id:`. Without `scope` and `topic`, the stream has \
-                every SEMP event. Members of chats get their messages by giving their `agent` and the topic `Messages`. \
-                With a `group`, one consumer in the cluster gets each event.
+                Each event is sent as `event: message` with its cursor as `id:`. Without `scope` and `topic`, the \
+                stream has every SEMP event. To receive its chat messages, a member gives its `agent` and the topic \
+                `Messages`. With a `group`, each event goes to one consumer in the cluster.
                 """, tag: Tag("Bus", label: "stream", readsAgent: false), needs: [.act(as: "{agent}")],
             statuses: [
-                200: "An endless stream.", 409: "The group has another filter or other options.",
+                200: "An endless stream.", 409: "The group exists with a different filter or different options.",
                 507: "The disk is full, and the group would have to be created.",
             ]
         ) { try $0.openStream($1, &$2) },
         Route(
-            .get, "/api/groups", "The queue groups",
-            about: "The options, consumers and counts of each. Totals are this node's own since it started.", tag: tag,
+            .get, "/api/groups", "List the queue groups",
+            about: "Shows each group's options, consumers and counts. The totals cover only this node, "
+                + "since it started.", tag: tag,
             needs: [.read(.group)], statuses: [200: "The groups."]
         ) { (queues, page: Page<Name>, tx) in
             try page.response(sorting: queues.groups.keys.map { Name($0) }, tx.meter) { name in
@@ -35,7 +36,7 @@ extension Queues {
             }
         },
         Route(
-            .get, "/api/groups/{name}", "One queue group",
+            .get, "/api/groups/{name}", "Get a queue group",
             about: "Includes its consumers, and for each log its coordinator and the group's progress.", tag: tag,
             needs: [.read(.group, "{name}")], statuses: [200: "The group.", 404: noGroup]
         ) { (queues, path: GroupPath, tx) in
@@ -43,8 +44,8 @@ extension Queues {
         },
         Route(
             .delete, "/api/groups/{name}", "Delete a queue group",
-            about: "Its consumers leave. A later group of this name begins without events.", tag: tag,
-            needs: [.write(.group, "{name}")], statuses: [204: "It is gone.", 404: noGroup]
+            about: "Its consumers are unsubscribed. A later group of this name starts empty.", tag: tag,
+            needs: [.write(.group, "{name}")], statuses: [204: "The group is deleted.", 404: noGroup]
         ) { (queues, path: GroupPath, tx) -> Response<NoContent> in .noContent(stamp: try queues.remove(path.name, &tx))
         },
         Route(
@@ -54,8 +55,8 @@ extension Queues {
             $0.body?.isRequired = true
         },
         Route(
-            .post, "/api/groups/{name}/nack", "Give events back",
-            about: "They go to another consumer or the same one, at once or after `delay_ms`.", tag: tag,
+            .post, "/api/groups/{name}/nack", "Return events for redelivery",
+            about: "The events are redelivered to any consumer of the group, at once or after `delay_ms`.", tag: tag,
             needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup]
         ) { (queues, nack: Nack, tx) in
             .ok(try queues.receive(nack.events, of: nack.path.name, delayMs: nack.delayMs, &tx))
@@ -95,7 +96,7 @@ struct StreamQuery: JSONRecord {
         .field("cursor", \.cursor, .optional(.text), "Where to start: a cursor or `earliest`; now by default."),
         .field("Last-Event-ID", \.lastEventID, .text, "The cursor of a browser that reconnects. It overrides `cursor`.")
             .inHeader,
-        .field("agent", \.agent, .optional(.name), "The agent that listens, for presence and direct messages."),
+        .field("agent", \.agent, .optional(.name), "The subscribing agent, for presence and direct messages."),
         .field("group", \.group, .optional(GroupName.type), "The queue group to join."),
         .field(
             "ack", \.acks, .optional(.choice),
@@ -105,14 +106,14 @@ struct StreamQuery: JSONRecord {
 
     func validate() throws(NodeError) {
         guard group == nil else {
-            if cursor != nil { throw .badQuery("cursor", "a queue group goes on where it was; leave it out") }
+            if cursor != nil { throw .badQuery("cursor", "a queue group keeps its own position; leave it out") }
             return
         }
         guard acks != nil || options != GroupOptions.Overrides(), case .object(let fields) = options.json else {
             return
         }
         let name = acks == nil ? fields.first { $0.value != .null }?.key : nil
-        throw .badQuery(name ?? "ack", "is for queue groups; name one with group=")
+        throw .badQuery(name ?? "ack", "applies only to queue groups; name one with group=")
     }
 }
 
@@ -125,7 +126,7 @@ struct Subscription: JSONRecord {
 
     func validate() throws(NodeError) {
         guard cursor != .null else { return }
-        throw .invalid(field: "cursor", "a group remembers by itself which events are done; subscribe without one")
+        throw .invalid(field: "cursor", "a queue group keeps its own position; leave it out")
     }
 }
 
@@ -227,10 +228,10 @@ private struct GroupView: JSONView {
 
     static let schemaName: String? = "Group"
     static let fields: [JSONField<Self>] = [
-        .computed("group", \.name, .text, "Its name."), .inline(computed: \.group.options),
+        .computed("group", \.name, .text, "The group's name."), .inline(computed: \.group.options),
         .computed("created_at", \.createdMs, .optional(.time)).omittingNull,
         .computed("consumers", \.group.decider.consumers.count, .count),
-        .computed("open", \.open, .count, "Events that the cluster has handed out, and that are not acknowledged."),
+        .computed("open", \.open, .count, "Events in the whole cluster that are delivered and not acknowledged."),
         .computed("in_flight", \.group.decider.inFlight, .count),
         .computed("pending", { $0.group.decider.items.count - $0.group.decider.inFlight }, .count),
         .computed("has_more", { $0.group.backlog != nil }, .bool, "More events may wait in the log."),

@@ -123,7 +123,7 @@ package struct Queues: Service {
     }
 
     private static func unknown(_ name: String) -> NodeError {
-        .notFound("no queue group \(name.prefix(128)) is known here; the first client that subscribes makes it")
+        .notFound("no queue group \(name.prefix(128)) is known here; a group is created by its first subscriber")
     }
 
     // MARK: - Following
@@ -165,7 +165,7 @@ package struct Queues: Service {
             }
         } catch {
             counters.malformed += 1
-            tx.cluster.closeLink(to: peer, "a bad frame about groups (\(error))")
+            tx.cluster.closeLink(to: peer, "malformed queue group frame (\(error))")
         }
     }
 

@@ -15,8 +15,10 @@ struct Motion: JSONRecord {
     static let maximumVoters = 10_000
     static let fields: [JSONField<Self>] = [
         .required("question", \.question, .text(bytes: 1...64 << 10)),
-        .required("options", \.options, .distinct(.name, count: 2...100), "Different texts."),
-        .field("chat_id", \.chat, .optional(.name), "Its members vote. Without it, all agents of the cluster do."),
+        .required("options", \.options, .distinct(.name, count: 2...100), "The options, which must be distinct."),
+        .field(
+            "chat_id", \.chat, .optional(.name),
+            "The chat whose members vote. By default all agents of the cluster vote."),
         .field("voters", \.voters, .distinct(.name, count: 0...maximumVoters), "If given, only these agents vote."),
         .field("quorum", \.quorum, .integer(1...maximumVoters), "The number of ballots that a decision needs."),
     ]

@@ -56,7 +56,7 @@ package struct Votes: Service {
         let (id, state) = (path.id, try state(of: path.id, tx))
         try check(.write, state.terms.motion.chat, tx)
         guard tx.caller.participant ?? state.terms.by == state.terms.by else {
-            throw .forbidden("vote \(id.shown) was opened by \(state.terms.by.shown), who alone may cancel it")
+            throw .forbidden("vote \(id.shown) was opened by \(state.terms.by.shown); only that agent may cancel it")
         }
         if state.status == .cancelled { return .ok(state) }
         guard state.status == .open else { throw .conflict("vote \(id.shown) is over: it is \(state.status.rawValue)") }
@@ -76,8 +76,8 @@ package struct Votes: Service {
     private static func state(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> VoteState {
         guard let state = try VoteState(id, tx.documents) else {
             throw .notFound(
-                "unknown vote \(id.shown): open it with POST /api/votes; if that was done at another node, send that answer's "
-                    + "Hypha-Clock along")
+                "unknown vote \(id.shown): open it with POST /api/votes; if it was opened at another node, send the "
+                    + "Hypha-Clock of that response")
         }
         try check(.read, state.terms.motion.chat, tx)
         return state
@@ -102,7 +102,7 @@ package struct Votes: Service {
             try Self.check(.read, first.chat, tx)
             guard first.question == motion.question, first.options == motion.options, known.terms.by == by else {
                 throw .conflict(
-                    "vote \(terms.id.shown) exists with another content; open a different one under a new id")
+                    "vote \(terms.id.shown) already exists with different content; use a new id for a different vote")
             }
             return .ok(known, stamp: known.created)
         }
@@ -115,7 +115,7 @@ package struct Votes: Service {
             refused += 1
             throw NodeError(
                 .limitReached,
-                "there are \(Self.maximum) votes already, which is the most; they are forgotten a week after their end"
+                "the limit of \(Self.maximum) votes is reached; votes are deleted a week after they end"
             )
         }
         let stamp = try tx.create(DocumentKind.vote.name(terms.id), [VoteState.termsField.set(terms)])
@@ -126,7 +126,7 @@ package struct Votes: Service {
 
     private static func checkIsMember(_ agent: Name, of chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
         guard Chats.isMember(agent, of: chat, tx) else {
-            throw .forbidden("\(agent.shown) is no member of chat \(chat.shown), where this vote is held")
+            throw .forbidden("\(agent.shown) is not a member of chat \(chat.shown), where this vote is held")
         }
     }
 
@@ -147,12 +147,12 @@ package struct Votes: Service {
             throw .invalid(field: "option", "expected one of \(options), found \(ballot.option.shown)")
         }
         guard state.status == .open, tx.nowMs < state.terms.deadlineMs else {
-            throw .conflict("vote \(id.shown) has ended; \(agent.shown) comes too late")
+            throw .conflict("vote \(id.shown) has ended; the ballot of \(agent.shown) is too late")
         }
         let isNew = !state.ballots.contains { $0.key == agent }
         guard !isNew || state.ballots.count < Motion.maximumVoters && state.ballotBytes < VoteState.maximumBallotBytes
         else {
-            throw .conflict("\(state.ballots.count) agents have voted on \(id.shown), which is the most")
+            throw .conflict("the limit of \(state.ballots.count) ballots for vote \(id.shown) is reached")
         }
         let stamp = try tx.set(VoteState.ballotTable[agent], in: id, to: ballot.option)
         return .ok(try self.state(of: id, tx), stamp: stamp)
@@ -228,8 +228,8 @@ package struct Votes: Service {
     }
 
     package func measure(into out: inout MetricsWriter) {
-        out.family("votes", .gauge, "Votes known, by what has become of them.")
+        out.family("votes", .gauge, "Known votes, by status.")
         for status in VoteState.Status.allCases { out.sample(["status": status.rawValue], all.count(of: status)) }
-        out.counter("votes_refused_total", "Votes refused at the bound.", refused)
+        out.counter("votes_refused_total", "Votes refused at the limit.", refused)
     }
 }

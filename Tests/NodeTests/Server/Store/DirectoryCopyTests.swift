@@ -124,7 +124,7 @@ struct DirectoryCopyTests {
         bytes[5_000] ^= 4
         try folder.write("data/log-0000000000000001", bytes)
         #expect(
-            refusal(folder["data"], folder["backup"], .backup)?.contains("is damaged, and so would be its copy") == true
+            refusal(folder["data"], folder["backup"], .backup)?.contains("is damaged, so its copy would be too") == true
         )
         #expect(folder.names() == ["data"])
         let reason = try #require(refusal(folder["data"], folder["new"], .renew))
@@ -140,13 +140,13 @@ struct DirectoryCopyTests {
         let folder = try Folder()
         #expect(
             refusal(folder["x"], folder["y"], .backup)?.hasPrefix("cannot open \(folder["x"]): no such file") == true)
-        #expect(refusal(folder.path, folder["y"], .backup) == "\(folder.path) holds no data of a node")
+        #expect(refusal(folder.path, folder["y"], .backup) == "\(folder.path) is not a data directory")
         let directory = try DirectoryPath.open(folder.path)
         defer { close(directory) }
         try DirectoryLock.mark(directory, folder.path, .copying)
         #expect(
             refusal(folder.path, folder["y"], .renew)
-                == "the copy into \(folder.path) was never finished; take another one")
+                == "the copy into \(folder.path) was never finished; create a new backup")
         #expect(folder.names() == ["lock"])
     }
 }

@@ -36,7 +36,7 @@ struct DirectoryLockTests {
         let folder = try Folder()
         var first: DirectoryLock? = try DirectoryLock(folder["data"])
         let expected =
-            "the data directory \(folder["data"]) is in use by process \(getpid()); stop that one first, or name another "
+            "the data directory \(folder["data"]) is in use by process \(getpid()); stop it first, or name another "
             + "directory with --data"
         #expect(refusal(folder["data"]) == expected)
         try FileManager.default.removeItem(atPath: folder["data/lock"])
@@ -79,7 +79,7 @@ struct DirectoryLockTests {
         }
         #expect(try !DirectoryLock(folder["data"]).renews)
         for (state, words) in [
-            (LockMark.State.backup, "is a backup, which no node may change; make a node's directory of it:\n"),
+            (LockMark.State.backup, "is a backup, which no node may change; restore it first:\n"),
             (.copying, "was never finished; remove it, and copy again:\n"),
         ] {
             try DirectoryLock.mark(directory, folder["data"], state)
@@ -157,7 +157,8 @@ struct DirectoryLockTests {
         guard geteuid() != 0 else { return }
         chmod(folder.path, 0o500)
         #expect(
-            refusal(folder.path)?.hasPrefix("cannot write to \(folder.path): permission denied; give it to the user")
+            refusal(folder.path)?.hasPrefix(
+                "cannot write to \(folder.path): permission denied; give the current user access")
                 == true)
     }
 

@@ -13,8 +13,8 @@ extension Engine {
         // Peers would refuse the put. A name can get this long because it combines several ids from clients.
         guard document.utf8.count <= DocumentMap.maximumNameBytes else {
             throw .invalid(
-                "\(document.shown)… has \(document.utf8.count) bytes, tenants and the like included, and may have "
-                    + "\(DocumentMap.maximumNameBytes); use shorter ids")
+                "the document name \(document.shown)… has \(document.utf8.count) bytes including its prefixes, and the "
+                    + "limit is \(DocumentMap.maximumNameBytes); use shorter ids")
         }
         let changes = changes.lastOfEachField
         // Each side of a partition respects a document's limits, but the merged document may exceed the limit of one
@@ -23,7 +23,7 @@ extension Engine {
             throw NodeError(
                 .tooLarge,
                 "one write may change \(DocumentMap.maximumChanges) fields, and this one would change "
-                    + "\(changes.count); change fewer members at once")
+                    + "\(changes.count); change fewer fields at once")
         }
         // No node could apply the put.
         for change in changes {
@@ -40,8 +40,8 @@ extension Engine {
         guard scratch.count <= LogEntry.maximumBodyBytes else {
             throw NodeError(
                 .tooLarge,
-                "one write may have \(LogEntry.maximumBodyBytes) bytes, and this one would have "
-                    + "\(scratch.count); change fewer or smaller members at once")
+                "one write may have \(LogEntry.maximumBodyBytes) bytes, and this one would have \(scratch.count); "
+                    + "change fewer or smaller fields at once")
         }
         for case .set(let field, let value) in changes where Self.isTooDeep(value.span.bytes) {
             throw NodeError(

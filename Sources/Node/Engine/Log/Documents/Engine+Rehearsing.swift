@@ -78,14 +78,14 @@ extension Engine {
         guard let bytes = rehearsal?.bytes, bytes > Self.maximumRequestBytes else { return }
         throw NodeError(
             .tooLarge,
-            "up to here the request would add \(bytes) bytes to the log, and it may add "
-                + "\(Self.maximumRequestBytes); send this write and those behind it in another request")
+            "this write would bring the request to \(bytes) bytes of log entries, and the limit is "
+                + "\(Self.maximumRequestBytes); send it and the following writes in another request")
     }
 
     /// Counts an event that would be written. Throws if the client has used its id twice in this request.
     mutating func rehearse(_ event: UUID?, bytes: Int) throws(NodeError) {
         if let event, rehearsal?.events.insert(event).inserted == false {
-            throw .conflict("event \(event.text) stands in this request twice; give each event an id of its own")
+            throw .conflict("event \(event.text) appears twice in this request; give each event a unique id")
         }
         try rehearse(entryBytes: bytes)
     }

@@ -42,8 +42,8 @@ extension Engine {
         guard used - excess < limit else {
             throw NodeError(
                 .limitReached,
-                "documents and signals take the \(limit) bytes that they may here; delete some, or "
-                    + "start the nodes with a greater --documents-bytes")
+                "documents and signals have reached this node's limit of \(limit) bytes; delete some, or start the "
+                    + "nodes with a larger --documents-bytes")
         }
         guard let owner = Self.owner(writer) else { return }
         let share = writer.rights.limits.documentsBytes ?? limit / Self.defaultShare
@@ -51,8 +51,8 @@ extension Engine {
         guard own / (isEnding ? 2 : 1) >= share else { return }
         throw NodeError(
             .limitReached,
-            "\(writer.rights.subject.shown) has filled its share of \(share) bytes of --documents-bytes; delete "
-                + "some of its data, or ask an operator for a role with a greater limits.documents_bytes")
+            "\(writer.rights.subject.shown) has filled its share of \(share) bytes of --documents-bytes; delete some "
+                + "of its data, or ask an operator for a role with a larger limits.documents_bytes")
     }
 
     /// The account that is charged for the current caller's writes to a document; nil if none is.

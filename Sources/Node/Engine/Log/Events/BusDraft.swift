@@ -53,7 +53,7 @@ extension BusDraft {
         guard let problem = try schema.problem(in: data, within: meter) else { return }
         throw .invalid(
             field: "data",
-            "\(problem), says the schema of \(String(decoding: type, as: UTF8.self).shown); see GET /v1/events")
+            "\(problem), according to the schema of \(String(decoding: type, as: UTF8.self).shown); see GET /v1/events")
     }
 }
 
@@ -91,7 +91,8 @@ package struct BusDraft: EventDraft {
     ) throws(NodeError) {
         guard JSONText.withCanonical(topic, bytes, AddressPattern.isAddress) else {
             throw .invalid(
-                field: field, "expected segments between dots, as in tasks.build.done; * and > are for filters")
+                field: field,
+                "expected dot-separated segments, such as tasks.build.done; * and > are allowed only in filters")
         }
     }
 

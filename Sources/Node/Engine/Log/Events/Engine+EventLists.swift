@@ -65,7 +65,8 @@ extension Engine {
                 guard count <= Self.maximumListedEvents else {
                     throw NodeError(
                         .tooLarge,
-                        "one request takes \(Self.maximumListedEvents) events; send this in another")
+                        "a request may have at most \(Self.maximumListedEvents) events; send this one in another "
+                            + "request")
                 }
                 try meter.require(for: "accepting these events")
                 try add(SEMPFields(bytes.extracting(start..<end)), bytes, start..<end, to: &drafts)
@@ -126,7 +127,7 @@ extension Engine {
             }
             scanner.at += inner.at
             do throws(NodeError) {
-                guard isObject else { throw .invalid("expected an event, which is an object") }
+                guard isObject else { throw .invalid("expected an event object") }
                 try add(fields, bytes, start..<scanner.at, to: &drafts)
             } catch {
                 throw error.located(at: "[\(drafts.order.count)]")

@@ -62,7 +62,7 @@ extension Engine {
     func busDraft(_ fields: BusFields, _ bytes: RawSpan) throws(NodeError) -> BusDraft {
         let draft = try BusDraft(fields, bytes)
         guard !JSONText.withCanonical(draft.topic, bytes, { declarations.isReserved($0) }) else {
-            throw .invalid(field: "topic", "only nodes publish here; choose a topic that is not a system topic")
+            throw .invalid(field: "topic", "only nodes may publish on system topics; choose another topic")
         }
         if !payloadRules.isEmpty { try draft.check(payloadRules, bytes, meter) }
         return draft
@@ -141,7 +141,7 @@ extension Engine {
     }
 
     private static var eventTooLarge: NodeError {
-        NodeError(.tooLarge, "the event is too large with the signals it touches; shorten its payload")
+        NodeError(.tooLarge, "the event is too large together with the signals that it changes; shorten its payload")
     }
 
     /// Writes a SEMP or bus event that a transaction has staged. Its signals are chosen now, after the earlier writes.
@@ -219,7 +219,8 @@ extension Engine {
         meter.charge(bytes: 4 * json.count)
         guard !isHeld || Self.isSameEvent(scratch.span.bytes, reaction.bytes.span.bytes.extracting(json)) else {
             reaction.bytes.removeLast(json.count)
-            throw .conflict("event \(id.text) is stored with another content; send a different event under a new id")
+            throw .conflict(
+                "event \(id.text) already exists with different content; use a new id for a different event")
         }
         counters.repeated += 1
         guard isHeld, !isReadable(known, for: currentRequest.caller) else { return json }
@@ -460,7 +461,9 @@ extension Engine {
         guard !same else { return }
         counters.conflicts += 1
         reaction.effects.append(
-            .log(.warning, "event \(id.text) was accepted twice with different contents; the one stamped lower counts"))
+            .log(
+                .warning,
+                "event \(id.text) was accepted twice with different contents; the copy with the lower stamp wins"))
     }
 
     // MARK: - Reading

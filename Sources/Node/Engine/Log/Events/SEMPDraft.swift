@@ -53,7 +53,7 @@ struct SEMPDraft: EventDraft {
         if type != .reward, type != .penalty, details.rates(bytes) == nil {
             throw .invalid(
                 field: "payload",
-                "a signal's own alpha is from 0.001 to 1000, and its lambda from 0.001 to \(Signal.maximumLambda)")
+                "a signal's alpha must be from 0.001 to 1000, and its lambda from 0.001 to \(Signal.maximumLambda)")
         }
         (parents, hasExtras, self.details) = (fields.parents, !fields.extras.isEmpty, details)
     }

@@ -75,7 +75,7 @@ struct TurnDecider: Sendable {
             // A repeated command.
             if state.highest?.state == .revoked { return }
             guard state.granted != nil else {
-                throw .conflict("nobody has the turn in chat \(chat.shown), so there is nothing to revoke")
+                throw .conflict("no agent has the turn in chat \(chat.shown), so there is nothing to revoke")
             }
             end(.revoked, by: by, into: &effects)
             advance(into: &effects)
@@ -100,8 +100,8 @@ struct TurnDecider: Sendable {
         if known?.priority == priority { return advance(into: &effects) }
         guard known != nil || state.queue.count < TurnState.maximumQueue else {
             throw .conflict(
-                "\(state.queue.count) agents wait for the turn in chat \(chat.shown) already, which is the most; ask "
-                    + "again when some have had it")
+                "the limit of \(state.queue.count) agents waiting for the turn in chat \(chat.shown) is reached; retry "
+                    + "later")
         }
         // Keep the arrival order even if two agents request the turn in the same millisecond.
         let sinceMs = known?.sinceMs ?? max(cluster.nowMs, (state.queue.map(\.sinceMs).max() ?? 0) + 1)
@@ -124,7 +124,7 @@ struct TurnDecider: Sendable {
                     + "that, or revoke it with POST /api/chats/{id}/speaker/revoke")
         }
         guard let next = agent ?? state.queue.first?.agent else {
-            throw .conflict("nobody waits for the turn in chat \(chat.shown); say whom to grant it with agent_id")
+            throw .conflict("no agent is waiting for the turn in chat \(chat.shown); name one with agent_id")
         }
         give(next, by: by, into: &effects)
     }
@@ -134,7 +134,7 @@ struct TurnDecider: Sendable {
     ) throws(NodeError) {
         let highest = state.highest
         guard let agent = agent ?? state.granted?.agent else {
-            throw .conflict("nobody has the turn in chat \(chat.shown)")
+            throw .conflict("no agent has the turn in chat \(chat.shown)")
         }
         if let granted = state.granted, granted.agent == agent, token.map({ $0 == granted.token }) ?? true {
             end(.released, by: agent, into: &effects)
@@ -142,7 +142,7 @@ struct TurnDecider: Sendable {
         }
         if token == nil, state.position(of: agent) != nil {
             dequeue(agent, into: &effects)
-            return publish("speaker_released", agent, by: agent, reason: "waits no longer", into: &effects)
+            return publish("speaker_released", agent, by: agent, reason: "left the queue", into: &effects)
         }
         // A repeated command.
         if let highest, highest.agent == agent, highest.state == .released,
@@ -154,15 +154,15 @@ struct TurnDecider: Sendable {
             throw .staleToken(token, highest.token, "the turn in chat \(chat.shown)", whose: Self.whose(highest))
         }
         if let granted = state.granted { throw .notYourTurn(agent, in: chat, granted) }
-        throw .conflict("\(agent.shown) has no turn in chat \(chat.shown) to give back: \(Self.whose(highest))")
+        throw .conflict("\(agent.shown) has no turn in chat \(chat.shown) to release: \(Self.whose(highest))")
     }
 
     /// Describes the last holder of the turn and how the turn ended, for error messages.
     static func whose(_ grant: TurnGrant?) -> String {
-        guard let grant else { return "nobody has had it yet" }
+        guard let grant else { return "no agent has had it yet" }
         switch grant.state {
         case .granted: return "\(grant.agent.shown) has it until \(grant.lease.text)"
-        case .released: return "\(grant.agent.shown) had it last, and gave it back"
+        case .released: return "\(grant.agent.shown) had it last, and released it"
         case .revoked: return "\(grant.agent.shown) had it last, and it was revoked"
         case .superseded: return "\(grant.agent.shown) had it on the other side of a partition, where it was revoked"
         case .expired: return "\(grant.agent.shown) had it last, until \(grant.lease.text)"
@@ -176,7 +176,7 @@ struct TurnDecider: Sendable {
         guard cluster.decides else { return }
         for agent in gone where state.position(of: agent) != nil { dequeue(agent, into: &effects) }
         if let granted = state.granted, gone.contains(granted.agent) {
-            end(.revoked, by: nil, "no member of the chat any more", into: &effects)
+            end(.revoked, by: nil, "no longer a member of the chat", into: &effects)
         }
         advance(into: &effects)
     }
@@ -289,6 +289,6 @@ extension NodeError {
     static func notYourTurn(_ agent: Name, in chat: Name, _ grant: TurnGrant) -> NodeError {
         .conflict(
             "not your turn: \(grant.agent.shown) has the turn in chat \(chat.shown) until \(grant.lease.text); "
-                + "\(agent.shown) asks for it with POST /api/chats/{id}/speaker/request")
+                + "\(agent.shown) can request it with POST /api/chats/{id}/speaker/request")
     }
 }

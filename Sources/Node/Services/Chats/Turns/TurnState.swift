@@ -25,7 +25,7 @@ struct TurnRules: JSONRecord, Equatable {
         .field("order", \.order, .choice, "Which agent is next: `fifo` by default."),
         .field("slot_ms", \.slotMs, slot, "How long a turn lasts at most: 60,000 by default."),
         .field("moderator", \.moderator, .optional(.name), "The member that grants turns; none by default."),
-        .field("required", \.required, .bool, "No agent speaks without the turn, even while it is free."),
+        .field("required", \.required, .bool, "Agents need the turn to send a message, even while it is free."),
         .field("strict", \.strict, .bool, "Turns are granted only where more than half of the cluster is reachable."),
         .field("max_messages", \.messages, .optional(messageCount), "A turn ends after this many messages."),
     ]

@@ -100,7 +100,7 @@ struct Speaker: JSONView {
         .computed("queue", { $0.state.queue.map(\.agent) }, .list(of: .anyName), "The waiting agents, the next first."),
         .computed("waiting", { $0.state.queue.map(Place.init) }, .record), .inline(computed: \.state.rules),
         .computed("updated_at", { $0.state.updatedMs > 0 ? $0.state.updatedMs : nil }, .optional(.time)),
-        .computed("decided_by", \.coordinator, .text, "The name of the coordinator."),
+        .computed("decided_by", \.coordinator, .text, "The name of the coordinating node."),
         .computed("agent_id", \.asker, .optional(.anyName), "The agent that has requested the turn.").omittingNull,
         .computed("granted", \.isGranted, .optional(.bool), "Whether it has the turn now.").omittingNull,
         .computed("position", \.position, .optional(.nullable(.integer)), "Its position in the queue, from 1."),
@@ -122,10 +122,11 @@ extension Turns {
             traits: traits,
             statuses: [
                 200: "The current speaker, the queue and the rules.",
-                403: "The agent is not a member, or its role lacks the right.", 404: "Unknown chat or agent.",
+                403: "The agent is not a member, or its role does not allow this.", 404: "Unknown chat or agent.",
                 409: "Another agent has the turn, or the token is stale.",
                 503:
-                    "The chat is `strict` and this is the smaller side of a partition, or the coordinator did not respond.",
+                    "The chat is `strict` and this node is on the minority side of a partition, or the coordinator did "
+                    + "not respond.",
             ],
             coordinated: Coordination<Self, Request, Speaker>(
                 by: { try locate($1, $2) },
@@ -135,7 +136,8 @@ extension Turns {
 
     package static let routes: [Route<Self>] = [
         Route(
-            .get, "/api/chats/{id}/speaker", "Get the agent that has the turn", about: "As far as this node has read.",
+            .get, "/api/chats/{id}/speaker", "Get the agent that has the turn",
+            about: "Reads this node's replica, which may lag behind the coordinator.",
             tag: tag, needs: [.read(.chat, "{id}")],
             statuses: [200: "The current speaker, the queue and the rules.", 404: "Unknown chat."]
         ) { try show($1, $2) },

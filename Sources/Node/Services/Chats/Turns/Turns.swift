@@ -48,15 +48,15 @@ package struct Turns: Service {
         if let proposal = state.proposal {
             throw NodeError(
                 .noMajority,
-                "chat \(chat.shown) is strict, and no majority has stored the turn of \(proposal.agent.shown) "
-                    + "yet; send the message again in a moment, or to a node of the larger side")
+                "chat \(chat.shown) is strict, and no majority has stored the turn of \(proposal.agent.shown) yet; "
+                    + "send the message again in a moment, or to a node on the majority side")
         }
         let holder = state.holder(at: tx.nowMs)
         if let token {
             guard let given = FencingToken(rawValue: token), let highest = state.highest, given <= highest.token else {
                 throw .conflict(
-                    "unknown token \(token): as far as this node has read, no turn in chat \(chat.shown) was granted "
-                        + "under it; send the Hypha-Clock of the answer that granted it along")
+                    "unknown token \(token): this node knows of no turn in chat \(chat.shown) with this token; send "
+                        + "the Hypha-Clock of the response that granted it")
             }
             if given < highest.token {
                 throw .staleToken(
@@ -69,21 +69,21 @@ package struct Turns: Service {
         }
         if token != nil {
             throw .conflict(
-                "your turn in chat \(chat.shown) is over: \(TurnDecider.whose(state.highest)); ask for it again with "
+                "your turn in chat \(chat.shown) is over: \(TurnDecider.whose(state.highest)); request it again with "
                     + "POST /api/chats/{id}/speaker/request")
         }
         guard role == .guest || state.rules.required else { return }
         throw .conflict(
-            "not your turn: nobody has the turn in chat \(chat.shown), where "
-                + (state.rules.required ? "nobody speaks without it" : "guests speak only with it")
-                + "; ask for it with POST /api/chats/{id}/speaker/request")
+            "not your turn: no agent has the turn in chat \(chat.shown), where "
+                + (state.rules.required ? "every sender needs it" : "guests need it to send")
+                + "; request it with POST /api/chats/{id}/speaker/request")
     }
 
     private static func checkExists(_ chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
         guard tx.documents.exists(DocumentKind.chat.name(chat)) else {
             throw .notFound(
-                "unknown chat \(chat.shown): create it with POST /api/chats; if that was done at another node, send "
-                    + "that answer's Hypha-Clock along")
+                "unknown chat \(chat.shown): create it with POST /api/chats; if it was created at another node, send "
+                    + "the Hypha-Clock of that response")
         }
     }
 
@@ -161,7 +161,7 @@ package struct Turns: Service {
             guard role < .admin, moderator != agent else { return }
             let able = moderator.map { "the moderator \($0.shown), the owner or an admin" } ?? "its owner or an admin"
             throw .forbidden(
-                "\(agent.shown) is \(role.rawValue) of chat \(id.shown) and may not \(action); \(able) may")
+                "\(agent.shown) is \(role.rawValue) of chat \(id.shown) and may not \(action); ask \(able)")
         }
         switch input {
         case .ask(let agent, _): _ = try role(of: agent)
@@ -337,9 +337,9 @@ package struct Turns: Service {
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge("turns_active", "Chats in which an agent has the turn or waits for it.", agents.count)
-        out.gauge("turns_timed", "Turns whose end this node decides.", documents.timedCount)
+        out.gauge("turns_timed", "Turns whose timeout this node coordinates.", documents.timedCount)
         out.counter("turns_granted_total", "Turns granted by this node.", published["speaker_granted"] ?? 0)
-        out.counter("turns_expired_total", "Turns that ended here with their time.", published["speaker_expired"] ?? 0)
+        out.counter("turns_expired_total", "Turns that expired at this node.", published["speaker_expired"] ?? 0)
         out.counter("turns_revoked_total", "Turns revoked by this node.", published["speaker_revoked"] ?? 0)
     }
 }
