@@ -42,7 +42,7 @@ extension Cluster {
         case .commit(let bytes), .segment(_, let bytes):
             node.commitsAsked += 1
             trace.fold(bytes.span.bytes)
-        case .findRoom, .snapshot, .finishSnapshot, .dropSnapshot, .remove: break
+        case .probeSpace, .snapshot, .finishSnapshot, .dropSnapshot, .remove: break
         }
         node.disk!.take(job)
         beginJob(node)
@@ -274,7 +274,7 @@ extension DiskJob {
         switch self {
         case .commit(let bytes): "commit \(bytes.count) B"
         case .segment(let number, let bytes): "segment \(number), \(bytes.count) B"
-        case .findRoom: "find room"
+        case .probeSpace: "find room"
         case .snapshot(let number, let bytes): "snapshot \(number), \(bytes.count) B more"
         case .finishSnapshot(let number): "snapshot \(number) is complete"
         case .dropSnapshot(let number): "drop snapshot \(number)"

@@ -90,7 +90,7 @@ struct Disk: Sendable {
         jobs.count { job in
             switch job {
             case .commit, .segment: true
-            case .findRoom, .snapshot, .finishSnapshot, .dropSnapshot, .remove: false
+            case .probeSpace, .snapshot, .finishSnapshot, .dropSnapshot, .remove: false
             }
         }
     }
@@ -107,7 +107,7 @@ struct Disk: Sendable {
                 for file in gone {
                     if let old = held.removeValue(forKey: file), old.isNamed { removed.append((file, old)) }
                 }
-            case .findRoom:
+            case .probeSpace:
                 isBusy = true
                 turn += 1
                 return 20 + dice.below(100)
@@ -141,13 +141,13 @@ struct Disk: Sendable {
                 losePower()
                 return .failed("Input/output error (EIO) while syncing")
             }
-        case .findRoom, .snapshot, .dropSnapshot, .remove: break
+        case .probeSpace, .snapshot, .dropSnapshot, .remove: break
         }
         switch job {
         case .commit(let bytes): return commit(bytes)
         case .segment(let number, let bytes): return makeSegment(number, bytes)
         case .finishSnapshot(let number): return finishSnapshot(number)
-        case .findRoom: return .room(reserve())
+        case .probeSpace: return .room(reserve())
         case .snapshot, .dropSnapshot, .remove: preconditionFailure("\(job) is answered by nobody")
         }
     }
@@ -288,7 +288,7 @@ struct Disk: Sendable {
             guard let draft, draft.number == number, !draft.isCut, dice.below(2) == 0 else { return }
             let bytes = draft.bytes
             held[.snapshot(number)] = File(bytes: bytes, synced: bytes.count, length: bytes.count)
-        case .findRoom, .snapshot, .dropSnapshot, .remove: break
+        case .probeSpace, .snapshot, .dropSnapshot, .remove: break
         }
     }
 

@@ -212,12 +212,12 @@ struct DiskTests {
             #expect(words.count < 1_000 && firstShort < words.count - 1, "it is told before it is full: \(words)")
             #expect(!words[firstShort...].contains("committed"))
             #expect(desk.read(.segment(1))?.count { $0 != 0 } == written, "nothing is left of what found no room")
-            #expect(desk.carryOut(.segment(2, bytes(9, 1 << 17)), .findRoom).map(\.word) == ["full", "room false"])
+            #expect(desk.carryOut(.segment(2, bytes(9, 1 << 17)), .probeSpace).map(\.word) == ["full", "room false"])
             #expect(desk.read(.segment(2)) == nil)
             let snapshot = desk.carryOut(.snapshot(1, bytes(8, 1 << 17)), .finishSnapshot(1)).map(\.word)
             #expect(snapshot == ["lost 1"] && desk.read(.snapshot(1)) == nil)
             desk.disk.capacity = nil
-            #expect(desk.carryOut(.findRoom, .commit(bytes(2, 500))).map(\.word) == ["room true", "committed"])
+            #expect(desk.carryOut(.probeSpace, .commit(bytes(2, 500))).map(\.word) == ["room true", "committed"])
             #expect(desk.carryOut(.snapshot(1, bytes(8, 9)), .finishSnapshot(1)).map(\.word) == ["saved 1"])
         }
     }

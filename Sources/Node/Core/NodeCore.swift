@@ -155,7 +155,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .linkFrame(let link): engine.receive(.linkFrame(link), bytes, &reaction)
         case .linkDrained(let link): engine.receive(.linkDrained(link), bytes, &reaction)
         case .linkClosed(let link): engine.receive(.linkClosed(link), bytes, &reaction)
-        case .leave: engine.askToLeave(&reaction)
+        case .leave: engine.requestLeave(&reaction)
         case .removed(let node): engine.removeMembers(of: node, &reaction)
         case .keys(let ring): engine.follow(ring, &reaction)
         case .seeds(let addresses):
@@ -195,7 +195,7 @@ package struct NodeCore: ~Copyable, Sendable {
         defer { background.steps += engine.meter.total - before }
         engine.meter.begin(allowing: Meter.backgroundStepsPerTurn - background.steps)
         follow(&reaction)
-        if !engine.postponesClients { answerWaiters(&reaction) }
+        if !engine.postponesClients { respondToWaiters(&reaction) }
         if !earlyStreams.isEmpty, reaction.now >= engine.settledAt { openEarlyStreams(&reaction) }
         engine.advance(&reaction)
         services.schedule(&engine)
@@ -205,7 +205,7 @@ package struct NodeCore: ~Copyable, Sendable {
             resumeClients(&reaction)
             services.dispatcher.isPaused = !postponed.isEmpty
         }
-        if !earlyLists.isEmpty, !engine.postponesClients { answerEarlyLists(&reaction) }
+        if !earlyLists.isEmpty, !engine.postponesClients { respondToEarlyLists(&reaction) }
         if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
         engine.advanceSessions(&reaction)
         follow(&reaction)
@@ -226,7 +226,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Responds to list requests whose index now includes all earlier writes: as many as the turn allows, at least one.
-    private mutating func answerEarlyLists(_ reaction: inout Reaction) {
+    private mutating func respondToEarlyLists(_ reaction: inout Reaction) {
         while let at = earlyLists.firstIndex(where: { id, round in
             waiting[id].flatMap { services.backlog(for: $0.request) }.map { $0 >= round + 2 } ?? true
         }) {
@@ -246,9 +246,9 @@ package struct NodeCore: ~Copyable, Sendable {
     /// and their reactions wait for the next turn.
     mutating func follow(_ reaction: inout Reaction) {
         var hasAdvanced = false
-        while !engine.news.isEmpty {
+        while !engine.notifications.isEmpty {
             services.schedule(&engine)
-            engine.news.take(&changes, &occurrences)
+            engine.notifications.take(&changes, &occurrences)
             var concernsServices = !occurrences.isEmpty
             for change in changes {
                 if services.follow(change, &engine, &reaction) { concernsServices = true }
@@ -283,7 +283,7 @@ package struct NodeCore: ~Copyable, Sendable {
         services.advance(&engine, &reaction)
         engine.leave(&reaction)
         follow(&reaction)
-        answerWaiters(&reaction)
+        respondToWaiters(&reaction)
     }
 
     // MARK: - Requests
@@ -330,7 +330,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Responds to the requests whose wait for their `Hypha-Clock` is over.
-    private mutating func answerWaiters(_ reaction: inout Reaction) {
+    private mutating func respondToWaiters(_ reaction: inout Reaction) {
         while let (id, unmet) = engine.nextWaiter(&reaction) {
             guard let kept = waiting.removeValue(forKey: id) else { continue }
             answer(kept, id, unmet, &reaction)
@@ -369,8 +369,8 @@ package struct NodeCore: ~Copyable, Sendable {
                 waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: [], unmet: unmet)
                 return
             }
-            engine.currentRequest.isAnswering = !traits.frees
-            defer { engine.currentRequest.isAnswering = false }
+            engine.currentRequest.isHandlingClient = !traits.frees
+            defer { engine.currentRequest.isHandlingClient = false }
             do throws(NodeError) {
                 if let handler = request.directHandler {
                     try services.run(direct: handler, request.parameters, bytes, for: .request(id), &engine, &reaction)
@@ -498,7 +498,7 @@ package struct NodeCore: ~Copyable, Sendable {
         engine.currentRequest.caller = caller
         let work = engine.meter.beginRequest()
         defer {
-            engine.currentRequest.isAnswering = false
+            engine.currentRequest.isHandlingClient = false
             services.endRequest(work, &engine)
         }
         engine.beginRequest()
@@ -511,7 +511,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 ref = try CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
             }
             try engine.check(command.signature.needs)
-            engine.currentRequest.isAnswering = !command.signature.traits.frees
+            engine.currentRequest.isHandlingClient = !command.signature.traits.frees
             let call = Call(client: .command(session, ref: ref), startedAt: reaction.now)
             try services.run(command.handler, RequestParameters(), .command(command), call, bytes, &engine, &reaction)
         } catch {

@@ -94,7 +94,7 @@ struct ServiceSet: Sendable {
         // First, so that no service delivers anything to a client whose access has ended.
         checkConnections(&engine, &reaction)
         // Services have to learn first which requests and sessions were ended. `NodeCore.follow` calls this again.
-        guard !engine.news.hasOccurrences else { return }
+        guard !engine.notifications.hasOccurrences else { return }
         postponed = nil
         engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.advance(&tx) } }
         dispatcher.advance(&engine, &reaction)

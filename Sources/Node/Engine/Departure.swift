@@ -2,9 +2,9 @@ import Gossip
 
 /// A node's progress in leaving the cluster.
 ///
-///     staying --askToLeave--> requested --leave, once it is due--> leaving
+///     staying --requestLeave--> requested --leave, once it is due--> leaving
 ///                              |     ^
-///                              +-----+ postpone moves the time; another askToLeave makes it due now
+///                              +-----+ postpone moves the time; another requestLeave makes it due now
 ///
 /// New streams are refused from `requested` on, and writes from `leaving` on. There is no way back.
 enum Departure: Sendable {

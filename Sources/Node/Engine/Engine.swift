@@ -33,7 +33,7 @@ package struct Engine: ~Copyable, Sendable {
     var departure = Departure.staying
     /// The optional schemas of bus events, by topic and type as canonical text.
     var payloadRules: [PayloadRule: PayloadSchema] = [:]
-    package var news = News()
+    package var notifications = Notifications()
 
     /// Requests that wait until this node has caught up with their causal tokens.
     var waits = TokenWaits()
@@ -59,7 +59,7 @@ package struct Engine: ~Copyable, Sendable {
     /// The names of the documents that no service may decide. The service `Quarantine` maintains the set.
     var quarantined: Set<[UInt8]> = []
     /// Set during a dry run of a request's writes.
-    var rehearsal: Rehearsal?
+    var dryRun: DryRun?
 
     var clusterEffects: [Cluster.Effect] = []
     private var spareEffects: [Cluster.Effect] = []
@@ -122,7 +122,7 @@ package struct Engine: ~Copyable, Sendable {
         if let noted = journal?.noted {
             precondition(noted <= end, "the journal has noted \(noted) entries, and the log ends at \(end)")
         }
-        precondition(rehearsal == nil, "a dry run of \(rehearsal?.bytes ?? 0) bytes has outlived its request")
+        precondition(dryRun == nil, "a dry run of \(dryRun?.bytes ?? 0) bytes has outlived its request")
         precondition(!cluster.hasWrittenInRequest, "a request that wrote before position \(end) is still open")
         currentRequest.checkInvariants()
         cluster.checkInvariants()
@@ -133,15 +133,15 @@ package struct Engine: ~Copyable, Sendable {
     // MARK: - Notifying services
 
     /// Queues an occurrence for the services.
-    package mutating func note(_ occurrence: Occurrence) { news.occurrences.append(occurrence) }
+    package mutating func note(_ occurrence: Occurrence) { notifications.occurrences.append(occurrence) }
 
-    mutating func note(_ change: Change) { news.add(change) }
+    mutating func note(_ change: Change) { notifications.add(change) }
 
     /// Makes the services reload their state after a snapshot has changed documents or events.
     package mutating func noteEverything() {
         skills.follow(.everything)
         readRemovals()
-        news.addEverything()
+        notifications.addEverything()
     }
 
     // MARK: - Inputs
@@ -155,7 +155,7 @@ package struct Engine: ~Copyable, Sendable {
         signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
         renewLease(&reaction)
-        declareStanding(&reaction)
+        announceStatus(&reaction)
     }
 
     /// Passes an input to the cluster layer, and applies the entries that it delivers.
@@ -174,14 +174,14 @@ package struct Engine: ~Copyable, Sendable {
     package mutating func advance(_ reaction: inout Reaction) {
         if !acks.isEmpty { advanceAcks(&reaction) }
         // A new node votes as soon as it has its links, not only at the next tick.
-        if news.hasOccurrences || presence.seenMembers != cluster.memberChanges { declareStanding(&reaction) }
+        if notifications.hasOccurrences || presence.seenMembers != cluster.memberChanges { announceStatus(&reaction) }
         if lease.lastUse != nil { advanceLease(at: reaction.now) }
         if staleness.until != nil { advanceStaleness(&reaction) }
         advancePresence(&reaction)
         advancePartitions(&reaction)
         if wasCatchingUp != isCatchingUp {
             wasCatchingUp.toggle()
-            if !wasCatchingUp { news.occurrences.append(.caughtUp) }
+            if !wasCatchingUp { notifications.occurrences.append(.caughtUp) }
         }
     }
 
@@ -231,10 +231,10 @@ package struct Engine: ~Copyable, Sendable {
     package var leaveDue: Instant? { if case .requested(let due) = departure { due } else { nil } }
 
     /// Starts the departure that the operator has requested.
-    package mutating func askToLeave(_ reaction: inout Reaction) {
+    package mutating func requestLeave(_ reaction: inout Reaction) {
         // A second request does not wait.
         if !isLeaving { departure = .requested(due: reaction.now) }
-        news.occurrences.append(.leaving)
+        notifications.occurrences.append(.leaving)
     }
 
     /// Leaves the cluster and disconnects all clients.
@@ -242,7 +242,7 @@ package struct Engine: ~Copyable, Sendable {
         departure = .leaving
         releaseSessionAcks(&reaction)
         // Sessions go first: a node without peers leaves immediately and sends nothing afterwards.
-        dismissSessions(&reaction)
+        disconnectSessions(&reaction)
         receive(.leave, RawSpan(), &reaction)
         reaction.effects.append(.leaving)
     }
@@ -271,7 +271,7 @@ package struct Engine: ~Copyable, Sendable {
                     settings.secrets = secrets
                     store.recordSeal?.use(secrets)
                     reaction.effects.append(.keys(secrets))
-                    news.occurrences.append(.keysChanged)
+                    notifications.occurrences.append(.keysChanged)
                 case .wake(let at): wakes.cluster = at
                 case .log(let severity, let text): reaction.effects.append(.log(severity, text))
                 case .left:
@@ -330,7 +330,7 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Appends a local entry whose body is `scratch`, with a stamp that was just issued. Returns its position.
     package mutating func write(_ kind: EntryKind, time: UInt64, _ reaction: inout Reaction) -> Int {
-        precondition(rehearsal == nil, "a rehearsal writes nothing")
+        precondition(dryRun == nil, "a rehearsal writes nothing")
         // Moving the buffer out and back avoids a retain and a release.
         let body = exchange(&scratch, with: [])
         meter.charge(steps: Self.stepsPerEntry, bytes: 4 * body.count)

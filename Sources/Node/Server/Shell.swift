@@ -74,7 +74,7 @@ final class Shell {
     var clients: (any Clients)!
     private var threads: ClientThreads?
     /// The peer addresses last sent to the tenants' cores.
-    var toldPeers: [Address] = []
+    var announcedPeers: [Address] = []
     /// This node's NATS client address, and the addresses of all nodes as last sent to `clients`.
     private var pubSubAddress = ""
     private var natsAddresses: [String] = []
@@ -85,7 +85,7 @@ final class Shell {
     private let keys: KeyStore
     let certificates: Certificates
     private var turns = Histogram(.seconds)
-    private var orders: Orders?
+    private var orders: StandardInputCommands?
     var knownSeeds = SeedResolver.Found()
     /// For each address: the earliest time to log again that it connected without a key, in microseconds.
     var strangers: [SocketAddress: UInt64] = [:]
@@ -175,7 +175,7 @@ final class Shell {
             if let leavingUntil, now >= leavingUntil { return loop.stop() }
             feed(.tick)
             for tenant in tenants.instances.values where tenant.wake <= now { feed(.tick, to: tenant) }
-            tellMembers()
+            announceMembers()
             if certificates.isDue { renewCertificate() }
             setDeadline()
         }
@@ -191,7 +191,7 @@ final class Shell {
             }
         }
         if options.obeysStdin {
-            orders = try Orders(
+            orders = try StandardInputCommands(
                 loop, cutOff: { [unowned self] peers in (links.cutOff, datagrams.cutOff) = (peers, peers) },
                 end: { [unowned self] in leave("standard input was closed") })
         }
@@ -200,11 +200,13 @@ final class Shell {
         if options.isSafeMode {
             log(.warning, "safe mode: this node makes no decisions until it starts without --safe-mode")
         }
-        if found.isNew, let key = found.secrets?.ring.live.first { tellHowToJoin(key, options, port: bound.port) }
+        if found.isNew, let key = found.secrets?.ring.live.first {
+            printJoinInstructions(key, options, port: bound.port)
+        }
     }
 
     /// Prints how to join from another machine. The key is shown only on a terminal, because other people read logs.
-    private func tellHowToJoin(_ key: ClusterKey, _ options: ServeCommand, port: UInt16) {
+    private func printJoinInstructions(_ key: ClusterKey, _ options: ServeCommand, port: UInt16) {
         let host = NetworkInterface.addresses().first?.address ?? .loopback(port: port)
         let address = "\(SocketAddress(high: host.high, low: host.low, port: port))"
         let command = "hypha serve --lan --data DIR --join \(address)"
@@ -294,7 +296,7 @@ final class Shell {
         renewCertificate()
         let (tickets, tokens) = (Tickets(secrets), Self.operatorTokens(secrets))
         clients.run { $0.believe { ($0.tickets, $0.operatorTokens) = (tickets, tokens) } }
-        tellAuthorities()
+        publishAuthorities()
     }
 
     /// Binds one port for both datagrams and links. If the system picks a UDP port that is in use for TCP, it retries.
@@ -385,7 +387,7 @@ final class Shell {
     }
 
     /// Updates `/authority.pem` after the keys or the name constraints have changed.
-    private func tellAuthorities() {
+    private func publishAuthorities() {
         let authorities = Array(certificates.authorities.joined().utf8)
         clients.run { $0.authorities = authorities }
     }
@@ -410,7 +412,7 @@ final class Shell {
         // Reading the data directory may have taken long.
         loop.updateClock()
         beginServing()
-        tellMembers()
+        announceMembers()
         feed(.tick)
         seeds.look()
         manager?.ready("serving")
@@ -447,7 +449,7 @@ final class Shell {
         }
         certificates.options = options
         renewCertificate()
-        tellAuthorities()
+        publishAuthorities()
         seeds.seeds = options.join
         seeds.look()
         (settings.clusterSize, settings.clockWaitMs) = (options.clusterSize, options.clockWaitMs)
@@ -510,7 +512,7 @@ final class Shell {
             return instance.handle(.request(id, completed, by: claim, after: token, ack: ack), bytes, at: loop.now)
         case .sessionOverran(let session, _):
             carryOut(instance)
-            clients.heardOverrun(of: session)
+            clients.acknowledgeOverrun(of: session)
         default: break
         }
         instance.handle(input, bytes, at: loop.now)
@@ -530,14 +532,14 @@ final class Shell {
     }
 
     /// Notifies the client sides and the tenants' cores when the set of nodes has changed.
-    private func tellMembers() {
+    private func announceMembers() {
         let now = own.core.engine.cluster.membership.members.compactMap(\.url)
         if now != members {
             members = now
             clients.run { $0.members = now }
             let before = certificates.constraints
             certificates.members = own.core.engine.cluster.membership.members.map { (name: $0.name, url: $0.url) }
-            if certificates.constraints != before { tellAuthorities() }
+            if certificates.constraints != before { publishAuthorities() }
         }
         let addresses = pubSubAddress.isEmpty ? [] : own.core.natsAddresses
         if addresses != natsAddresses {
@@ -546,8 +548,8 @@ final class Shell {
         }
         guard !tenants.isEmpty else { return }
         let peers = peers
-        guard peers != toldPeers else { return }
-        toldPeers = peers
+        guard peers != announcedPeers else { return }
+        announcedPeers = peers
         for tenant in tenants.instances.values { feed(.seeds(peers), to: tenant) }
     }
 

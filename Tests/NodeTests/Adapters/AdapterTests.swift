@@ -38,7 +38,8 @@ extension JSONValue {
 struct AdapterTests {
     private func nats(_ subject: String, _ payload: String = "", headers: String = "") -> Exchange {
         NATSAdapter.routes.first { subject.utf8.starts(with: $0.prefix) }!.begin(
-            .init(subject: subject, headers: headers, payload: Array(payload.utf8), name: "ada", isProven: false))
+            .init(subject: subject, headers: headers, payload: Array(payload.utf8), name: "ada", isAuthenticated: false)
+        )
     }
 
     @Test("A put with an expected revision does not change a key that has another revision")

@@ -40,7 +40,7 @@ struct AuthorityTests {
     @Test("A caller keeps its grants on the way to a coordinator")
     func forwardedCaller() throws {
         let grants = Grants(try ["act agent {me}", "not read task a.*", "read task >"].map { try Grant($0, me: "*") })
-        let rights = Rights(subject: "*", isProven: true, grants: grants, limits: .init(documentsBytes: 9))
+        let rights = Rights(subject: "*", isAuthenticated: true, grants: grants, limits: .init(documentsBytes: 9))
         for caller in [Caller("*", credential: nil, rights: rights), .node(as: "é"), .nobody] {
             var bytes: [UInt8] = []
             caller.encode(into: &bytes)
@@ -67,8 +67,8 @@ struct AuthorityTests {
 
 @Suite("Rate limits and the audit of refusals")
 struct RateLimiterTests {
-    private func rights(_ name: String, isProven: Bool = true, _ limits: Rights.Limits = .init()) -> Rights {
-        Rights(subject: name, isProven: isProven, grants: Grants([]), limits: limits)
+    private func rights(_ name: String, isAuthenticated: Bool = true, _ limits: Rights.Limits = .init()) -> Rights {
+        Rights(subject: name, isAuthenticated: isAuthenticated, grants: Grants([]), limits: limits)
     }
 
     private func admits(_ limiter: inout RateLimiter, _ rights: Rights, requests: Int = 1, atMs: UInt64) -> Bool {
@@ -87,8 +87,8 @@ struct RateLimiterTests {
     @Test("Clients without a credential cannot escape their limit by changing their name")
     func anonymous() {
         var limiter = RateLimiter()
-        #expect(admits(&limiter, rights("ada", isProven: false), requests: 100_000, atMs: 0))
-        #expect(!admits(&limiter, rights("bob", isProven: false), atMs: 0))
+        #expect(admits(&limiter, rights("ada", isAuthenticated: false), requests: 100_000, atMs: 0))
+        #expect(!admits(&limiter, rights("bob", isAuthenticated: false), atMs: 0))
     }
 
     @Test("Expensive requests are refused until their work is paid off")

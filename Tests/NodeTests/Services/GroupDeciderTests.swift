@@ -233,9 +233,9 @@ struct GroupDeciderTests {
     @Test("does not settle an entry that joins the group late because a later one was found first")
     func earlierCreation() {
         var it = Deciding(ada, present: [ada])
-        it.decider.makersRead = [VersionVector([ada: 5])]
+        it.decider.creatorVectors = [VersionVector([ada: 5])]
         _ = it.find(9...9)
-        it.decider.makersRead.append(VersionVector())
+        it.decider.creatorVectors.append(VersionVector())
         it.decider.startOver()
         it.feed(.joined(seat(ada, 1), limit: 9))
         #expect(it.assigned(it.find(3...3) + it.find(9...9)) == ["3@1 to ada/1", "9@1 to ada/1"])

@@ -482,7 +482,7 @@ struct NodeWorld {
             case .stream(let request): streams[i].append(request.rawValue)
             case .disk(.commit), .disk(.segment):
                 inputs.append((i, .disk(.committed(hasRoom: !fullDisks.contains(i))), []))
-            case .disk(.findRoom): inputs.append((i, .disk(.room(!fullDisks.contains(i))), []))
+            case .disk(.probeSpace): inputs.append((i, .disk(.room(!fullDisks.contains(i))), []))
             case .disk, .leaving, .left: break
             }
         }

@@ -126,7 +126,7 @@ struct StoreWorld {
             directory.contents[.segment(number)] = bytes
             commits += 1
             feed(.disk(.committed(hasRoom: true)))
-        case .findRoom: feed(.disk(.room(!isFull)))
+        case .probeSpace: feed(.disk(.room(!isFull)))
         case .snapshot(let number, let bytes): unfinished[number, default: []] += bytes
         case .finishSnapshot(let number):
             directory.contents[.snapshot(number)] = unfinished.removeValue(forKey: number)

@@ -64,7 +64,7 @@ package struct MCP: Service {
             $0.hasPrefix("agent-") ? String(base64: $0.dropFirst(6)) : nil
         }
         let name = call.agent ?? session ?? info?["name"]?.string.flatMap { $0.isEmpty ? nil : String($0.prefix(128)) }
-        client.issuesSession = call.agent == nil && !call.isProven
+        client.issuesSession = call.agent == nil && !call.isAuthenticated
         let known = client
         return call.begin(as: name ?? "mcp", refuse: { known.refuse(-32_603, $0) }) { agent in
             var client = known

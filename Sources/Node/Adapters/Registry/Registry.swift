@@ -12,7 +12,7 @@ package struct Registry: Service {
     private static let tag = Tag("Registry", label: "agents")
     private static let agent = "/compat/registry/agents/{agent_id}", owner = [Need.act(as: "{agent_id}")]
     private static let changed: KeyValuePairs = [
-        200: "The registration.", 403: Agents.notYourself, 404: Agents.unknown,
+        200: "The registration.", 403: Agents.otherAgent, 404: Agents.unknown,
     ]
 
     package static let routes: [Route<Self>] = [
@@ -20,7 +20,7 @@ package struct Registry: Service {
             .post, "/compat/registry/agents", "Register an agent",
             about: "If the agent exists, the fields in the body are replaced and the others are kept.", tag: tag,
             needs: [],
-            statuses: [200: "Registered again.", 201: "Registered.", 403: Agents.notYourself, 507: Agents.full]
+            statuses: [200: "Registered again.", 201: "Registered.", 403: Agents.otherAgent, 507: Agents.full]
         ) { try register($1, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .get, "/compat/registry/agents", "Find agents by type, status and capability",
@@ -36,7 +36,7 @@ package struct Registry: Service {
         },
         Route(
             .delete, agent, "Retire an agent", about: "The same as `DELETE /api/agents/{agent_id}`.", tag: tag,
-            needs: owner, statuses: [403: Agents.notYourself, 404: Agents.unknown]
+            needs: owner, statuses: [403: Agents.otherAgent, 404: Agents.unknown]
         ) { (_, path: AgentPath, tx) -> Response<NoContent> in
             .noContent(stamp: try tx.with(Agents.self) { try $0.retire(path.agent, by: $1.caller, &$1) })
         },
@@ -83,7 +83,7 @@ package struct Registry: Service {
         guard let view = changes.view else { throw NodeError.unknownAgent(change.path.agent) }
         changes.set(.status, .string(change.status))
         // A status update also counts as a heartbeat.
-        if change.status != "offline", tx.nowMs >= view.aliveMs + Agents.signsOfLifeEveryMs {
+        if change.status != "offline", tx.nowMs >= view.aliveMs + Agents.heartbeatIntervalMs {
             changes.set(.heartbeat, .number(Int(tx.nowMs)))
         }
         return try respond(&tx) { try $0.write(changes, by: $1.caller, &$1) }

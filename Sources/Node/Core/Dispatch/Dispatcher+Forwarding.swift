@@ -14,7 +14,7 @@ extension Dispatcher {
         _ reaction: inout Reaction
     ) throws(NodeError) {
         // The coordinator cannot know whether the request adds data or ends something.
-        try engine.checkRoom()
+        try engine.checkCapacity()
         let attachment = coordinator.attachment?.encoded() ?? []
         guard attachment.count <= ForwardFrame.maximumBodyBytes else {
             throw NodeError(

@@ -71,7 +71,7 @@ struct Dispatcher: Sendable {
         _ job: inout Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Outcome? {
         if job.traits.needsWritable { try engine.checkWritable() }
-        job.call.hasRoomToWait = parked.hasRoom(for: job.label)
+        job.call.canWait = parked.hasRoom(for: job.label)
         var coordinator: Coordinator?
         if job.invocation.isCoordinated {
             coordinator = try locate(job, &engine, &reaction)
@@ -239,8 +239,8 @@ struct Dispatcher: Sendable {
 
     /// Collects the wait keys that services have announced.
     mutating func takeWakeups(_ engine: inout Engine) {
-        guard !engine.news.wakeups.isEmpty else { return }
-        for key in exchange(&engine.news.wakeups, with: []) { parked.wake(key) }
+        guard !engine.notifications.wakeups.isEmpty else { return }
+        for key in exchange(&engine.notifications.wakeups, with: []) { parked.wake(key) }
     }
 
     /// Continues the requests that are due. Call it after the services have updated their indexes.
@@ -266,7 +266,7 @@ struct Dispatcher: Sendable {
                 return try dispatcher.settle(outcome, entry.job, body.span.bytes, &engine, &reaction)
             }
             // Services have to follow these writes before the next handler reads their indexes.
-            if !engine.news.isEmpty { return }
+            if !engine.notifications.isEmpty { return }
         }
     }
 

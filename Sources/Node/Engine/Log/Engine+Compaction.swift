@@ -8,7 +8,7 @@ import Gossip
 /// that the member never received.
 extension Engine {
     /// The maximum number of operations or tombstones compacted per turn, which keeps turns short.
-    private static let choresPerTurn = 2_048
+    private static let compactionsPerTurn = 2_048
     /// Each kind of data kept for absent members may fill `--documents-bytes` divided by this number.
     private static let absentShare = 16
     /// The usual size of a tombstone, with its name and its place in the queue.
@@ -28,7 +28,8 @@ extension Engine {
         let old = folds || areMany ? cluster.collectable(.operations, now: now) ?? 0 : 0
 
         let (operations, through) = (signals.operationCount, max(folds ? old : 0, signals.target))
-        var hasMore = signals.count > 0 && through > 0 && signals.collapse(through: through, atMost: Self.choresPerTurn)
+        var hasMore =
+            signals.count > 0 && through > 0 && signals.collapse(through: through, atMost: Self.compactionsPerTurn)
         let folded = operations - signals.operationCount
         counters.foldedOperations += folded
 
@@ -36,7 +37,7 @@ extension Engine {
         if drops {
             let dayOld = cluster.collectable(.tombstones, now: now) ?? 0
             tombstonesThrough = max(tombstonesThrough, dayOld, areMany ? old : 0)
-            dropped = documents.collect(through: tombstonesThrough, atMost: Self.choresPerTurn)
+            dropped = documents.collect(through: tombstonesThrough, atMost: Self.compactionsPerTurn)
             hasMore = hasMore || documents.isCollectionDue(through: tombstonesThrough)
         } else if isWaiting {
             tombstonesThrough = 0

@@ -29,7 +29,7 @@ package struct Caller: Equatable, Sendable {
     package var grants: Grants? { rights.grants }
     package var isOperator: Bool { rights.isOperator }
     /// Whether it has presented a valid credential.
-    package var isProven: Bool { rights.isProven }
+    package var isAuthenticated: Bool { rights.isAuthenticated }
     /// Its name in chats. Nil for an operator who names no agent. Empty, which matches no agent, for a caller who may
     /// not act as any agent.
     package var participant: Name? { agent ?? (isOperator ? nil : "") }
@@ -37,7 +37,8 @@ package struct Caller: Equatable, Sendable {
     /// The same caller with additional grants. Its `not` grants still take precedence.
     package func granted(_ more: [Grant]) -> Caller {
         guard let grants else { return self }
-        let rights = Rights(subject: rights.subject, isProven: isProven, grants: Grants(grants.all + more))
+        let rights = Rights(
+            subject: rights.subject, isAuthenticated: isAuthenticated, grants: Grants(grants.all + more))
         return Caller(agent, credential: nil, rights: rights)
     }
 
@@ -56,7 +57,7 @@ package struct Caller: Equatable, Sendable {
 package final class Rights: Equatable, Sendable {
     /// The caller's name. Log entries record it if the caller is authenticated.
     package let subject: String
-    package let isProven: Bool
+    package let isAuthenticated: Bool
     package let isOperator: Bool
     /// Nil for an operator.
     package let grants: Grants?
@@ -68,22 +69,24 @@ package final class Rights: Equatable, Sendable {
     package let untilMs: UInt64
 
     /// The rights of the node itself, and of an operator without a credential.
-    package static let unrestricted = Rights(operator: "", isProven: false)
-    static let empty = Rights(subject: "", isProven: false, grants: Grants([]))
+    package static let unrestricted = Rights(operator: "", isAuthenticated: false)
+    static let empty = Rights(subject: "", isAuthenticated: false, grants: Grants([]))
 
-    package init(subject: String, isProven: Bool, grants: Grants, limits: Limits = Limits(), untilMs: UInt64 = .max) {
-        (self.subject, self.isProven, self.limits, self.untilMs) = (subject, isProven, limits, untilMs)
+    package init(
+        subject: String, isAuthenticated: Bool, grants: Grants, limits: Limits = Limits(), untilMs: UInt64 = .max
+    ) {
+        (self.subject, self.isAuthenticated, self.limits, self.untilMs) = (subject, isAuthenticated, limits, untilMs)
         (isOperator, self.grants, reading) = (false, grants, grants.reading)
     }
 
-    package init(operator subject: String, isProven: Bool, untilMs: UInt64 = .max) {
-        (self.subject, self.isProven, limits, self.untilMs) = (subject, isProven, Limits(), untilMs)
+    package init(operator subject: String, isAuthenticated: Bool, untilMs: UInt64 = .max) {
+        (self.subject, self.isAuthenticated, limits, self.untilMs) = (subject, isAuthenticated, Limits(), untilMs)
         (isOperator, grants, reading) = (true, nil, nil)
     }
 
     /// The name under which its usage is counted. Callers without a credential choose their names freely, so they
     /// share one account.
-    package var account: String { isProven ? subject : "" }
+    package var account: String { isAuthenticated ? subject : "" }
 
     /// The limits that a role sets. Nil means the default (docs/reference/limits.md).
     package struct Limits: Hashable, Sendable {
@@ -102,7 +105,8 @@ package final class Rights: Equatable, Sendable {
 
     package static func == (a: Rights, b: Rights) -> Bool {
         a === b
-            || a.subject == b.subject && a.isProven == b.isProven && a.grants == b.grants && a.limits == b.limits
+            || a.subject == b.subject && a.isAuthenticated == b.isAuthenticated && a.grants == b.grants
+                && a.limits == b.limits
                 && a.untilMs == b.untilMs
     }
 }
@@ -115,7 +119,7 @@ extension Caller {
         guard let agent else {
             guard may(.act, .agent, said) else {
                 throw NodeError(
-                    isProven ? .forbidden : .unauthenticated,
+                    isAuthenticated ? .forbidden : .unauthenticated,
                     "\(field) is \(said.shown), and \(rights.subject.prefix(64)) lacks the grant `act agent "
                         + "\(said.shown)`; ask an operator for it")
             }
@@ -138,7 +142,7 @@ extension Caller {
     /// Appends the caller for the coordinator of a forwarded command, which checks the same grants. The credential
     /// stays at this node.
     package func encode(into out: inout [UInt8]) {
-        out.append((agent == nil ? 0 : 1) | (isProven ? 2 : 0) | (isOperator ? 4 : 0))
+        out.append((agent == nil ? 0 : 1) | (isAuthenticated ? 2 : 0) | (isOperator ? 4 : 0))
         if let agent { out.append(text: agent.text) }
         out.append(text: rights.subject)
         guard let grants else { return }
@@ -152,9 +156,9 @@ extension Caller {
         let flags = try cursor.u8(bytes)
         guard flags < 8 else { throw .badValue(field: "caller") }
         let agent = flags & 1 != 0 ? Name(try cursor.text(bytes, limit: DocumentMap.maximumNameBytes)) : nil
-        let (subject, isProven) = (try cursor.text(bytes, limit: DocumentMap.maximumNameBytes), flags & 2 != 0)
+        let (subject, isAuthenticated) = (try cursor.text(bytes, limit: DocumentMap.maximumNameBytes), flags & 2 != 0)
         guard flags & 4 == 0 else {
-            self.init(agent, credential: nil, rights: Rights(operator: subject, isProven: isProven))
+            self.init(agent, credential: nil, rights: Rights(operator: subject, isAuthenticated: isAuthenticated))
             return
         }
         let share = Int(clamping: try cursor.varint(bytes))
@@ -163,6 +167,6 @@ extension Caller {
         let limits = Rights.Limits(documentsBytes: share == 0 ? nil : share)
         self.init(
             agent, credential: nil,
-            rights: Rights(subject: subject, isProven: isProven, grants: Grants(grants), limits: limits))
+            rights: Rights(subject: subject, isAuthenticated: isAuthenticated, grants: Grants(grants), limits: limits))
     }
 }

@@ -40,8 +40,8 @@ extension Engine {
     package func checkIsKnown() throws(NodeError) {
         guard currentRequest.caller.grants?.all.isEmpty ?? false else { return }
         throw NodeError(
-            currentRequest.caller.isProven ? .forbidden : .unauthenticated,
-            !currentRequest.caller.isProven
+            currentRequest.caller.isAuthenticated ? .forbidden : .unauthenticated,
+            !currentRequest.caller.isAuthenticated
                 ? "this node requires authentication; send a token as Authorization: Bearer (`hypha token create` "
                     + "creates one)"
                 : "\(currentRequest.caller.rights.subject.shown) has no grants; an operator can add some with `hypha "
@@ -54,7 +54,7 @@ extension Engine {
         try checkIsKnown()
         for need in needs {
             // Managing a cluster that has keys requires a credential.
-            if need.verb == .manage, !currentRequest.caller.isProven, cluster.hasKeys { throw .needsKey }
+            if need.verb == .manage, !currentRequest.caller.isAuthenticated, cluster.hasKeys { throw .needsKey }
             guard let grants = currentRequest.caller.grants else { continue }
             if let pattern = need.pattern {
                 try check(need.verb, need.kind, all: pattern)
@@ -68,7 +68,7 @@ extension Engine {
 
     private func lacking(_ grant: String) -> NodeError {
         let name = currentRequest.caller.rights.subject
-        guard currentRequest.caller.isProven else {
+        guard currentRequest.caller.isAuthenticated else {
             return NodeError(
                 .unauthenticated,
                 "this request needs the grant `\(grant)`, and has no credential; send a token as Authorization: Bearer "

@@ -35,7 +35,7 @@ extension Engine {
         let isBehind: Bool
 
         /// Whether no present node has written or read any of a log.
-        func neverHeard(of entry: CompactVector.Entry) -> Bool {
+        func isUnknownEverywhere(of entry: CompactVector.Entry) -> Bool {
             areAllHeard && !isBehind && !present.contains(where: entry.matches) && !entry.isNamed(in: read)
         }
 

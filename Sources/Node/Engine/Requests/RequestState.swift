@@ -5,12 +5,12 @@ package struct RequestState: Sendable {
     /// The caller whose grants are checked: a client during its request, and otherwise nobody.
     package var caller = Caller.nobody
     /// Whether writes are subject to the memory limit. Those of clients are; the node's own decisions are not.
-    package var isAnswering = false
+    package var isHandlingClient = false
     /// A part of the request that was denied although the request succeeds. The audit records it.
     package var partialDenial: NodeError?
 
     func checkInvariants() {
         precondition(caller.rights === Caller.nobody.rights, "a caller has outlived its request")
-        precondition(!isAnswering, "a request is still being answered")
+        precondition(!isHandlingClient, "a request is still being answered")
     }
 }

@@ -169,7 +169,7 @@ extension Engine {
     }
 
     /// Notifies the cluster when this node has become a voter, or its health has changed.
-    mutating func declareStanding(_ reaction: inout Reaction) {
+    mutating func announceStatus(_ reaction: inout Reaction) {
         lag.check(cluster, settings.profile, now: reaction.now)
         diskWatch.check(writingSince: journal?.hasRoom == true ? journal?.flight?.since : nil, now: reaction.now)
         let (me, problem) = (cluster.membership.me, problem)

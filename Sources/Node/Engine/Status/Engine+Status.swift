@@ -8,10 +8,10 @@ extension Engine {
     var hasJoined: Bool { !settings.joins || cluster.membership.hasJoined }
 
     /// Whether this node is configured to join a cluster, and has never met a member of it.
-    var isStranger: Bool { cluster.membership.me.isPending && !hasJoined }
+    var isAwaitingJoin: Bool { cluster.membership.me.isPending && !hasJoined }
 
     /// The minimum cluster size for majorities. A node that has never met its cluster is not a majority by itself.
-    var leastClusterSize: Int { max(settings.clusterSize, isStranger ? 2 : 1) }
+    var leastClusterSize: Int { max(settings.clusterSize, isAwaitingJoin ? 2 : 1) }
 
     /// The other members with this name or id; several may have one name.
     func others(named name: String) -> [Member] {

@@ -7,7 +7,7 @@ package enum DiskJob: Sendable {
     /// result is `committed` or `full`. After `full`, the file must not exist.
     case segment(UInt64, [UInt8])
     /// Check for free space. The result is `room`.
-    case findRoom
+    case probeSpace
     /// Append these bytes to the unfinished snapshot with this number. Has no result.
     case snapshot(UInt64, [UInt8])
     /// Sync the unfinished snapshot and atomically give it its final name. The result is `snapshotSaved`, or

@@ -19,10 +19,10 @@ struct Recovering: Sendable {
 
 extension Engine {
     /// A recovering node waits this many repair delays for absent members.
-    static let recoveryPatience: UInt64 = 30
+    static let recoveryRepairDelays: UInt64 = 30
 
     /// Whether a recovering node can stop waiting for peers that it is not linked to.
-    private func hasAskedEnough(_ recovering: Recovering, now: Instant) -> Bool {
+    private func canStopWaitingForPeers(_ recovering: Recovering, now: Instant) -> Bool {
         let isLinked = !cluster.mesh.linkedPeers.isEmpty
         guard cluster.log.lacksHistory || !cluster.log.hasRead(recovering.ends) else {
             return isLinked || !recovering.needsPeer
@@ -38,7 +38,7 @@ extension Engine {
             journal?.takesMore == true, let waiting = recovering
         else { return }
         // Neighbours may lack entries that a more distant member has.
-        guard hasAskedEnough(waiting, now: reaction.now) else { return cluster.linkToAll(now: reaction.now) }
+        guard canStopWaitingForPeers(waiting, now: reaction.now) else { return cluster.linkToAll(now: reaction.now) }
         recovering = nil
         cluster.beginMerge()
         transfers.merge = Merge(own: waiting.blocked, gaps: .close)

@@ -73,7 +73,7 @@ extension Engine {
             // Recovery from a snapshot needs the segment that follows it, so that segment is written first.
             guard journal?.owesSegment != true else {
                 store.saving?.nextPart = nil
-                return reaction.effects.append(.disk(.findRoom))
+                return reaction.effects.append(.disk(.probeSpace))
             }
             body.append(varint: UInt64(store.saving?.parts ?? 0))
             store.saving?.snapshot.heads.encode(into: &body)
@@ -92,7 +92,7 @@ extension Engine {
         hand(out, &reaction)
         let mustWait = (store.saving?.unheard ?? 0) >= Self.partsInARow
         store.saving?.nextPart = mustWait ? nil : reaction.now.advanced(milliseconds: 1)
-        if mustWait { reaction.effects.append(.disk(.findRoom)) }
+        if mustWait { reaction.effects.append(.disk(.probeSpace)) }
     }
 
     /// Resumes saving after the disk has processed all submitted parts.

@@ -118,17 +118,17 @@ extension Engine {
             } else {
                 store.barrier.releaseAll(&reaction)
             }
-            logRoom(before: hadRoom, &reaction)
+            logDiskSpace(before: hadRoom, &reaction)
         case .full:
             let number = journal?.number
             journal?.foundFull(now: reaction.now)
             // The journal is back in the previous segment, so new records would not come after the snapshot.
             if journal?.number != number { dropSaving(&reaction) }
             if journal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
-            logRoom(before: hadRoom, &reaction)
+            logDiskSpace(before: hadRoom, &reaction)
         case .room(let isThere):
-            journal?.setRoom(isThere, now: reaction.now, into: &reaction.effects)
-            logRoom(before: hadRoom, &reaction)
+            journal?.setHasSpace(isThere, now: reaction.now, into: &reaction.effects)
+            logDiskSpace(before: hadRoom, &reaction)
             continueSaving(now: reaction.now)
         case .snapshotSaved(let number): saved(number, &reaction)
         case .snapshotLost(let number, let why):
@@ -142,7 +142,7 @@ extension Engine {
         }
     }
 
-    private func logRoom(before hadRoom: Bool, _ reaction: inout Reaction) {
+    private func logDiskSpace(before hadRoom: Bool, _ reaction: inout Reaction) {
         guard let hasRoom = journal?.hasRoom, hasRoom != hadRoom else { return }
         reaction.effects.append(
             hasRoom

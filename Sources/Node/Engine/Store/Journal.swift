@@ -41,7 +41,7 @@ struct Journal: Sendable {
         /// larger.
         var snapshotEveryBytes = 64 << 20
         /// How often a full disk is checked for free space.
-        var findRoomMs: UInt64 = 1_000
+        var probeSpaceMs: UInt64 = 1_000
     }
 
     let limits: Limits
@@ -63,7 +63,7 @@ struct Journal: Sendable {
     private(set) var isOpened = false
     /// Whether the disk has space beyond the job in flight.
     private(set) var hasRoom = true
-    private var findRoomAt: Instant?
+    private var probeSpaceAt: Instant?
     /// Log entries before this position are journaled.
     var noted = 0
     /// The highest packed time that is in a record or a commit.
@@ -261,39 +261,39 @@ struct Journal: Sendable {
         }
         flight = nil
         isOpened = true
-        setRoom(hasRoom, now: now)
+        setHasSpace(hasRoom, now: now)
     }
 
     /// Handles a job that failed because the disk is full.
     mutating func foundFull(now: Instant) {
         flight?.isStuck = true
-        setRoom(false, now: now)
+        setHasSpace(false, now: now)
         if flight?.opensSegment == true { keepPrevious() }
     }
 
     /// Records whether the disk has space, and if so retries a stuck job.
-    mutating func setRoom(_ isThere: Bool, now: Instant, into list: inout [Effect]) {
-        setRoom(isThere, now: now)
+    mutating func setHasSpace(_ isThere: Bool, now: Instant, into list: inout [Effect]) {
+        setHasSpace(isThere, now: now)
         guard isThere, let stuck = flight, stuck.isStuck else { return }
         flight?.isStuck = false
         list.append(.disk(stuck.job))
     }
 
-    private mutating func setRoom(_ isThere: Bool, now: Instant) {
+    private mutating func setHasSpace(_ isThere: Bool, now: Instant) {
         if hasRoom, !isThere { counters.timesFull += 1 }
         hasRoom = isThere
-        findRoomAt = isThere ? nil : now.advanced(milliseconds: limits.findRoomMs)
+        probeSpaceAt = isThere ? nil : now.advanced(milliseconds: limits.probeSpaceMs)
     }
 
     /// Checks a full disk for free space, if that is due.
     mutating func tick(now: Instant, into list: inout [Effect]) {
-        guard let due = findRoomAt, due <= now else { return }
-        findRoomAt = now.advanced(milliseconds: limits.findRoomMs)
-        list.append(.disk(.findRoom))
+        guard let due = probeSpaceAt, due <= now else { return }
+        probeSpaceAt = now.advanced(milliseconds: limits.probeSpaceMs)
+        list.append(.disk(.probeSpace))
     }
 
     /// When `tick` is due.
-    var wake: Instant? { findRoomAt }
+    var wake: Instant? { probeSpaceAt }
 
     // MARK: - Snapshots
 
@@ -319,7 +319,7 @@ extension DiskJob {
     package var bytes: [UInt8] {
         switch self {
         case .commit(let bytes), .segment(_, let bytes), .snapshot(_, let bytes): bytes
-        case .findRoom, .finishSnapshot, .dropSnapshot, .remove: []
+        case .probeSpace, .finishSnapshot, .dropSnapshot, .remove: []
         }
     }
 }

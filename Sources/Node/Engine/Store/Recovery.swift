@@ -62,7 +62,7 @@ struct Recovery: ~Copyable {
     /// Decrypts sealed records; nil for a cluster without a key.
     private var seal: RecordSeal?
     /// Set if there are sealed records but no key. Entries then only appear to be missing.
-    private var isBlind = false
+    private var lacksKey = false
     /// Bytes to read in all, and read so far.
     private var total: UInt64 = 0
     private var done: UInt64 = 0
@@ -151,7 +151,7 @@ struct Recovery: ~Copyable {
         if let first, first > segments.last?.file.number ?? 0 {
             lose("the segment \(DataFile.segment(first)) that follows the newest snapshot is missing", nil)
         }
-        if let first = blocked.first, damage.isEmpty, !isBlind {
+        if let first = blocked.first, damage.isEmpty, !lacksKey {
             lose("entry \(first.sequence) of log \(first.log) depends on entries that are missing", nil)
         }
     }
@@ -234,7 +234,7 @@ struct Recovery: ~Copyable {
         guard exchange(&isBeforeSnapshot, with: false) else { return }
         if !engine.cluster.log.lacksHistory {
             engine.settleHistory()
-        } else if !isBlind {
+        } else if !lacksKey {
             lose("entries from before the newest snapshot are missing", nil)
         }
     }
@@ -377,7 +377,7 @@ struct Recovery: ~Copyable {
     }
 
     private mutating func applySealed(_ bytes: RawSpan) throws(DecodeError) {
-        guard seal != nil else { return isBlind = true }
+        guard seal != nil else { return lacksKey = true }
         guard let text = seal?.open(bytes), let kind = text.first.flatMap(Record.Kind.init) else {
             throw .badValue(field: "key, which this node does not have")
         }
@@ -441,7 +441,7 @@ struct Recovery: ~Copyable {
     mutating func finish(
         _ directory: inout some DataDirectory, _ opening: Engine.Opening, now: Instant
     ) throws(StoreError) {
-        guard !isBlind else {
+        guard !lacksKey else {
             throw StoreError(
                 .unreadable,
                 "the stored messages are encrypted with the cluster's key, which is missing; restore the file `keys` "
@@ -477,7 +477,7 @@ struct Recovery: ~Copyable {
         engine.store.leftovers = damagedFiles.filter { $0.kind == .snapshot }.sorted()
         let needsPeer = isDamaged && !opening.acceptsLoss
         if isDamaged || engine.cluster.log.lacksHistory {
-            let delays = opening.acceptsLoss || isAlone ? 0 : Engine.recoveryPatience
+            let delays = opening.acceptsLoss || isAlone ? 0 : Engine.recoveryRepairDelays
             let ends = VersionVector(blocked.reduce(into: [:]) { $0[$1.log] = max($0[$1.log] ?? 0, $1.sequence) })
             engine.recovering = Recovering(
                 blocked: blockedParts(), ends: ends, needsPeer: needsPeer,

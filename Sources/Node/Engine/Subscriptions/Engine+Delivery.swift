@@ -175,7 +175,7 @@ extension Engine {
     /// A client reads too slowly. It is sent the cursor to resume from, and its connection ends.
     package mutating func overran(_ session: SessionID, mark: UInt64?, _ reaction: inout Reaction) {
         guard let state = sessions[session] else { return }
-        news.occurrences.append(.overran(session))
+        notifications.occurrences.append(.overran(session))
         counters.overrun += 1
         guard state.form != .adapterStream else { return end(session, code: 1_006, "connect again", &reaction) }
         // If the client received nothing from its channel, it is unknown how many earlier events it received. A
@@ -207,11 +207,11 @@ extension Engine {
     // MARK: - Leaving
 
     /// The message for clients when all other nodes serve only their own machines.
-    private static let nowhereToGo: StaticString =
+    private static let noReachableNode: StaticString =
         ",\"message\":\"the other nodes listen only on loopback; give one an --http address that is reachable over the network\""
 
     /// Sends every client its cursor and the addresses of other nodes, and disconnects it.
-    mutating func dismissSessions(_ reaction: inout Reaction) {
+    mutating func disconnectSessions(_ reaction: inout Reaction) {
         let others = cluster.membership.members.filter { $0.state == .alive && $0.replica != settings.replica }
         let (nodes, hasOthers) = (others.compactMap(\.url), !others.isEmpty)
         for session in sessions.ids {
@@ -226,7 +226,7 @@ extension Engine {
                     out.append(json: node)
                 }
                 out.append(constant: "]")
-                if nodes.isEmpty, hasOthers { out.append(constant: Self.nowhereToGo) }
+                if nodes.isEmpty, hasOthers { out.append(constant: Self.noReachableNode) }
                 out.append(constant: ",\"cursor\":\"")
                 out += cursor
                 out.append(UInt8(ascii: "\""))
@@ -238,7 +238,7 @@ extension Engine {
 
     /// Disconnects the clients that have cursors, because this node has merged a peer's state in place of entries that
     /// it cannot deliver. When they resume, here or elsewhere, they are notified of any gaps.
-    mutating func dismissReaders(_ reaction: inout Reaction) {
+    mutating func disconnectReaders(_ reaction: inout Reaction) {
         for session in sessions.ids where sessions[session]?.wantsCursors == true {
             end(session, code: 1_012, "this node has caught up from a snapshot; resume from the last cursor", &reaction)
         }

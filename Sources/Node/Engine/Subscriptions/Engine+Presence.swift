@@ -6,13 +6,13 @@ extension Engine {
     mutating func advancePresence(_ reaction: inout Reaction) {
         if presence.wake.map({ $0 <= reaction.now }) ?? false {
             presence.expire(now: reaction.now)
-            for agent in presence.takeDeparted() { news.occurrences.append(.departed(agent: agent)) }
+            for agent in presence.takeDeparted() { notifications.occurrences.append(.departed(agent: agent)) }
         }
         // The id changes if the node turns out to be a copy. No client is connected then.
         presence.me = replica
         guard presence.seenMembers != cluster.memberChanges else { return }
         presence.seenMembers = cluster.memberChanges
-        news.occurrences.append(.membersChanged)
+        notifications.occurrences.append(.membersChanged)
         let members = cluster.membership
         presence.follow(now: reaction.now) { members.member($0)?.isPresent ?? false }
     }

@@ -13,34 +13,34 @@ extension Engine {
         let agent = agent ?? (currentRequest.caller.isOperator ? nil : currentRequest.caller.agent)
         sessions.open(session, form, agent: agent, by: currentRequest.caller, into: &reaction.effects)
         presence.open(session, agent: agent, isStream: form != .webSocket, nowMs: nowMs(reaction))
-        news.occurrences.append(.opened(session, agent: agent))
+        notifications.occurrences.append(.opened(session, agent: agent))
     }
 
     /// A client's connection is gone. Ignored for a session that has ended.
     package mutating func closed(_ session: SessionID, _ reaction: inout Reaction) {
         acks.remove(session)
         guard let state = sessions[session] else { return }
-        news.occurrences.append(.closed(session, agent: state.agent))
+        notifications.occurrences.append(.closed(session, agent: state.agent))
         sessions.close(session, into: &reaction.effects)
         presence.close(session)
     }
 
     /// The client of a request may be gone.
-    package mutating func noteClosing(_ id: RequestID) { news.occurrences.append(.closing(id)) }
+    package mutating func noteClosing(_ id: RequestID) { notifications.occurrences.append(.closing(id)) }
 
     /// The client of a request is gone. The request may have become a stream whose response is not sent yet.
     package mutating func abandoned(_ id: RequestID, _ reaction: inout Reaction) {
         waits.remove(id)
         acks.remove(id)
         deferrals[id] = nil
-        news.occurrences.append(.abandoned(id))
+        notifications.occurrences.append(.abandoned(id))
         closed(SessionID(id.rawValue), &reaction)
     }
 
     /// All output for a session has left this process.
     package mutating func emptied(_ session: SessionID, _ reaction: inout Reaction) {
         guard let state = sessions[session] else { return }
-        news.occurrences.append(.emptied(session))
+        notifications.occurrences.append(.emptied(session))
         if var resume = state.resume {
             (resume.isWaiting, resume.sentBytes, resume.steps) = (false, 0, 0)
             sessions.setResume(session, resume)
@@ -53,7 +53,7 @@ extension Engine {
     mutating func subscribe(
         _ session: SessionID, _ filters: [Filter], _ cursor: CursorRequest, ref: [UInt8]?, _ reaction: inout Reaction
     ) throws(NodeError) {
-        try checkMayListen(filters, sessions[session]?.agent)
+        try checkChatSubscription(filters, sessions[session]?.agent)
         // The entries that follow a snapshot are not delivered, so a client with a cursor would silently skip them.
         guard cursor == .none || !isCatchingUp else { throw .catchingUp }
         var resume: Resume?
@@ -86,7 +86,7 @@ extension Engine {
     }
 
     /// Refuses a subscription to chat messages from a client that has not identified its agent.
-    func checkMayListen(_ filters: [Filter], _ agent: Name?) throws(NodeError) {
+    func checkChatSubscription(_ filters: [Filter], _ agent: Name?) throws(NodeError) {
         guard agent == nil, filters.contains(where: { $0.kind == .chat }) else { return }
         throw NodeError(
             .forbidden,

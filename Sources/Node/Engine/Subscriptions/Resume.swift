@@ -98,7 +98,7 @@ extension Engine {
         // waits.
         guard hasWaited(resume, now: now) || cluster.roster.members.allSatisfy(\.isPresent) else { return [] }
         let peers = peerKnowledge(now: now)
-        return unknown.filter { peers.neverHeard(of: $0) }
+        return unknown.filter { peers.isUnknownEverywhere(of: $0) }
     }
 
     /// Notifies a client of lost logs, once every linked peer has confirmed that it does not have them. The peers' last
@@ -167,7 +167,7 @@ extension Engine {
             // The service works after this loop, so its steps are estimated.
             let events = index.end - resume.next
             meter.charge(steps: min(Meter.backgroundStepsPerTurn, events * (64 + (state.filters?.count ?? 0))))
-            news.occurrences.append(.resuming(session))
+            notifications.occurrences.append(.resuming(session))
         }
     }
 

@@ -60,16 +60,16 @@ extension Engine {
     /// not help.
     private mutating func requestState(on link: LinkID, _ reaction: borrowing Reaction) {
         let (merges, delayMs) = (cluster.replication.counters.adoptions, settings.profile.repairDelayMs)
-        if reaction.now.milliseconds(since: transfers.mismatches.last) > delayMs << (Self.mostDoublings + 1) {
+        if reaction.now.milliseconds(since: transfers.mismatches.last) > delayMs << (Self.maximumDoublings + 1) {
             transfers.mismatches.mergesBefore = merges
         }
         transfers.mismatches.last = reaction.now
-        let doublings = min(UInt64(merges - transfers.mismatches.mergesBefore) / 4, Self.mostDoublings)
+        let doublings = min(UInt64(merges - transfers.mismatches.mergesBefore) / 4, Self.maximumDoublings)
         let due = reaction.now.advanced(milliseconds: delayMs << doublings - delayMs)
         cluster.requestState(on: link, at: due, into: &clusterEffects)
     }
 
-    private static let mostDoublings: UInt64 = 9
+    private static let maximumDoublings: UInt64 = 9
     /// The most minutes of operations that are compared. This far exceeds the window for late operations.
     private static let maximumMinutes = 4_096
 

@@ -114,7 +114,7 @@ extension Engine {
         transfers.isMergingIntoState = false
         counters.droppedByMerges += done.documents.dropped + done.signals.dropped
         noteConflicts(done.documents.conflicts)
-        dismissReaders(&reaction)
+        disconnectReaders(&reaction)
         reaction.log(
             .info,
             "the state is merged; \(done.documents.dropped) fields and \(done.signals.dropped) signal operations had been "
@@ -137,14 +137,14 @@ extension Engine {
     mutating func beginLog(_ reaction: inout Reaction) {
         // The clone has the same random generator, but is unlikely to have the same clock reading.
         cluster.beginLog(ReplicaID(dice.next() ^ reaction.now.microseconds << 1 | 1))
-        news.occurrences.append(.membersChanged)
+        notifications.occurrences.append(.membersChanged)
     }
 
     /// Continues with the whole state as a new node, because an older process at this address has this node's id.
     mutating func takeNewID(besides other: Address, _ reaction: inout Reaction) {
         guard !isLeaving else { return }
         releaseAcks(.renamed, &reaction)
-        news.occurrences.append(.stopping(why: "this node takes a new id"))
+        notifications.occurrences.append(.stopping(why: "this node takes a new id"))
         deferrals.removeAll()
         endSessions(code: 1_012, reason: "this node takes a new id; connect again", &reaction)
         let (old, replica) = (settings.replica, ReplicaID(dice.next() | 1))

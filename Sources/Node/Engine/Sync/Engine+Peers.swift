@@ -11,13 +11,13 @@ extension Engine {
         let presence = presence
         introduce(.presence, to: peer, &reaction) { presence.whole() }
         requestLease(from: peer, &reaction)
-        news.occurrences.append(.linked(peer, nonce: nonce))
+        notifications.occurrences.append(.linked(peer, nonce: nonce))
     }
 
     /// A peer has become unreachable. The last frames sent to it may be lost.
     mutating func unlinked(_ peer: ReplicaID) {
         presence.unlinked(peer)
-        news.occurrences.append(.unlinked(peer))
+        notifications.occurrences.append(.unlinked(peer))
     }
 
     /// Handles a peer's frame, or passes it to the services.
@@ -27,10 +27,10 @@ extension Engine {
         do throws(DecodeError) {
             switch type {
             case .presence:
-                defer { if presence.hasChanges { news.occurrences.append(.consumersChanged) } }
+                defer { if presence.hasChanges { notifications.occurrences.append(.consumersChanged) } }
                 try presence.hear(peer, bytes)
             case MajorityLease.frame: try receiveLease(bytes, from: peer, &reaction)
-            default: news.occurrences.append(.frame(type, from: peer, bytes.array))
+            default: notifications.occurrences.append(.frame(type, from: peer, bytes.array))
             }
         } catch {
             closeLink(to: peer, "malformed \(type == .presence ? "session list" : "lease") (\(error))", &reaction)

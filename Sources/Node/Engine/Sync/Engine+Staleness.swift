@@ -54,6 +54,6 @@ extension Engine {
         }
         if !isSearching || !staleness.isStale { staleness.refusesReads = false }
         if !isSearching, !staleness.isStale { staleness.wasLongAway = false }
-        if wasStale, !staleness.isStale { news.occurrences.append(.membersChanged) }
+        if wasStale, !staleness.isStale { notifications.occurrences.append(.membersChanged) }
     }
 }

@@ -58,7 +58,7 @@ extension Engine {
             }
             lease.copies.stored[stamp.replica] = max(stamp.time, lease.copies.stored[stamp.replica] ?? 0)
             lease.copies.awaited[stamp] = nil
-            news.occurrences.append(.stored(wait.kind, wait.key))
+            notifications.occurrences.append(.stored(wait.kind, wait.key))
         }
         stopAskingIfIdle()
     }

@@ -130,7 +130,7 @@ extension Engine {
         if !lease.copies.awaited.isEmpty { advanceCopies() }
         guard lease.awaitedSince != nil, grantedMajority(at: now).isHere else { return }
         lease.awaitedSince = nil
-        news.occurrences.append(.membersChanged)
+        notifications.occurrences.append(.membersChanged)
     }
 
     private mutating func sendLease(isGrant: Bool, requestedAt: Instant, to peer: ReplicaID, _ reaction: inout Reaction)

@@ -21,7 +21,7 @@ package struct Call: Sendable {
     /// The client has closed its side and may be gone, so it must not be assigned work that another client could take.
     package var isClosing = false
     /// False if the limit of waiting requests is reached. A handler that writes before it waits checks this first.
-    package var hasRoomToWait = true
+    package var canWait = true
     /// The `id` in the body comes from the header `Idempotency-Key`, and not from the client.
     package var hasIdempotencyKey = false
     /// A value that accompanies the request: one that only the server has (`Operation.attachment`), or the `JSONValue`

@@ -100,7 +100,7 @@ package struct ClusterState: ~Copyable, EngineView {
     }
 
     /// Whether a node is absent, and none of the entries of its logs is held.
-    package func isGoneWithoutTrace(_ node: ReplicaID) -> Bool {
+    package func isAbsentWithoutEntries(_ node: ReplicaID) -> Bool {
         node != me && !isPresent(node) && engine.cluster.log.allLogs(of: node).allSatisfy(engine.cluster.log.isFreed)
     }
 
@@ -116,7 +116,7 @@ package struct ClusterState: ~Copyable, EngineView {
             node != me && (removed.contains(node) || !isPresent(node) && engine.cluster.log.hasEnded(node: node))
         }
         // Until a restored node meets its cluster, it misses the spending since the backup.
-        guard !gone.isEmpty, !engine.isStranger else { return nil }
+        guard !gone.isEmpty, !engine.isAwaitingJoin else { return nil }
         let (roster, needsRemoval) = (engine.cluster.roster, needsRemoval())
         gone.removeAll { roster.contains($0) || needsRemoval && !removed.contains($0) || !knowsAll(of: $0, roster) }
         // Not the coordinator: that changes with the health of members, which two nodes may see differently for a

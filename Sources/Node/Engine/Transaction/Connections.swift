@@ -26,7 +26,7 @@ package struct Connections: ~Copyable, EngineView {
         engine.presence.identify(session, agent)
         // The agent decides which chat messages the client may see.
         engine.sessions.tune(session, into: &reaction.effects)
-        engine.news.occurrences.append(.opened(session, agent: agent))
+        engine.notifications.occurrences.append(.opened(session, agent: agent))
     }
 
     /// Gives a session other rights, or ends it if they do not cover its subscriptions.
@@ -71,7 +71,7 @@ package struct Connections: ~Copyable, EngineView {
         _ request: RequestID, of filter: Filter, cursor: String?, agent: Name?
     ) throws(NodeError) {
         try checkOpen()
-        try engine.checkMayListen([filter], agent)
+        try engine.checkChatSubscription([filter], agent)
         var resume: Resume?
         if let cursor, case .seen(let seen) = try CursorRequest(cursor) {
             resume = try engine.begin(seen, now: reaction.now)
@@ -241,7 +241,7 @@ package struct Connections: ~Copyable, EngineView {
     package mutating func dismiss(_ id: RequestID, _ error: NodeError) {
         engine.refuse(id, error, &reaction)
         engine.completeRefusal(id, &reaction)
-        engine.news.occurrences.append(.abandoned(id))
+        engine.notifications.occurrences.append(.abandoned(id))
     }
 }
 

@@ -58,7 +58,7 @@ package struct EventWriter: ~Copyable, EngineView {
     /// Stages a SEMP or bus event within `Transaction.staged`. Returns the status that `post` would, and its id.
     package mutating func stage(_ json: RawSpan) throws(NodeError) -> (status: UInt16, id: UUID?) {
         let (status, known) = try engine.postEvent(json, &reaction)
-        if known.isEmpty, case .event(_, _, let id)? = engine.rehearsal?.staged?.last { return (status, id) }
+        if known.isEmpty, case .event(_, _, let id)? = engine.dryRun?.staged?.last { return (status, id) }
         let id = EventView(reaction.bytes.span.bytes.extracting(known))?.id
         reaction.bytes.removeLast(known.count)
         return (status, id)
@@ -68,8 +68,8 @@ package struct EventWriter: ~Copyable, EngineView {
 
     /// Throws if `post` would, and writes nothing.
     package mutating func check(_ draft: some EventDraft, _ json: RawSpan) throws(NodeError) {
-        engine.beginRehearsal()
-        defer { engine.endRehearsal() }
+        engine.beginDryRun()
+        defer { engine.endDryRun() }
         _ = try post(draft, json)
     }
 

@@ -131,10 +131,10 @@ package struct Transaction: ~Copyable {
     package mutating func staged<Result>(
         _ work: (inout Transaction) throws -> Result
     ) throws(NodeError) -> (result: Result, stamps: [HybridTimestamp: HybridTimestamp]) {
-        engine.beginRehearsal()
-        engine.rehearsal?.staged = []
+        engine.beginDryRun()
+        engine.dryRun?.staged = []
         do { return (try work(&self), engine.commitTransaction(&reaction)) } catch {
-            engine.endRehearsal()
+            engine.endDryRun()
             throw NodeError(error)
         }
     }
@@ -165,7 +165,7 @@ package struct Transaction: ~Copyable {
     }
 
     /// Makes the core rerun the requests that wait for this key. Document changes and new events do so automatically.
-    package func wake(_ key: WaitKey) { engine.news.wakeups.append(key) }
+    package func wake(_ key: WaitKey) { engine.notifications.wakeups.append(key) }
 
     // MARK: - Views
 
@@ -233,8 +233,8 @@ extension Engine {
         _ handler: DirectHandler, _ parameters: RequestParameters, _ body: RawSpan, for client: Call.Client,
         _ services: ServiceDirectory, followed: EventKinds, _ reaction: inout Reaction
     ) throws(NodeError) {
-        news.followed = followed
-        defer { news.followed = .all }
+        notifications.followed = followed
+        defer { notifications.followed = .all }
         try withTransaction(services, call: Call(client: client, startedAt: reaction.now), &reaction) {
             (tx) throws(NodeError) in try handler(parameters, body, &tx)
         }

@@ -133,7 +133,7 @@ package struct AdapterCall: Sendable {
     /// The agent that the request names (`Hypha-Agent` or `?agent=`).
     package var agent: String?
     /// Whether the request carries a credential.
-    package var isProven = false
+    package var isAuthenticated = false
     /// How the client reaches this node, such as `http://127.0.0.1:5000`.
     package var base = ""
     /// Whether the client accepts event streams.
@@ -152,7 +152,7 @@ package struct AdapterCall: Sendable {
         as name: String, refuse: @escaping @Sendable (_ message: String) -> ExchangeStep,
         _ answer: @escaping @Sendable (_ agent: String) -> ExchangeStep
     ) -> Exchange {
-        guard agent == nil, isProven else { return Exchange(name, answer(name)) }
+        guard agent == nil, isAuthenticated else { return Exchange(name, answer(name)) }
         return Exchange(
             nil,
             .ask(.get("/api/access/me")) { known in

@@ -57,11 +57,11 @@ package struct SubjectCall: Sendable {
     package let payload: [UInt8]
     /// The name that the client gave when it connected.
     package let name: String
-    private let isProven: Bool
+    private let isAuthenticated: Bool
 
     /// `headers` is the header block as it arrived. Its first line names the protocol.
-    package init(subject: String, headers: String, payload: [UInt8], name: String, isProven: Bool) {
-        (self.subject, self.payload, self.name, self.isProven) = (subject, payload, name, isProven)
+    package init(subject: String, headers: String, payload: [UInt8], name: String, isAuthenticated: Bool) {
+        (self.subject, self.payload, self.name, self.isAuthenticated) = (subject, payload, name, isAuthenticated)
         self.headers = headers.split(separator: "\r\n").dropFirst().compactMap { line in
             line.firstIndex(of: ":").map { colon in
                 (line[..<colon].lowercased(), String(line[line.index(after: colon)...].drop { $0 == " " }))
@@ -76,7 +76,7 @@ package struct SubjectCall: Sendable {
     package var value: JSONValue { (try? JSONValue(payload)) ?? .string(String(decoding: payload, as: UTF8.self)) }
 
     /// The agent that the client claims to be; nil if its credential decides.
-    package var agent: String? { header("hypha-agent") ?? (isProven ? nil : name) }
+    package var agent: String? { header("hypha-agent") ?? (isAuthenticated ? nil : name) }
 }
 
 /// The subjects with one prefix, whose messages an adapter handles with an exchange.

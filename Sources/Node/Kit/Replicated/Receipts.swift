@@ -69,9 +69,9 @@ package struct Receipts {
 /// The fields of a document in which each node or log writes under its own id, after a prefix.
 package struct NodeFields {
     /// The maximum number of fields that one write removes.
-    package static let mostForgotten = 64
+    package static let maximumRemoved = 64
     /// The maximum number of earlier fields that a new one replaces.
-    package static let mostReplaced = 3
+    package static let maximumReplaced = 3
 
     private let document: String
     private let prefix: String
@@ -80,14 +80,14 @@ package struct NodeFields {
 
     /// The changes that remove the fields which `own` replaces. Writes to them that this node has not read stay.
     package func expiring(allBut own: String, _ tx: borrowing Transaction) -> [DocumentMap.Change] {
-        tx.documents.fields(of: document, prefix: prefix).filter { $0.name != own }.prefix(Self.mostReplaced).map {
+        tx.documents.fields(of: document, prefix: prefix).filter { $0.name != own }.prefix(Self.maximumReplaced).map {
             .expire(field: $0.name, written: $0.stamp)
         }
     }
 
     /// The changes that remove some fields of permanently removed nodes whose logs have no retained entries.
     package func forgettable(_ tx: borrowing Transaction) -> [DocumentMap.Change] {
-        named(tx) { tx.cluster.isGoneWithoutTrace($0) }.map { .unset(field: $0.name) }
+        named(tx) { tx.cluster.isAbsentWithoutEntries($0) }.map { .unset(field: $0.name) }
     }
 
     fileprivate func named(
@@ -97,6 +97,6 @@ package struct NodeFields {
             let text = field.name.utf8.dropFirst(prefix.utf8.count).prefix { $0 != UInt8(ascii: "/") }
             return ReplicaID(text: String(decoding: text, as: UTF8.self)).map { (name: field.name, id: $0) }
         }
-        return Array(all.filter { isWanted($0.id) }.prefix(Self.mostForgotten))
+        return Array(all.filter { isWanted($0.id) }.prefix(Self.maximumRemoved))
     }
 }

@@ -114,7 +114,7 @@ extension ClusterState {
 /// |---|---|
 /// | document | its length-prefixed name |
 /// | amounts | a count, then each counter's length-prefixed name and amount; numbers are varints |
-package struct SharesWanted: Sendable {
+package struct ShareRequest: Sendable {
     package static let frame = Frame.FrameType(rawValue: 23)
     private static let maximumAmounts = 16
 
@@ -185,7 +185,7 @@ private struct ShareSearch: Sendable {
     private(set) var askAgain: Instant?
 
     /// Sends a request to the next peer if the last one granted too little or timed out.
-    mutating func advance(_ wanted: SharesWanted, _ tx: inout Transaction) throws {
+    mutating func advance(_ wanted: ShareRequest, _ tx: inout Transaction) throws {
         let shares = try wanted.amounts.map {
             try BoundedCounter($0.name, of: wanted.document, tx)?.share(of: tx.cluster.me) ?? 0
         }
@@ -195,7 +195,7 @@ private struct ShareSearch: Sendable {
         asked.insert(richest)
         askAgain = tx.now.advanced(milliseconds: Self.patienceMs)
         let missing = zip(wanted.amounts, shares).map { ($0.name, $0.amount - min($0.amount, $1)) }
-        tx.cluster.send(SharesWanted.frame, to: richest) { SharesWanted(wanted.document, missing).encode(into: &$0) }
+        tx.cluster.send(ShareRequest.frame, to: richest) { ShareRequest(wanted.document, missing).encode(into: &$0) }
     }
 }
 
@@ -203,7 +203,7 @@ private struct ShareSearch: Sendable {
 package enum Spent<Body: JSONRepresentable> {
     case done(Response<Body>)
     /// This node's share is too small. `refusal` is the response if no peer gives enough in time.
-    case lacking(SharesWanted, refusal: NodeError)
+    case lacking(ShareRequest, refusal: NodeError)
 }
 
 extension Response {

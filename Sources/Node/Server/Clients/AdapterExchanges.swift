@@ -48,12 +48,12 @@ final class AdapterExchanges: LoopObserver {
     private let router: Router
     unowned let side: ClientSide
     /// The limit on a NATS client's concurrent exchanges. Further requests get an error.
-    private static let mostExchanges = 1_024
+    private static let maximumExchanges = 1_024
     /// The limit on queued in-order exchanges. At the limit, reading from the client pauses until half of them are
     /// done.
-    private static let mostInLine = 1_024
+    private static let maximumQueued = 1_024
     /// The limit on buffered messages for a listening exchange. The exchange ends if it is exceeded.
-    private static let mostHeard = 4_096
+    private static let maximumBuffered = 4_096
     private var listeners = 0
     /// How long a client that has closed its sending side may wait for its response.
     private static let graceMicroseconds: UInt64 = 1_000_000
@@ -68,7 +68,7 @@ final class AdapterExchanges: LoopObserver {
     private static let mostBytes = 1 << 20
     private var takenBytes = 0
     /// The maximum number of JSON values in a response that is parsed for an adapter.
-    private static let mostValues = 500_000
+    private static let maximumValues = 500_000
     /// Whether the core got a request in this turn, and so may need another turn.
     private var hasAsked = false
 
@@ -80,7 +80,7 @@ final class AdapterExchanges: LoopObserver {
     func has(_ connection: ConnectionID) -> Bool { running[connection] != nil }
 
     /// Whether reading from a NATS client must pause.
-    func isFull(_ client: ConnectionID) -> Bool { clients[client]?.line.count ?? 0 >= Self.mostInLine }
+    func isFull(_ client: ConnectionID) -> Bool { clients[client]?.line.count ?? 0 >= Self.maximumQueued }
 
     /// An HTTP client has closed its sending side. It may still read a response that arrives soon.
     func closing(_ connection: ConnectionID) {
@@ -106,7 +106,7 @@ final class AdapterExchanges: LoopObserver {
         let asking = clients[client] ?? Client()
         clients[client] = asking
         // In-order exchanges finish quickly, so they are queued instead of refused.
-        guard asking.exchanges - asking.line.count < Self.mostExchanges || exchange.isInOrder else {
+        guard asking.exchanges - asking.line.count < Self.maximumExchanges || exchange.isInOrder else {
             let text =
                 "this client has \(asking.exchanges) open requests, which is the limit; retry when one has finished"
             let refusal: JSONValue = [
@@ -122,7 +122,7 @@ final class AdapterExchanges: LoopObserver {
         asking.exchanges += 1
         guard exchange.isInOrder else { return go(on: new, exchange.first) }
         asking.line.append(new)
-        if asking.line.count == Self.mostInLine { side.server.hold(client) }
+        if asking.line.count == Self.maximumQueued { side.server.hold(client) }
         if asking.line.count == 1 { go(on: new, exchange.first) } else { new.next = exchange.first }
     }
 
@@ -157,14 +157,14 @@ final class AdapterExchanges: LoopObserver {
         }
         guard exchange.inbox != nil else { return }
         exchange.client.exchanges -= 1
-        letOthersBegin(exchange)
+        startNextExchange(exchange)
     }
 
     /// An exchange has ended or waits, so the next one of its client may begin.
-    private func letOthersBegin(_ exchange: Running) {
+    private func startNextExchange(_ exchange: Running) {
         guard let at = exchange.client.line.firstIndex(where: { $0 === exchange }) else { return }
         exchange.client.line.remove(at: at)
-        if exchange.client.line.count == Self.mostInLine / 2, let client = exchange.inbox?.client {
+        if exchange.client.line.count == Self.maximumQueued / 2, let client = exchange.inbox?.client {
             side.server.release(client)
         }
         if at == 0, let next = exchange.client.line.first { ready.append(next) }
@@ -229,7 +229,7 @@ final class AdapterExchanges: LoopObserver {
             requests[index].method == .get,
             Self.hasTooManyValues(bytes.extracting(body))
         {
-            let text = "the response has more than \(Self.mostValues) values; request fewer with limit=, or use HTTP"
+            let text = "the response has more than \(Self.maximumValues) values; request fewer with limit=, or use HTTP"
             answered(request, status: 413, NodeError(.tooLarge, text).json)
             return true
         }
@@ -242,7 +242,7 @@ final class AdapterExchanges: LoopObserver {
     private static func hasTooManyValues(_ json: RawSpan) -> Bool {
         guard json.byteCount > 1 << 20 else { return false }
         let commas: Int = json.withUnsafeBytes { bytes in bytes.count(where: { $0 == UInt8(ascii: ",") }) }
-        return commas > mostValues
+        return commas > maximumValues
     }
 
     private func answered(
@@ -270,7 +270,7 @@ final class AdapterExchanges: LoopObserver {
     /// Consumes a NATS message if it is for an exchange.
     func hear(_ connection: ConnectionID, _ message: RawSpan) -> Bool {
         guard listeners > 0, let exchange = running[connection], exchange.isListening else { return false }
-        guard exchange.heard.count < Self.mostHeard else {
+        guard exchange.heard.count < Self.maximumBuffered else {
             go(on: exchange, .end(ExchangeStep.Ending(isSilent: true)))
             return true
         }
@@ -337,7 +337,7 @@ final class AdapterExchanges: LoopObserver {
                 exchange.next = then([])
             case .pause(let milliseconds, _):
                 pauses.append((loop.now + UInt64(milliseconds) * 1_000, exchange))
-                return letOthersBegin(exchange)
+                return startNextExchange(exchange)
             case .listen(let subject, let milliseconds, let then):
                 if !exchange.isListening { listen(exchange, to: subject) }
                 pauses.removeAll { $0.exchange === exchange }

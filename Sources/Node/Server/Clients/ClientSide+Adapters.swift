@@ -13,7 +13,7 @@ extension ClientSide {
         var call = AdapterCall()
         call.body = body.array
         call.agent = claim.agent?.text
-        call.isProven = !claim.credential.isAnonymous
+        call.isAuthenticated = !claim.credential.isAnonymous
         call.base = base(of: connection, head, bytes)
         call.atMs = loop.now / 1_000
         call.acceptsStream =
@@ -40,7 +40,7 @@ extension ClientSide {
         }
         if let session = ending.session { lines.add("Mcp-Session-Id", session) }
         if ending.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
-        noteAnswer(connection, status: UInt16(ending.status))
+        recordResponse(connection, status: UInt16(ending.status))
         answer(
             connection, UInt16(ending.status), ending.body == nil ? nil : "application/json", lines,
             ending.body?.encoded() ?? [])

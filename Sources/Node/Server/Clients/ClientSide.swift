@@ -34,7 +34,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     var members: [String] = []
     /// Reads the credentials of requests.
     private(set) var credentials = Credentials()
-    private var failures = FailedProofs()
+    private var failures = FailedCredentials()
     /// The JSON Web Token keys last reported to the core, and when to check their file again, in microseconds.
     private var reportedSigners: Set<String> = []
     private var nextKeySetCheck: UInt64 = 0
@@ -55,7 +55,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     private var lines = HTTPHeaderLines()
     private var http: HTTPMetrics
     /// The earliest time for the next client-triggered warning, in microseconds.
-    private var nextComplaint: UInt64 = 0
+    private var nextWarningAt: UInt64 = 0
 
     /// Does not start listening.
     init(_ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ node: Surroundings) {
@@ -317,8 +317,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     /// Logs a warning that clients can cause, at most once a minute.
     private func complain(_ message: @autoclosure () -> String) {
-        guard loop.now >= nextComplaint else { return }
-        nextComplaint = loop.now + 60_000_000
+        guard loop.now >= nextWarningAt else { return }
+        nextWarningAt = loop.now + 60_000_000
         node.log(.warning, message())
     }
 
@@ -402,7 +402,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     func run(_ work: @escaping @Sendable (ClientSide) -> Void) { work(self) }
 
-    func heardOverrun(of session: SessionID) { server.resumeSending(ConnectionID(session.rawValue)) }
+    func acknowledgeOverrun(of session: SessionID) { server.resumeSending(ConnectionID(session.rawValue)) }
 
     func begin(_ bytes: [UInt8]) {}
 
@@ -442,7 +442,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     }
 
     /// Records the status of a response, which shows whether the client's credential was valid.
-    func noteAnswer(_ connection: ConnectionID, status: UInt16) {
+    func recordResponse(_ connection: ConnectionID, status: UInt16) {
         failures.answered(connection, status: status, from: server.host(connection), at: loop.now)
     }
 
@@ -451,7 +451,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         let connection = ConnectionID(request.rawValue)
         // The request did not open a stream.
         if !companions.isEmpty { companions[connection] = nil }
-        noteAnswer(connection, status: reply.status)
+        recordResponse(connection, status: reply.status)
         if !lines.isEmpty { lines.removeAll() }
         let tokens = reply.tokens
         if !tokens.behind.isEmpty { lines.add("Hypha-Clock-Behind", bytes.extracting(tokens.behind)) }

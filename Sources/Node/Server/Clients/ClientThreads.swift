@@ -13,7 +13,7 @@ import Transport
 /// instead of running in parallel. Order is preserved for each client.
 final class ClientThreads: Clients, LoopObserver {
     /// While a thread has more bytes to send than this, the core waits for it.
-    private static let mostUnsentBytes = 64 << 20
+    private static let maximumUnsentBytes = 64 << 20
 
     /// A task for an I/O thread.
     enum Task: Sendable {
@@ -121,7 +121,7 @@ final class ClientThreads: Clients, LoopObserver {
         return isUsed
     }
 
-    func heardOverrun(of session: SessionID) {
+    func acknowledgeOverrun(of session: SessionID) {
         let id = ConnectionID(session.rawValue)
         outgoing[id.server].append(.work { $0.server.resumeSending(id) })
     }
@@ -148,7 +148,7 @@ final class ClientThreads: Clients, LoopObserver {
             }
             thread.wake()
             // A thread keeps running its tasks while it waits for the core, so this loop terminates.
-            while unsent > Self.mostUnsentBytes {
+            while unsent > Self.maximumUnsentBytes {
                 usleep(200)
                 unsent = exchanges[index].state.withLock { $0.taskBytes }
             }
@@ -181,7 +181,7 @@ struct ClientInputs: Sendable {
     /// The number of inputs already passed to the core.
     private var passed = 0
     /// Whether the batch has a status or metrics request.
-    private(set) var askForStatus = false
+    private(set) var requestsStatus = false
 
     /// `last` is the previous batch, used to estimate the size of this one.
     init(after last: ClientInputs? = nil) {
@@ -196,7 +196,7 @@ struct ClientInputs: Sendable {
         let start = bytes.count
         bytes.append(copying: body)
         list.append((input, start..<bytes.count))
-        if case .request(_, let request, _, _, _) = input, request.isForCore { askForStatus = true }
+        if case .request(_, let request, _, _, _) = input, request.isForCore { requestsStatus = true }
     }
 
     /// Passes on inputs until the loop's turn is overdue, and at least one. Returns whether all were passed on.
@@ -213,7 +213,7 @@ struct ClientInputs: Sendable {
 /// One I/O thread: a loop that serves clients and passes their inputs to the node's loop.
 private final class ClientThread: LoopObserver {
     /// While the core has more bytes of inputs to read than this, the thread takes no more from clients.
-    private static let mostUnreadBytes = 16 << 20
+    private static let maximumUnreadBytes = 16 << 20
     /// Once this many posts have arrived, they go to the core without waiting for the end of the turn.
     private static let postsPerBatch = 16
 
@@ -223,7 +223,7 @@ private final class ClientThread: LoopObserver {
     private let waker: EventLoop.Waker
     private var inputs = ClientInputs()
     /// When the metrics were handed over, in microseconds of the loop's clock.
-    private var toldAt: UInt64 = 0
+    private var metricsSentAt: UInt64 = 0
     /// Whether any turn has run since then.
     private var hasMore = false
     /// The core's backlog of input bytes when this thread last checked.
@@ -272,28 +272,28 @@ private final class ClientThread: LoopObserver {
         if done > 0 { exchange.state.withLock { $0.taskBytes -= done } }
     }
 
-    var deadline: UInt64 { !inputs.isEmpty ? 0 : hasMore ? toldAt + 1_000_000 : .max }
+    var deadline: UInt64 { !inputs.isEmpty ? 0 : hasMore ? metricsSentAt + 1_000_000 : .max }
 
     /// Hands over this turn's remaining inputs, and blocks while the core is far behind.
     func endTurn(now: UInt64) {
-        hasMore = now < toldAt + 1_000_000
-        if !hasMore { tellMetrics() }
+        hasMore = now < metricsSentAt + 1_000_000
+        if !hasMore { sendMetrics() }
         if !inputs.isEmpty { handOver() }
-        while unreadBytes > Self.mostUnreadBytes {
+        while unreadBytes > Self.maximumUnreadBytes {
             usleep(200)
             doTasks()
             unreadBytes = exchange.state.withLock { $0.inputBytes }
         }
     }
 
-    private func tellMetrics() {
+    private func sendMetrics() {
         let metrics = side.metrics
         exchange.state.withLock { $0.metrics = metrics }
-        toldAt = side.loop.now
+        metricsSentAt = side.loop.now
     }
 
     private func handOver() {
-        if inputs.askForStatus { tellMetrics() }
+        if inputs.requestsStatus { sendMetrics() }
         let batch = inputs
         inputs = ClientInputs(after: batch)
         let isFirst = exchange.state.withLock { state in

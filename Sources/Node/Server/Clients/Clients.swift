@@ -11,7 +11,7 @@ protocol Clients: AnyObject {
     /// Ends the innermost `begin`. Its bytes may be taken.
     func finish(_ bytes: inout [UInt8])
     /// Marks the point at which the core learns of a session's overrun. Later effects come after that gap.
-    func heardOverrun(of session: SessionID)
+    func acknowledgeOverrun(of session: SessionID)
     /// Runs `work` on each `ClientSide`, in order with the effects.
     func run(_ work: @escaping @Sendable (ClientSide) -> Void)
     /// May be up to a second old.

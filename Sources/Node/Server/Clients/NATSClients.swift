@@ -34,14 +34,14 @@ final class NATSClients {
     /// The largest payload that clients may send, in bytes. Any payload of this size fits into an event.
     private static let maximumEvent = 700 << 10
     /// In bytes. It is below the frame limit of links between nodes.
-    private static let maximumAnswer = 8 << 20
+    private static let maximumResponseBytes = 8 << 20
     /// The maximum number of commands in one input of the core. A turn can end between two inputs.
     private static let commandsPerInput = 64
     /// The owner of this object. Reference counting for each message would cost more than sending it.
     private unowned(unsafe) let side: ClientSide
     var settings = Settings()
     /// The NATS client addresses of all nodes.
-    var addresses: [String] = [] { didSet { if addresses != oldValue { tellAddresses() } } }
+    var addresses: [String] = [] { didSet { if addresses != oldValue { announceAddresses() } } }
     private var clients: [ConnectionID: Client] = [:]
 
     init(_ side: ClientSide) { self.side = side }
@@ -63,7 +63,7 @@ final class NATSClients {
         return Array("INFO ".utf8) + info.encoded() + [13, 10]
     }
 
-    private func tellAddresses() {
+    private func announceAddresses() {
         for (connection, client) in clients where client.isOpen {
             let text = greeting(nil, isSecured: side.server.isSecured(connection))
             side.server.send(connection, .text, text.span.bytes)
@@ -286,7 +286,7 @@ final class NATSClients {
         }
         let call = SubjectCall(
             subject: name, headers: bytes.text(headers), payload: bytes.extracting(payload).array, name: client.name,
-            isProven: !client.credential.isAnonymous)
+            isAuthenticated: !client.credential.isAnonymous)
         side.exchanges.begin(route.begin(call), for: connection, client.credential, answeringTo: bytes.text(reply))
     }
 
@@ -307,7 +307,7 @@ final class NATSClients {
                 $0.utf8.count <= NATSParser.maximumLine && $0.utf8.allSatisfy { $0 > 0x20 }
             })
         else { return }
-        if message.payload.count > Self.maximumAnswer {
+        if message.payload.count > Self.maximumResponseBytes {
             let text =
                 "the response has \(message.payload.count) bytes, too many for one message; request fewer items with "
                 + "limit="

@@ -50,7 +50,7 @@ struct Credentials {
     ) throws(Refusal) -> Credential? {
         if let header = head.header("authorization", in: bytes) {
             let text = bytes.extracting(header).array
-            if let found = known[text], isStillRight(found) { return found }
+            if let found = known[text], isStillValid(found) { return found }
             let words = String(decoding: text, as: UTF8.self).split(separator: " ")
             guard words.count == 2, words[0].lowercased() == "bearer" else {
                 throw Self.refusal("Authorization: expected Bearer and a token")
@@ -63,7 +63,7 @@ struct Credentials {
         }
         if let header = head.header("x-api-key", in: bytes) ?? admin {
             let text = bytes.extracting(header).array
-            if let found = known[text], isStillRight(found) { return found }
+            if let found = known[text], isStillValid(found) { return found }
             return try note(text, String(decoding: text, as: UTF8.self))
         }
         if let key { return try check(key) }
@@ -82,7 +82,7 @@ struct Credentials {
         }
     }
 
-    private func isStillRight(_ credential: Credential) -> Bool { !mayChange(credential) || !webTokens.hasChanged }
+    private func isStillValid(_ credential: Credential) -> Bool { !mayChange(credential) || !webTokens.hasChanged }
 
     private mutating func note(_ header: [UInt8], _ token: String) throws(Refusal) -> Credential {
         let found = try check(token)

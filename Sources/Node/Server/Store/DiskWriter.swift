@@ -86,7 +86,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         case .commit(let bytes): return answer { (me) throws(Refusal) in try me.commit(bytes) }
         case .segment(let number, let bytes):
             return answer { (me) throws(Refusal) in try me.begin(DataFile.segment(number).name, bytes) }
-        case .findRoom: return answer { (me) throws(Refusal) in .room(try me.findRoom()) }
+        case .probeSpace: return answer { (me) throws(Refusal) in .room(try me.probeSpace()) }
         case .snapshot(let number, let bytes): extend(number, bytes)
         case .finishSnapshot(let number): return finish(number)
         case .dropSnapshot(let number): if draft?.number == number { dropDraft() }
@@ -164,7 +164,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
 
     /// Makes a file with these bytes and syncs it and its name. Nil if there is no space; then there is no such file.
     private mutating func beginFile(_ name: String, _ bytes: [UInt8]) throws(Refusal) -> Open? {
-        guard var open = try createIfRoom(name) else { return nil }
+        guard var open = try createIfSpace(name) else { return nil }
         if try append(bytes, to: &open) {
             do throws(Refusal) {
                 try syncDirectory()
@@ -203,7 +203,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         return !isNearlyFull
     }
 
-    private mutating func findRoom() throws(Refusal) -> Bool {
+    private mutating func probeSpace() throws(Refusal) -> Bool {
         if var open = segment {
             defer { segment = open }
             _ = try reserve(upTo: open.end + room.enough, in: &open)
@@ -212,7 +212,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         // There is no segment yet, so probe with a temporary file.
         let name = "room.tmp"
         try? calls.remove(name)
-        guard var trial = try createIfRoom(name) else { return false }
+        guard var trial = try createIfSpace(name) else { return false }
         defer {
             calls.close(trial.file)
             try? calls.remove(name)
@@ -338,7 +338,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         Open(name: name, file: try retrying("open", name) { () throws(SystemCode) in try calls.create(name) })
     }
 
-    private func createIfRoom(_ name: String) throws(Refusal) -> Open? {
+    private func createIfSpace(_ name: String) throws(Refusal) -> Open? {
         do throws(Refusal) { return try create(name) } catch {
             guard error.code.isFull else { throw error }
             return nil

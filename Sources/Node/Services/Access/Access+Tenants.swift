@@ -34,7 +34,7 @@ extension Access {
     }
 
     /// Notifies the server if the tenants or the number of voters have changed.
-    mutating func tellTenants(_ tx: inout Transaction) {
+    mutating func announceTenants(_ tx: inout Transaction) {
         guard tx.settings.tenant == nil else { return }
         let current = Self.identities(tx.documents)
         let size = current.isEmpty ? 0 : tx.cluster.voterCount

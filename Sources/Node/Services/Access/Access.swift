@@ -73,7 +73,7 @@ package struct Access: Service {
         }
         guard caller.may(.act, .agent, agent) else {
             throw NodeError(
-                caller.isProven ? .forbidden : .unauthenticated,
+                caller.isAuthenticated ? .forbidden : .unauthenticated,
                 "\(rights.subject.shown) lacks the grant `act agent \(agent.shown)`; leave the name out to act as "
                     + "\(rights.subject.shown), or ask an operator for it")
         }
@@ -100,7 +100,7 @@ package struct Access: Service {
             guard tx.cluster.keyRing?[id]?.isDropped == false else {
                 throw refusal("belongs to a key that was dropped; `hypha key show --token` prints the current one")
             }
-            found = Rights(operator: "operator", isProven: true)
+            found = Rights(operator: "operator", isAuthenticated: true)
         case .token(let id, let digest):
             guard let token = try Token(Name(id), tx.documents) else {
                 throw refusal("is unknown here; if it is new, this node may be behind its peers: retry in a moment")
@@ -139,7 +139,7 @@ package struct Access: Service {
             }
         }
         if anonymous[role]?.count ?? 0 >= Self.maximumKnown { anonymous[role] = nil }
-        let found = try Self.rights(name, isProven: false, roles: Self.roles(role), documents)
+        let found = try Self.rights(name, isAuthenticated: false, roles: Self.roles(role), documents)
         anonymous[role, default: [:]][name] = found
         return found
     }
@@ -151,7 +151,7 @@ package struct Access: Service {
 
     /// The current rights of a subject with these roles and additional grants.
     static func rights(
-        _ subject: Name, isProven: Bool = true, roles: [Name], more: [String] = [], untilMs: UInt64 = .max,
+        _ subject: Name, isAuthenticated: Bool = true, roles: [Name], more: [String] = [], untilMs: UInt64 = .max,
         _ documents: DocumentMap
     ) throws(NodeError) -> Rights {
         var grants: [Grant] = []
@@ -160,14 +160,15 @@ package struct Access: Service {
             // A removed role grants nothing.
             guard let role = try Role(name, documents) else { continue }
             guard let texts = role.grants else {
-                return Rights(operator: subject.text, isProven: isProven, untilMs: untilMs)
+                return Rights(operator: subject.text, isAuthenticated: isAuthenticated, untilMs: untilMs)
             }
             for text in texts { grants.append(try Grant(text, me: subject.text)) }
             limits = limits ?? role.limits?.value
         }
         for text in more { grants.append(try Grant(text, me: subject.text)) }
         return Rights(
-            subject: subject.text, isProven: isProven, grants: Grants(grants), limits: limits ?? Rights.Limits(),
+            subject: subject.text, isAuthenticated: isAuthenticated, grants: Grants(grants),
+            limits: limits ?? Rights.Limits(),
             untilMs: untilMs)
     }
 
@@ -182,7 +183,7 @@ package struct Access: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         if case .keysChanged = occurrence { forgetRights() }
-        if case .membersChanged = occurrence, !tenants.isEmpty, !tx.cluster.isCatchingUp { tellTenants(&tx) }
+        if case .membersChanged = occurrence, !tenants.isEmpty, !tx.cluster.isCatchingUp { announceTenants(&tx) }
     }
 
     /// Replaces the trusted keys of one source.
@@ -214,7 +215,7 @@ package struct Access: Service {
     /// did, in which case services that have their own connections must verify those, too.
     package mutating func checkConnections(_ tx: inout Transaction) -> Bool {
         guard isStale || due.map({ $0 <= tx.now }) ?? false else { return false }
-        if isStale { tellTenants(&tx) }
+        if isStale { announceTenants(&tx) }
         (isStale, due) = (false, nil)
         for session in tx.clients.sessions.ids {
             guard let caller = tx.clients.sessions[session]?.caller else { continue }

@@ -12,7 +12,7 @@ package struct Author: Hashable, JSONRecord {
     /// The caller's name; empty for an operator without a credential.
     package private(set) var subject: Name = "unknown"
     fileprivate var agent: Name?
-    fileprivate var isProven = false
+    fileprivate var isAuthenticated = false
     fileprivate var roles: [Name] = []
     fileprivate var grants: [String] = []
     /// The token whose revocation ends the author's access, and its expiry.
@@ -24,7 +24,7 @@ package struct Author: Hashable, JSONRecord {
     package static let fields: [JSONField<Self>] = [
         .field("subject", \.subject, .anyName), .field("roles", \.roles, .list(of: .anyName)),
         .field("agent", \.agent, .optional(.anyName)).omittingNull,
-        .field("proven", \.isProven, .bool).omitting(json: "false"),
+        .field("proven", \.isAuthenticated, .bool).omitting(json: "false"),
         .field("grants", \.grants, .list(of: .text)).omitting(json: "[]"),
         .field("token", \.token, .optional(.anyName)).omittingNull,
         .field("until", \.untilMs, .optional(.count)).omittingNull,
@@ -36,7 +36,7 @@ package struct Author: Hashable, JSONRecord {
 
     /// The author of work started by this caller's request.
     package init(_ caller: Caller, _ tx: borrowing Transaction) {
-        (subject, agent, isProven) = (Name(caller.rights.subject), caller.agent, caller.isProven)
+        (subject, agent, isAuthenticated) = (Name(caller.rights.subject), caller.agent, caller.isAuthenticated)
         switch caller.credential {
         case .loopback: roles = Access.roles(tx.settings.anonymous)
         case .network: roles = Access.roles(tx.settings.networkAnonymous)
@@ -59,7 +59,7 @@ package struct Author: Hashable, JSONRecord {
     package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
 
     /// The name under which its usage is counted, as in `Rights.account`; nil for an operator.
-    package var account: Name? { roles.contains("operator") ? nil : isProven ? subject : "" }
+    package var account: Name? { roles.contains("operator") ? nil : isAuthenticated ? subject : "" }
 }
 
 /// Looks up the current rights of authors, and caches them until a token, role or key changes.
@@ -88,7 +88,8 @@ package struct Authors: Sendable {
                 throw NodeError(.forbidden, "the access of its author \(author.name.shown) was revoked")
             }
             let rights = try Access.rights(
-                author.subject, isProven: author.isProven, roles: author.roles, more: author.grants, tx.documents)
+                author.subject, isAuthenticated: author.isAuthenticated, roles: author.roles, more: author.grants,
+                tx.documents)
             return Caller(author.agent, credential: nil, rights: rights)
         }
         if known.count >= Self.maximumKnown { known.removeAll() }

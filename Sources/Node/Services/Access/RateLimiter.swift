@@ -51,10 +51,10 @@ package struct RateLimiter: Sendable {
         }
         account.requests += requests
         account.bytes += bytes
-        let mostRequests = limits.requests ?? Self.requestsPerMs * Int(limits.withinMs)
+        let maximumRequests = limits.requests ?? Self.requestsPerMs * Int(limits.withinMs)
         let mostBytes = limits.bytes ?? Self.bytesPerMs * Int(limits.withinMs)
-        guard account.requests <= mostRequests, account.bytes <= mostBytes else {
-            let limit = account.requests > mostRequests ? "\(mostRequests) requests" : "\(mostBytes) bytes"
+        guard account.requests <= maximumRequests, account.bytes <= mostBytes else {
+            let limit = account.requests > maximumRequests ? "\(maximumRequests) requests" : "\(mostBytes) bytes"
             throw refusal(
                 rights, "\(limit) in \(limits.withinMs / 1_000) s", account.windowEnd.milliseconds(since: now))
         }

@@ -31,7 +31,7 @@ package struct RefusalAudit: Sendable {
 
     /// Records that a verified caller was denied a request.
     package mutating func note(denied caller: Caller, _ error: NodeError, _ now: Instant) {
-        let name = caller.isProven ? caller.rights.subject : "anonymous"
+        let name = caller.isAuthenticated ? caller.rights.subject : "anonymous"
         note(Origin(type: "access.refused", field: "subject", name: name), error.message, now)
     }
 

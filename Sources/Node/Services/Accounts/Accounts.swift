@@ -26,7 +26,7 @@ package struct Accounts: Service {
     /// The valid amounts for one operation.
     package static let amounts = 1...1_000_000_000
     /// The limit on an account's lifetime earnings. JSON parsers keep integers exact only below 2^53.
-    private static let mostEarned: UInt64 = 1 << 52
+    private static let maximumEarned: UInt64 = 1 << 52
 
     private var documents = ReconcileQueue(.account)
     private var overdrawn: Set<Name> = []
@@ -133,7 +133,7 @@ package struct Accounts: Service {
                 + "\(counter.share(of: tx.cluster.me)), and \(amount) are needed; the others are held by \(names), "
                 + "which is not reachable: send the request there, wait for it, or run `hypha members remove` if it "
                 + "is gone for good")
-        return .lacking(SharesWanted(DocumentKind.account.name(agent), [("credits", UInt64(amount))]), refusal: refusal)
+        return .lacking(ShareRequest(DocumentKind.account.name(agent), [("credits", UInt64(amount))]), refusal: refusal)
     }
 
     /// Debits an account from this node's share. Returns false if the share is too small; the request can then wait for
@@ -151,12 +151,13 @@ package struct Accounts: Service {
         return true
     }
 
-    /// Throws if the amount would take the account's lifetime earnings above `mostEarned`.
+    /// Throws if the amount would take the account's lifetime earnings above `maximumEarned`.
     private static func checkMayEarn(_ amount: Int, _ agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
         let earned =
             try tx.documents.counter("credits", of: DocumentKind.account.name(agent))?[tx.cluster.me].added ?? 0
-        guard earned + UInt64(amount) <= mostEarned else {
-            throw .conflict("\(agent.shown) has earned \(earned) credits at this node, and the limit is \(mostEarned)")
+        guard earned + UInt64(amount) <= maximumEarned else {
+            throw .conflict(
+                "\(agent.shown) has earned \(earned) credits at this node, and the limit is \(maximumEarned)")
         }
     }
 
@@ -237,8 +238,8 @@ package struct Accounts: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
-        case .frame(SharesWanted.frame, let peer, let bytes):
-            guard let wanted = try? SharesWanted(bytes.span.bytes),
+        case .frame(ShareRequest.frame, let peer, let bytes):
+            guard let wanted = try? ShareRequest(bytes.span.bytes),
                 wanted.document.dropping(prefix: DocumentKind.account.prefix) != nil
             else { return }
             do { try wanted.give(to: peer, &tx) } catch {

@@ -19,7 +19,7 @@ extension Agents {
         guard let view = changes.view else { throw .unknownAgent(agent) }
         let nowMs = tx.nowMs
         let wasOffline = isOffline(view, tx)
-        if wasOffline || nowMs >= (view.number(.heartbeat) ?? 0) + Self.signsOfLifeEveryMs {
+        if wasOffline || nowMs >= (view.number(.heartbeat) ?? 0) + Self.heartbeatIntervalMs {
             changes.set(.heartbeat, .number(Int(nowMs)))
         }
         if wasOffline { changes.set(.status, .string(AgentView.defaultStatus)) }

@@ -6,7 +6,7 @@ extension Agents {
     private static let tag = Tag("Agents")
 
     package static let unknown = "No agent with this id is registered."
-    package static let notYourself = "The request comes from another agent."
+    package static let otherAgent = "The request comes from another agent."
     package static let full = "The limit of agents is reached."
     private static let tooLarge = "The change is too large for one write."
 
@@ -25,7 +25,7 @@ extension Agents {
                 """,
             tag: tag, needs: [.act(as: "{agent_id}")],
             statuses: [
-                200: "The replaced manifest.", 201: "The manifest of a new agent.", 403: notYourself, 413: tooLarge,
+                200: "The replaced manifest.", 201: "The manifest of a new agent.", 403: otherAgent, 413: tooLarge,
                 507: full,
             ]
         ) { try $0.write($1, isPatch: false, &$2) }.with { $0.body?.isRequired = true },
@@ -37,7 +37,7 @@ extension Agents {
             .patch, "/api/agents/{agent_id}", "Change parts of a manifest",
             about: "A merge patch (RFC 7396): null removes a field, objects are merged, and an array replaces the set.",
             tag: tag, needs: [.act(as: "{agent_id}")],
-            statuses: [200: "The changed manifest.", 403: notYourself, 404: unknown, 413: tooLarge]
+            statuses: [200: "The changed manifest.", 403: otherAgent, 404: unknown, 413: tooLarge]
         ) { try $0.write($1, isPatch: true, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .delete, "/api/agents/{agent_id}", "Retire an agent",
@@ -45,7 +45,7 @@ extension Agents {
                 The agent leaves its chats and releases its turns and tasks, and its sessions end at every node. \
                 Published as `AgentRetired` on `AgentLifecycle`.
                 """,
-            tag: tag, needs: [.act(as: "{agent_id}")], statuses: [403: notYourself, 404: unknown]
+            tag: tag, needs: [.act(as: "{agent_id}")], statuses: [403: otherAgent, 404: unknown]
         ) { (agents, path: AgentPath, tx) -> Response<NoContent> in
             .noContent(stamp: try agents.retire(path.agent, by: tx.caller, &tx))
         },
@@ -55,7 +55,7 @@ extension Agents {
                 An agent that was offline becomes active. At most one heartbeat is written every 10 s, so send one \
                 every 10 s to 100 s.
                 """,
-            tag: tag, needs: [.act(as: "{agent_id}")], statuses: [200: "The manifest.", 403: notYourself, 404: unknown]
+            tag: tag, needs: [.act(as: "{agent_id}")], statuses: [200: "The manifest.", 403: otherAgent, 404: unknown]
         ) { (agents, path: AgentPath, tx) in
             let (view, reply) = try agents.heartbeat(of: path.agent, by: tx.caller, &tx)
             return .with(reply, try manifest(view, &tx))

@@ -12,7 +12,7 @@ package struct Agents: Service {
         reports: [Report("AgentLifecycle", on: .agent), Report("AgentStatusUpdates", on: .agent)])
 
     /// The minimum interval between stored heartbeats. Each one is an entry in the log of every node.
-    package static let signsOfLifeEveryMs: UInt64 = 10_000
+    package static let heartbeatIntervalMs: UInt64 = 10_000
 
     /// The size limit of an agent's document. Most requests about an agent read all of it.
     private static let maximumBytes = 4 << 20
@@ -74,7 +74,7 @@ package struct Agents: Service {
         else { return }
         let (field, nowMs) = (AgentField.lastSeen.name(), tx.nowMs)
         let last = tx.documents.value(of: field, in: name).flatMap { $0.span.bytes.jsonNumber } ?? 0
-        guard nowMs >= last + Self.signsOfLifeEveryMs else { return }
+        guard nowMs >= last + Self.heartbeatIntervalMs else { return }
         _ = try? tx.put(name, [.set(field: field, value: JSONValue.number(Int(nowMs)).encoded())])
     }
 

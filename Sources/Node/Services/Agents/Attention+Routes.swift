@@ -10,7 +10,7 @@ extension Attention {
         Route(
             .get, "/api/agents/{agent_id}/attention", "List an agent's dialogues, the most urgent first", tag: tag,
             needs: owner,
-            statuses: [200: "The agent's queue and its focus.", 403: Agents.notYourself, 404: Agents.unknown]
+            statuses: [200: "The agent's queue and its focus.", 403: Agents.otherAgent, 404: Agents.unknown]
         ) { (_, path: AgentPath, tx) in
             try check(path.agent, tx)
             return .ok(try show(path.agent, &tx))
@@ -19,14 +19,14 @@ extension Attention {
             .put, "/api/agents/{agent_id}/attention/{dialogue_id}", "Add or change a dialogue",
             about: "Fields that the body omits are kept; null resets a field to its default.", tag: tag, needs: owner,
             statuses: [
-                200: "The queue.", 201: "The queue with the new dialogue.", 403: Agents.notYourself,
+                200: "The queue.", 201: "The queue with the new dialogue.", 403: Agents.otherAgent,
                 404: Agents.unknown,
                 409: "The agent already has 1,000 dialogues.",
             ]
         ) { (_, draft: DialogueDraft, tx) in try set(draft, &tx) }.with { $0.body?.isRequired = true },
         Route(
             .delete, "/api/agents/{agent_id}/attention/{dialogue_id}", "Drop a dialogue", tag: tag, needs: owner,
-            statuses: [403: Agents.notYourself, 404: "No such agent or dialogue."]
+            statuses: [403: Agents.otherAgent, 404: "No such agent or dialogue."]
         ) { (_, path: DialoguePath, tx) -> Response<NoContent> in
             .noContent(stamp: try drop(path.dialogue, of: path.agent, &tx))
         },
@@ -38,7 +38,7 @@ extension Attention {
                 """,
             tag: tag, needs: owner,
             statuses: [
-                200: "The dialogue with its state, and the queue.", 403: Agents.notYourself, 404: Agents.unknown,
+                200: "The dialogue with its state, and the queue.", 403: Agents.otherAgent, 404: Agents.unknown,
                 409: "There is no dialogue whose state could be saved.",
             ]
         ) { (_, next: NextDialogue, tx) in

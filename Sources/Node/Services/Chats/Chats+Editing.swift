@@ -126,7 +126,7 @@ extension Chats {
                 .limitReached,
                 "the limit of \(ChatIndex.maximum) chats is reached; delete some with DELETE /api/chats/{id}")
         }
-        for agent in agents { try checkRoom(for: agent) }
+        for agent in agents { try checkCapacity(for: agent) }
         let stamp = try put(id, try creation(new, creator, agents, tx), &tx)
         let chat = try chat(id)
         let data: JSONValue = [
@@ -190,7 +190,7 @@ extension Chats {
     }
 
     /// Throws if the agent is already in the maximum number of chats.
-    func checkRoom(for agent: Name) throws(NodeError) {
+    func checkCapacity(for agent: Name) throws(NodeError) {
         guard index.chats(of: agent).count < ChatIndex.maximumPerAgent else {
             throw .conflict(
                 "\(agent.shown) is in \(ChatIndex.maximumPerAgent) chats already; it has to leave one first")

@@ -44,7 +44,7 @@ extension Chats {
         }
         let isSelf = caller == agent
         if !isSelf { try tx.checkIsNotDenied(.write, .agent, agent) }
-        try checkMayCome(agent, as: role ?? .member, chat, by: caller, tx)
+        try checkMayJoin(agent, as: role ?? .member, chat, by: caller, tx)
         guard index[chat].memberCount < Self.maximumMembers else {
             throw .conflict("the chat has reached its limit of \(Self.maximumMembers) members; remove one first")
         }
@@ -52,12 +52,12 @@ extension Chats {
             throw .conflict(
                 "more than \(Chat.maximumParticipants / 2) agents have been in this chat; create a new chat")
         }
-        try checkRoom(for: agent)
+        try checkCapacity(for: agent)
         let stamp = try bring(agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, &tx)
         return .created(view(of: agent, in: chat), stamp: stamp)
     }
 
-    private func checkMayCome(
+    private func checkMayJoin(
         _ agent: Name, as role: ChatRole, _ chat: Int, by caller: Name?, _ tx: borrowing Transaction
     ) throws(NodeError) {
         let (isSelf, wasRemoved) = (caller == agent, index[chat].hasRemoved(agent))
@@ -68,15 +68,17 @@ extension Chats {
         } else if isSelf {
             guard index[chat].join == .open else {
                 throw .forbidden(
-                    "only admins may add agents to chat \(index.id(of: chat).shown); ask \(whoMay(.invite, chat))")
+                    "only admins may add agents to chat \(index.id(of: chat).shown); ask \(membersAllowed(.invite, chat))"
+                )
             }
             guard !wasRemoved else {
                 throw .forbidden(
-                    "\(agent.shown) was removed from chat \(index.id(of: chat).shown); ask \(whoMay(.remove, chat)) to "
+                    "\(agent.shown) was removed from chat \(index.id(of: chat).shown); ask \(membersAllowed(.remove, chat)) to "
                         + "add it again")
             }
             guard role <= .member else {
-                throw .forbidden("an agent joins as member or guest; ask \(whoMay(.setRole, chat)) for another role")
+                throw .forbidden(
+                    "an agent joins as member or guest; ask \(membersAllowed(.setRole, chat)) for another role")
             }
         } else if let inviter = try check(.invite, chat, caller, tx) {
             let highest: ChatRole = inviter.role >= .admin ? .admin : .member
@@ -87,7 +89,7 @@ extension Chats {
             }
             guard inviter.role >= .admin || !wasRemoved else {
                 throw .forbidden(
-                    "\(agent.shown) was removed from the chat; ask \(whoMay(.remove, chat)) to add it again")
+                    "\(agent.shown) was removed from the chat; ask \(membersAllowed(.remove, chat)) to add it again")
             }
         }
         guard role != .owner || caller == nil && index[chat].owner == nil else {

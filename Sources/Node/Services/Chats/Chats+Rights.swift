@@ -35,7 +35,7 @@ extension Chats {
         guard member.role.may(action, join: index[chat].join) else {
             throw .forbidden(
                 "\(agent.shown) is \(member.role.rawValue) in chat \(index.id(of: chat).shown) and may not "
-                    + "\(action.rawValue); ask \(whoMay(action, chat))")
+                    + "\(action.rawValue); ask \(membersAllowed(action, chat))")
         }
         return member
     }
@@ -49,11 +49,11 @@ extension Chats {
         guard wasRemoved || index[chat].join == .invite else {
             return .forbidden("\(problem): join it with PUT /api/chats/{id}/members/{agent_id}")
         }
-        return .forbidden("\(problem): ask \(whoMay(wasRemoved ? .remove : .invite, chat)) to add it")
+        return .forbidden("\(problem): ask \(membersAllowed(wasRemoved ? .remove : .invite, chat)) to add it")
     }
 
     /// Names up to three members that may perform an action, for error messages.
-    func whoMay(_ action: ChatAction, _ chat: Int) -> String {
+    func membersAllowed(_ action: ChatAction, _ chat: Int) -> String {
         let able = index[chat].members.lazy.filter {
             index[chat].role(of: $0)?.may(action, join: index[chat].join) ?? false
         }

@@ -145,7 +145,7 @@ package struct Contexts: Service {
         let old = try key.entry(tx)
         if old == nil {
             guard action == .set else { throw key.unknown }
-            try checkRoom(for: key, tx)
+            try checkCapacity(for: key, tx)
         }
         let new = action == .update ? old?.value.merging(write.value) ?? write.value : write.value
         guard new.isNested(atMost: Self.maximumDepth) else {
@@ -191,7 +191,7 @@ package struct Contexts: Service {
     }
 
     /// Throws 507 if a new key would exceed the limit on namespaces or keys.
-    private mutating func checkRoom(for key: Key, _ tx: borrowing Transaction) throws(NodeError) {
+    private mutating func checkCapacity(for key: Key, _ tx: borrowing Transaction) throws(NodeError) {
         readNames(tx)
         let count = tx.documents.fieldCount(of: key.document)
         let message: String

@@ -14,7 +14,7 @@ struct MailboxIndex: Sendable {
     private static let maximumAgents = 2 * maximum
     /// The receiver of broadcasts.
     static let everybody = Name("\(MessageDraft.everybody)")
-    private static let everybodyBytes = everybody.bytes
+    private static let broadcastReceiverBytes = everybody.bytes
 
     private var boxes = ByteMap<Mailbox>()
     /// The newest broadcasts, in stamp order.
@@ -93,7 +93,7 @@ struct MailboxIndex: Sendable {
                 byType[Int(entry.type.rawValue)] += 1
                 if let place = place(of: from) { boxes.values[place].sent += 1 }
             }
-            guard !to.isEqual(to: Self.everybodyBytes) else { return broadcast(entry, tx) }
+            guard !to.isEqual(to: Self.broadcastReceiverBytes) else { return broadcast(entry, tx) }
             guard let place = place(of: to) else { return unfiled += 1 }
             if !isCopy { boxes.values[place].received += 1 }
             if !boxes.values[place].isSettled(entry, tx) { add(entry, at: place, tx) }
@@ -127,7 +127,7 @@ struct MailboxIndex: Sendable {
         func replace(in list: inout [Mailbox.Entry]) {
             if let at = list.lastIndex(where: { $0.position == entry.position }) { list[at] = entry }
         }
-        if receiver.isEqual(to: Self.everybodyBytes) {
+        if receiver.isEqual(to: Self.broadcastReceiverBytes) {
             replace(in: &broadcasts)
         } else if let place = boxes.index(of: receiver) {
             replace(in: &boxes.values[place].direct)

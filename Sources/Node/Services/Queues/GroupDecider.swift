@@ -154,7 +154,7 @@ struct GroupDecider: Sendable {
     var cursor = 0
     var unreachable: Set<ReplicaID> = []
     /// The version vector of each node that created the group, at the time of creation.
-    var makersRead: [VersionVector] = []
+    var creatorVectors: [VersionVector] = []
     /// This node's progress in each log.
     var mine: [ReplicaID: Settled] = [:]
     /// The stored progress of other nodes, by log and node. `others` is its join for each log.
@@ -179,7 +179,7 @@ struct GroupDecider: Sendable {
 
     var hasRoom: Bool { freshCount < Self.window && items.count - freshCount < Self.maximumOpen }
     /// The first entry of a log that may belong to the group.
-    func first(of log: ReplicaID) -> UInt64 { (makersRead.map { $0[log] }.min() ?? 0) + 1 }
+    func first(of log: ReplicaID) -> UInt64 { (creatorVectors.map { $0[log] }.min() ?? 0) + 1 }
     /// The number of entries currently assigned to consumers.
     var inFlight: Int { consumers.reduce(0) { $0 + $1.inFlight } }
 

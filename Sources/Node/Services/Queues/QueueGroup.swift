@@ -20,7 +20,7 @@ struct QueueGroup: Sendable {
     var options: GroupOptions
     var filter: Filter
     /// By creating log. Both sides of a partition, or a node and its disk image, may each create the group.
-    var since: [ReplicaID: Since] = [:] { didSet { decider.makersRead = since.values.map(\.read) } }
+    var since: [ReplicaID: Since] = [:] { didSet { decider.creatorVectors = since.values.map(\.read) } }
     var decider: GroupDecider
     var consumers = LocalConsumers()
     /// The log position from which scanning must continue; nil if the scan is complete.

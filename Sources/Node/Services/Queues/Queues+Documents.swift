@@ -177,7 +177,7 @@ extension Queues {
         let expired = receipts.expire(&tx)
         for log in expired.logs { groups[name]?.decider.mine[log] = nil }
         guard let progress = groups[name]?.decider.takeProgress() else { return }
-        let most = (DocumentMap.maximumChanges - NodeFields.mostForgotten) / (1 + NodeFields.mostReplaced)
+        let most = (DocumentMap.maximumChanges - NodeFields.maximumRemoved) / (1 + NodeFields.maximumReplaced)
         for (log, _) in progress.dropFirst(most) { groups[name]?.decider.dirty.insert(log) }
         let changes = progress.prefix(most).flatMap { receipts.changes(storing: $1, for: $0, tx) } + expired.changes
         guard (try? tx.put(document, changes)) != nil else { return }

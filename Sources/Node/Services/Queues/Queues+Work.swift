@@ -178,7 +178,7 @@ extension Queues {
         for effect in effects {
             switch effect {
             case .send(let node, let message): send(message, of: name, to: node)
-            case .look(let key): lookAgain(from: key, name, &tx)
+            case .look(let key): scheduleRescan(from: key, name, &tx)
             case .exhausted(let key, let position, let attempt):
                 deadLetter(key, at: position, attempt, of: name, &tx)
             }
@@ -325,7 +325,7 @@ extension Queues {
     }
 
     /// Schedules a scan from this entry, because its log may hold events that were not handed out.
-    private mutating func lookAgain(
+    private mutating func scheduleRescan(
         from key: EntryKey, _ name: String, _ tx: inout Transaction
     ) {
         guard let first = groups[name]?.decider.first(of: key.log) else { return }

@@ -97,7 +97,7 @@ package struct Replies: Service {
     private mutating func ask(_ body: RawSpan, _ options: Options, _ tx: inout Transaction) throws(NodeError) -> Answer
     {
         try tx.cluster.checkWritable()
-        guard tx.call.hasRoomToWait else {
+        guard tx.call.canWait else {
             throw .unavailable(
                 "too many requests are waiting for a reply at this node, so nothing was published; retry later or at "
                     + "another node")

@@ -45,7 +45,7 @@ package struct Spending: Service {
             amounts[.usd] = cost + 1
         }
         return try .spending(&self, &tx, refusals: \Self.refused) { [amounts] spending, tx in
-            let wanted = SharesWanted(
+            let wanted = ShareRequest(
                 budget.document(budget.period.name(tx.nowMs)),
                 amounts.map { ($0.key.rawValue, $0.value) }.sorted(by: <), madeBy: budget.owner)
             try spending.open(budget, &tx)
@@ -59,7 +59,7 @@ package struct Spending: Service {
 
     /// Takes the amounts from this node's share, and returns the id of the reservation; nil if the share is too small.
     private mutating func take(
-        _ wanted: SharesWanted, _ amounts: [Budget.Unit: UInt64], _ tx: inout Transaction
+        _ wanted: ShareRequest, _ amounts: [Budget.Unit: UInt64], _ tx: inout Transaction
     ) throws(NodeError) -> String? {
         var changes: [DocumentMap.Change] = []
         for (name, amount) in wanted.amounts {
@@ -103,7 +103,7 @@ package struct Spending: Service {
             let everything = budget.limits.keys.map(\.rawValue).sorted().map { (name: $0, amount: UInt64.max) }
             for document in budget.documents(nowMs) {
                 do throws(NodeError) {
-                    try SharesWanted(document, everything).give(to: peer, &tx)
+                    try ShareRequest(document, everything).give(to: peer, &tx)
                 } catch {
                     tx.log(.warning, "this node keeps its part of \(document): \(error.message)")
                 }
@@ -115,8 +115,8 @@ package struct Spending: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
-        case .frame(SharesWanted.frame, let peer, let bytes):
-            guard let wanted = try? SharesWanted(bytes.span.bytes),
+        case .frame(ShareRequest.frame, let peer, let bytes):
+            guard let wanted = try? ShareRequest(bytes.span.bytes),
                 let budget = Budget(of: wanted.document, tx.documents)
             else { return }
             do throws(NodeError) {
@@ -132,7 +132,7 @@ package struct Spending: Service {
     }
 
     private static func refusal(
-        of budget: Budget, _ wanted: SharesWanted, _ tx: borrowing Transaction
+        of budget: Budget, _ wanted: ShareRequest, _ tx: borrowing Transaction
     ) throws(NodeError) -> String {
         guard tx.documents.exists(wanted.document) else {
             return

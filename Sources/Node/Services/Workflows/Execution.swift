@@ -506,7 +506,7 @@ struct Execution: Sendable {
     /// Refuses a value that would make the execution too large to read in one turn.
     ///
     /// - Parameter added: The weight of other values that are about to be written.
-    func checkRoom(for value: [UInt8], added: Int = 0) throws(NodeError) {
+    func checkCapacity(for value: [UInt8], added: Int = 0) throws(NodeError) {
         guard weight + added + Meter.steps(toParse: value.span.bytes) > Self.maximumWeight else { return }
         throw NodeError(
             .tooLarge,

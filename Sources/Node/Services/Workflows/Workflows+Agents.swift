@@ -96,7 +96,7 @@ extension Workflows {
     mutating func claim(_ claim: Claim, _ tx: inout Transaction) throws -> Response<[Assignment]> {
         let (agent, nowMs) = (try tx.agent(or: claim.agent), tx.nowMs)
         if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
-        guard let request = tx.call.request, tx.call.hasRoomToWait else {
+        guard let request = tx.call.request, tx.call.canWait else {
             throw NodeError.unavailable("too many requests wait here already; retry later or at another node")
         }
         polls[request] = Poll(due: tx.now.advanced(milliseconds: UInt64(max(claim.waitMs, 20))))

@@ -74,7 +74,7 @@ extension Workflows {
                 return try carryOut([end], of: decider, key, mandate, &tx)
             }
             // The decider's own claims count, too. They may exceed the limit for results a little.
-            try execution.checkRoom(for: [], added: -Execution.maximumWeight / 4)
+            try execution.checkCapacity(for: [], added: -Execution.maximumWeight / 4)
             var facts = facts(execution, mandate, tx)
             for part in execution.open where decider.cluster.majority.isHere {
                 guard let claim = execution.claim(part.name), claim.isProposal else { continue }

@@ -80,8 +80,8 @@ extension Workflows {
         case .claim(let part, let claim): decided.set(ExecutionField.claim.own(part, tx), claim.encoded())
         case .result(let part, let result):
             let value = try Self.limited(result.stored, "the result")
-            try execution.checkRoom(for: value, added: decided.weight)
-            if value.count > 1_024 { try checkRoom(for: execution.terms.author, isNew: false, tx) }
+            try execution.checkCapacity(for: value, added: decided.weight)
+            if value.count > 1_024 { try checkCapacity(for: execution.terms.author, isNew: false, tx) }
             decided.set(ExecutionField.result.own(part, tx), value)
         case .offer(let part, let attempt, let lost):
             if execution.workflow.steps[part.step].isStrict, !decider.cluster.majority.isHere { return }

@@ -211,8 +211,8 @@ extension Workflows {
         let name = DocumentKind.execution.name(execution.id)
         let replaced = tx.documents.value(of: field, in: name).map { Meter.steps(toParse: $0.span.bytes) } ?? 0
         if text.count > 1_024 {
-            try execution.checkRoom(for: text, added: -replaced)
-            try checkRoom(for: execution.terms.author, isNew: false, tx)
+            try execution.checkCapacity(for: text, added: -replaced)
+            try checkCapacity(for: execution.terms.author, isNew: false, tx)
         }
         try tx.put(name, [.set(field: field, value: text)])
         index.reserve(text.count, for: execution.id, of: execution.terms.author.account)

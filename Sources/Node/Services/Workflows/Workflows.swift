@@ -204,7 +204,7 @@ package struct Workflows: Service {
     mutating func begin(
         _ id: Name, _ terms: ExecutionTerms, fields: [DocumentMap.Change] = [], _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        do throws(NodeError) { try checkRoom(for: terms.author, isNew: true, tx) } catch {
+        do throws(NodeError) { try checkCapacity(for: terms.author, isNew: true, tx) } catch {
             counters.refused += 1
             throw error
         }
@@ -220,7 +220,7 @@ package struct Workflows: Service {
     }
 
     /// Refuses more data for the executions under way. An author who is no operator may use half of their room.
-    func checkRoom(for author: Author, isNew: Bool, _ tx: borrowing Transaction) throws(NodeError) {
+    func checkCapacity(for author: Author, isNew: Bool, _ tx: borrowing Transaction) throws(NodeError) {
         let limit = tx.settings.documentsBytes / Self.documentsShare
         let own = author.account.flatMap { index.running[$0] } ?? (0, 0)
         guard !isNew || index.runningCount < Self.maximumExecutions else {

@@ -42,7 +42,7 @@ struct DiskThreadTests {
         thread.add(.snapshot(1, [7]))
         thread.add(.finishSnapshot(1))
         thread.add(.remove([.snapshot(9)]))
-        thread.add(.findRoom)
+        thread.add(.probeSpace)
         loop.run()
         #expect(answers == [String](repeating: "committed true", count: 201) + ["saved 1", "room true"])
         #expect(woken > 0 && woken <= 203)

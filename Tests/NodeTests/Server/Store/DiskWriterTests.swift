@@ -132,13 +132,13 @@ struct DiskWriterTests {
         #expect(answers == (20_000 - 40) / 500, "to the last byte")
         #expect(warnedAt.map { answers - $0 >= 2_048 / 500 - 1 } == true, "four more of them had room")
         #expect(bench.holdsExactlyWhatWasCommitted())
-        #expect(isRoom(bench.writer.perform(.findRoom), false) && isFull(bench.commit(500)))
+        #expect(isRoom(bench.writer.perform(.probeSpace), false) && isFull(bench.commit(500)))
         #expect(bench.writer.health.refusals == 2)
 
         bench.disk.capacity = 21_000
-        #expect(isRoom(bench.writer.perform(.findRoom), false), "a little is not enough to begin anew")
+        #expect(isRoom(bench.writer.perform(.probeSpace), false), "a little is not enough to begin anew")
         bench.disk.capacity = 40_000
-        #expect(isRoom(bench.writer.perform(.findRoom), true))
+        #expect(isRoom(bench.writer.perform(.probeSpace), true))
         #expect(isCommitted(bench.commit(bench.unanswered), hasRoom: true))
         #expect(bench.holdsExactlyWhatWasCommitted())
     }
@@ -162,10 +162,10 @@ struct DiskWriterTests {
     func fullSegment() {
         var bench = Bench()
         bench.disk.capacity = 0
-        #expect(isFull(bench.segment()) && isRoom(bench.writer.perform(.findRoom), false))
+        #expect(isFull(bench.segment()) && isRoom(bench.writer.perform(.probeSpace), false))
         #expect(bench.disk.fileNames.isEmpty)
         bench.disk.capacity = 8_300
-        #expect(isRoom(bench.writer.perform(.findRoom), true) && bench.disk.fileNames.isEmpty)
+        #expect(isRoom(bench.writer.perform(.probeSpace), true) && bench.disk.fileNames.isEmpty)
         #expect(isCommitted(bench.segment(), hasRoom: true) && isCommitted(bench.commit(100)))
         bench.disk.capacity = bench.disk.bytes(of: "log-0000000000000001")!.count
         #expect(isCommitted(bench.segment(), hasRoom: true), "in what the first had ahead")
@@ -188,9 +188,9 @@ struct DiskWriterTests {
         while case .committed(let hasRoom)? = bench.commit(500) { answers.append(hasRoom) }
         #expect(answers.count == (20_000 - 40) / 500)
         #expect(answers.first == true && answers.last == false)
-        #expect(isRoom(bench.writer.perform(.findRoom), false))
+        #expect(isRoom(bench.writer.perform(.probeSpace), false))
         bench.disk.capacity = 40_000
-        #expect(isRoom(bench.writer.perform(.findRoom), true) && isCommitted(bench.commit(bench.unanswered)))
+        #expect(isRoom(bench.writer.perform(.probeSpace), true) && isCommitted(bench.commit(bench.unanswered)))
         #expect(bench.holdsExactlyWhatWasCommitted())
     }
 
@@ -263,7 +263,7 @@ struct DiskWriterTests {
                 continue
             }
             reasons.insert(failure)
-            #expect(bench.writer.hasFailed && bench.commit(5) == nil && bench.writer.perform(.findRoom) == nil)
+            #expect(bench.writer.hasFailed && bench.commit(5) == nil && bench.writer.perform(.probeSpace) == nil)
         }
         for call in ["open", "posix_fallocate", "write", "fdatasync"] {
             #expect(reasons.contains("\(call) of data/log-0000000000000001: input/output error"))

@@ -25,7 +25,7 @@ struct InboxOwners: Sendable {
     /// The name under which a caller owns inboxes. It is empty for all operators.
     static func owner(_ caller: Caller) -> [UInt8] {
         guard !caller.isOperator else { return [] }
-        let kind: UInt8 = caller.isProven ? 2 : 1
+        let kind: UInt8 = caller.isAuthenticated ? 2 : 1
         return [kind] + Array(caller.rights.subject.utf8.prefix(1_024))
     }
 

@@ -174,7 +174,7 @@ package struct SoormaRegistry: Service {
         var stamp: HybridTimestamp?
         if tx.documents.value(of: field, in: document) != definition {
             if known?.isEnforced == true { try tx.check(.write, .cluster, "schemas") }
-            if known == nil { try checkRoom(for: type.name, in: eventTypes, "event types", "topics") }
+            if known == nil { try checkCapacity(for: type.name, in: eventTypes, "event types", "topics") }
             stamp = try tx.putOrCreate(document, [.set(field: field, value: definition)])
         }
         return .ok(
@@ -215,7 +215,7 @@ package struct SoormaRegistry: Service {
         let (draft, sent) = try SchemaVersion.read(body)
         let field = Stored(.schema, schemas.prefix + draft.version.text, .object)
         let old = try field.value(of: draft.name, tx)
-        if old == nil { try checkRoom(for: draft.name, in: schemas, "schemas", "versions") }
+        if old == nil { try checkCapacity(for: draft.name, in: schemas, "schemas", "versions") }
         let (new, now) = (sent.fields(except: SchemaVersion.times), JSONValue.time(tx.nowMs))
         var stamp: HybridTimestamp?
         if old.map({ JSONValue.object($0.fields(except: SchemaVersion.times)).encoded() })
@@ -249,7 +249,7 @@ package struct SoormaRegistry: Service {
     }
 
     /// Refuses new names, and new variants of a name, at their limits.
-    private mutating func checkRoom(
+    private mutating func checkCapacity(
         for name: Name, in catalog: Catalog, _ names: String, _ variants: String
     ) throws(NodeError) {
         let count = catalog.variants(of: name).count

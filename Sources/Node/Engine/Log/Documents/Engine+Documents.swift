@@ -34,7 +34,7 @@ extension Engine {
         scratch.removeAll(keepingCapacity: true)
         DocumentMap.encode(document, changes, by: owner(of: document), into: &scratch)
         if changes.contains(where: { if case .set = $0 { true } else { false } }) {
-            try checkRoom(forPut: scratch.count)
+            try checkCapacity(forPut: scratch.count)
         }
         // A patch merged with the existing value may be larger than any request body.
         guard scratch.count <= LogEntry.maximumBodyBytes else {
@@ -50,11 +50,11 @@ extension Engine {
                     + "use flatter data")
         }
         let stamp = nextStamp(now: reaction.now)
-        guard rehearsal == nil else {
-            try rehearse(entryBytes: scratch.count)
+        guard dryRun == nil else {
+            try countInDryRun(entryBytes: scratch.count)
             let put = scratch
             try? documents.apply(put.span.bytes, at: stamp)
-            rehearsal?.staged?.append(.put(put, stamp))
+            dryRun?.staged?.append(.put(put, stamp))
             return stamp
         }
         _ = write(.put, time: stamp.time, &reaction)

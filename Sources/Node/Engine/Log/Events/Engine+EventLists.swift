@@ -27,8 +27,8 @@ extension Engine {
         let drafts = try readList(bytes)
         // Do a dry run first if an event could still be refused.
         if !currentRequest.caller.isOperator || drafts.hasIDs || drafts.takesSignals && drafts.findsSignals {
-            beginRehearsal()
-            defer { endRehearsal() }
+            beginDryRun()
+            defer { endDryRun() }
             var tried: [UInt8] = []
             for i in drafts.order.indices {
                 do throws(NodeError) {
@@ -39,7 +39,7 @@ extension Engine {
                 }
             }
         }
-        if !drafts.semp.isEmpty { try checkRoom() }
+        if !drafts.semp.isEmpty { try checkCapacity() }
         var out = [UInt8(ascii: "[")]
         out.reserveCapacity(drafts.order.count * 64)
         for i in drafts.order.indices { try accept(i, of: drafts, bytes, into: &out, &reaction) }
@@ -70,7 +70,7 @@ extension Engine {
                 }
                 try meter.require(for: "accepting these events")
                 try add(SEMPFields(bytes.extracting(start..<end)), bytes, start..<end, to: &drafts)
-                if drafts.order.last?.isBus == false { try checkRoom() }
+                if drafts.order.last?.isBus == false { try checkCapacity() }
                 try accept(drafts.order.count - 1, of: drafts, bytes, into: &out, &reaction)
             } catch {
                 if error.status == 401 || error.status == 403 { currentRequest.partialDenial = error }
@@ -151,7 +151,7 @@ extension Engine {
         let draft = try SEMPDraft(fields, event)
         if draft.pattern != nil {
             drafts.findsSignals = true
-        } else if draft.type.isJudgement {
+        } else if draft.type.adjustsSignals {
             drafts.takesSignals = true
             if draft.parents != nil || JSONText.withCanonical(draft.scope, event, { signals.has(scope: $0) }) {
                 drafts.findsSignals = true
@@ -172,7 +172,7 @@ extension Engine {
         let event = bytes.extracting(range)
         let status =
             isBus ? try accept(drafts.bus[index], event, &reaction) : try accept(drafts.semp[index], event, &reaction)
-        guard rehearsal == nil else { return }
+        guard dryRun == nil else { return }
         out.append(atMost: 64) { out in
             Self.beginResult(status, &out)
             out.append(UInt8(ascii: ","))

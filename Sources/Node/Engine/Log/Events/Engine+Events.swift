@@ -32,7 +32,7 @@ extension Engine {
         }
         let draft = try SEMPDraft(SEMPFields(bytes), bytes)
         if let known = try repeated(draft, bytes, &reaction) { return (200, known) }
-        try checkRoom()
+        try checkCapacity()
         return (201, try write(draft, bytes, patterns(for: draft, bytes, now: reaction.now), &reaction))
     }
 
@@ -129,9 +129,9 @@ extension Engine {
     ) throws(NodeError) -> Int? {
         let contentBytes = bytes.byteCount + patterns.reduce(0) { $0 + $1.count + 3 }
         guard contentBytes + 4_096 <= LogEntry.maximumBodyBytes else { throw Self.eventTooLarge }
-        guard rehearsal == nil else {
-            try rehearse(draft.id, bytes: contentBytes)
-            rehearsal?.staged?.append(.event(draft, bytes.array, id))
+        guard dryRun == nil else {
+            try countInDryRun(draft.id, bytes: contentBytes)
+            dryRun?.staged?.append(.event(draft, bytes.array, id))
             return nil
         }
         let (view, stamp) = render(draft, bytes, id: id, patterns: patterns, reaction)
@@ -257,7 +257,7 @@ extension Engine {
     /// event (`docs/guides/signals.md`). A dry run returns an upper bound.
     private mutating func patterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
         let found = draft.ownPatterns(bytes) ?? otherPatterns(for: draft, bytes, now: now)
-        rehearsal?.patterns.formUnion(found)
+        dryRun?.patterns.formUnion(found)
         return found
     }
 
@@ -265,7 +265,7 @@ extension Engine {
         if let parents = draft.parents {
             let inherited = patterns(ofAncestors: SEMPFields.ids(in: parents, bytes))
             // Earlier events of the request may be the ancestors that are missing.
-            return rehearsal != nil && inherited.isEmpty ? Self.mostPatterns : inherited
+            return dryRun != nil && inherited.isEmpty ? Self.maximumPatternList : inherited
         }
         let strongest = JSONText.withCanonical(draft.scope, bytes) { scope -> [[UInt8]] in
             // The response reveals the patterns, so the caller must be allowed to read the scope.
@@ -273,16 +273,16 @@ extension Engine {
             meter.charge(steps: signals.count(scope: scope))
             return signals.strongest(Self.maximumPatterns, scope: scope, atMs: cluster.stampMs(now)).map(\.pattern)
         }
-        guard let tried = rehearsal?.patterns else { return strongest }
+        guard let tried = dryRun?.patterns else { return strongest }
         // Earlier events of the request may add signals to the scope, or weaken some so that others rank higher.
         let possible = tried.union(strongest)
-        return possible.count < Self.maximumPatterns ? Array(possible) : Self.mostPatterns
+        return possible.count < Self.maximumPatterns ? Array(possible) : Self.maximumPatternList
     }
 
     /// The maximum number of patterns that one event touches.
     private static let maximumPatterns = 256
     /// The largest possible pattern list, as an upper bound for dry runs.
-    private static let mostPatterns = (0..<maximumPatterns).map { number in
+    private static let maximumPatternList = (0..<maximumPatterns).map { number in
         [UInt8(number)] + Array(repeating: UInt8(ascii: "a"), count: Name.maximumBytes - 1)
     }
     /// The maximum number of ancestors that are searched for patterns.
@@ -346,7 +346,7 @@ extension Engine {
         let isLive = outcome?.sibling == nil
         var event: AppliedEvent { AppliedEvent(position: position, view: view, isLive: isLive) }
         if isLive, !view.kind.isForMembers, !sessions.isSilent { deliver(event, &reaction) }
-        if !isLive || news.followed.contains(EventKinds(view.kind)) { note(.event(event)) }
+        if !isLive || notifications.followed.contains(EventKinds(view.kind)) { note(.event(event)) }
         if partitions.isWatching, view.kind == .bus { noteHealed(position, view) }
     }
 

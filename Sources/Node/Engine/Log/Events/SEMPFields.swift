@@ -17,7 +17,7 @@ package enum SEMPType: UInt8, CaseIterable {
     }
 
     /// Whether it raises or lowers signals. Such an event inherits signals if it names none.
-    var isJudgement: Bool { self == .reward || self == .penalty }
+    var adjustsSignals: Bool { self == .reward || self == .penalty }
 
     /// The type that a scanned string names.
     init?(_ value: JSONScanner.Value, _ bytes: RawSpan) {

@@ -97,7 +97,7 @@ struct Embeddings: Sendable {
 
     /// Asks for the vector of a search's words. Returns the number of the request, or nil if the search cannot wait for one.
     mutating func request(_ words: String, _ tx: inout Transaction) -> Int? {
-        guard let gateway = gateway(tx), requests.count < Self.maximumWaiting, tx.call.hasRoomToWait else { return nil }
+        guard let gateway = gateway(tx), requests.count < Self.maximumWaiting, tx.call.canWait else { return nil }
         let deadline = tx.call.startedAt.advanced(milliseconds: UInt64(Self.queryMs))
         let expiry = deadline.advanced(milliseconds: Self.graceMs)
         send([words], to: gateway, .search(deadline: deadline), expiry: expiry, &tx)

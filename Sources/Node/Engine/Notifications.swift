@@ -1,5 +1,5 @@
 /// The changes and occurrences that services have not processed yet. The engine appends them; the core drains them.
-package struct News: Sendable {
+package struct Notifications: Sendable {
     /// The event kinds that services follow. New events of other kinds are not listed.
     package var followed = EventKinds.all
     /// The conditions that services have announced with `Transaction.wake`, until the core takes them.

@@ -4,7 +4,7 @@ import Glibc
 import Transport
 
 /// The commands that `hypha cluster` sends to a node over the node's standard input.
-final class Orders: EventHandler {
+final class StandardInputCommands: EventHandler {
     private let loop: EventLoop
     /// Blocks traffic to these peers until the next such command, to simulate a partition.
     private let cutOff: (Set<SocketAddress>) -> Void

@@ -19,7 +19,7 @@ extension Engine {
         case event(any EventDraft, [UInt8], UUID)
     }
 
-    struct Rehearsal: Sendable {
+    struct DryRun: Sendable {
         /// The documents and metrics to restore afterwards.
         let documents: DocumentMap
         let counters: Counters
@@ -40,11 +40,11 @@ extension Engine {
     private static let entryOverheadBytes = 512
 
     /// Starts a dry run.
-    mutating func beginRehearsal() { rehearsal = Rehearsal(documents: documents, counters: counters) }
+    mutating func beginDryRun() { dryRun = DryRun(documents: documents, counters: counters) }
 
     /// Ends a dry run and discards its changes.
-    mutating func endRehearsal() {
-        guard let tried = rehearsal.take() else { return }
+    mutating func endDryRun() {
+        guard let tried = dryRun.take() else { return }
         (documents, counters) = (tried.documents, tried.counters)
         // The first stamp of a dry run may have started a log with a clock lead.
         documents.leads = cluster.log.leads
@@ -52,10 +52,10 @@ extension Engine {
 
     /// Appends the staged writes. Returns the final stamp for each provisional stamp of a put.
     mutating func commitTransaction(_ reaction: inout Reaction) -> [HybridTimestamp: HybridTimestamp] {
-        let staged = rehearsal?.staged ?? []
+        let staged = dryRun?.staged ?? []
         // Keep the counters, which already include these writes.
         let counted = counters
-        endRehearsal()
+        endDryRun()
         counters = counted
         var stamps: [HybridTimestamp: HybridTimestamp] = [:]
         for entry in staged {
@@ -73,9 +73,9 @@ extension Engine {
     }
 
     /// Counts an entry that would be written. Refuses it if the request becomes too large.
-    mutating func rehearse(entryBytes: Int) throws(NodeError) {
-        rehearsal?.bytes += entryBytes + origin.count + Self.entryOverheadBytes
-        guard let bytes = rehearsal?.bytes, bytes > Self.maximumRequestBytes else { return }
+    mutating func countInDryRun(entryBytes: Int) throws(NodeError) {
+        dryRun?.bytes += entryBytes + origin.count + Self.entryOverheadBytes
+        guard let bytes = dryRun?.bytes, bytes > Self.maximumRequestBytes else { return }
         throw NodeError(
             .tooLarge,
             "this write would bring the request to \(bytes) bytes of log entries, and the limit is "
@@ -83,10 +83,10 @@ extension Engine {
     }
 
     /// Counts an event that would be written. Throws if the client has used its id twice in this request.
-    mutating func rehearse(_ event: UUID?, bytes: Int) throws(NodeError) {
-        if let event, rehearsal?.events.insert(event).inserted == false {
+    mutating func countInDryRun(_ event: UUID?, bytes: Int) throws(NodeError) {
+        if let event, dryRun?.events.insert(event).inserted == false {
             throw .conflict("event \(event.text) appears twice in this request; give each event a unique id")
         }
-        try rehearse(entryBytes: bytes)
+        try countInDryRun(entryBytes: bytes)
     }
 }

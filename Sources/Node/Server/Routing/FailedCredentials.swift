@@ -6,9 +6,9 @@ import Transport
 /// Counts invalid credentials by source host. A host with too many failures is refused without a check. Credentials
 /// that were accepted before keep working, so other clients on that host cannot lock their owners out. Loopback is not
 /// counted, because many agents share that address.
-struct FailedProofs {
-    private static let mostInAMinute = 10
-    private static let mostRemembered = 4_096
+struct FailedCredentials {
+    private static let maximumPerMinute = 10
+    private static let maximumRemembered = 4_096
     private static let minute: UInt64 = 60_000_000
 
     private var counts: [SocketAddress: (since: UInt64, count: Int)] = [:]
@@ -22,7 +22,7 @@ struct FailedProofs {
         _ credential: Credential, of connection: ConnectionID, from host: SocketAddress?, at now: UInt64
     ) throws(Refusal) {
         guard !accepted.contains(credential) else { return }
-        if let host, let known = counts[host], now < known.since + Self.minute, known.count >= Self.mostInAMinute {
+        if let host, let known = counts[host], now < known.since + Self.minute, known.count >= Self.maximumPerMinute {
             let seconds = (known.since + Self.minute - now) / 1_000_000 + 1
             let message =
                 "too many invalid tokens came from \(HostPort("\(host)")?.host ?? "there"); retry in \(seconds) s"
@@ -37,14 +37,14 @@ struct FailedProofs {
     ) {
         guard !asked.isEmpty, let credential = asked.removeValue(forKey: connection) else { return }
         if status == 401 { return note(host(), at: now) }
-        if accepted.count >= Self.mostRemembered { accepted.removeAll() }
+        if accepted.count >= Self.maximumRemembered { accepted.removeAll() }
         accepted.insert(credential)
     }
 
     /// Counts an invalid credential from a host.
     mutating func note(_ host: SocketAddress?, at now: UInt64) {
         guard let host, !host.isLoopback else { return }
-        if counts.count >= Self.mostRemembered { counts.removeAll() }
+        if counts.count >= Self.maximumRemembered { counts.removeAll() }
         let current = counts[host].flatMap { now < $0.since + Self.minute ? $0 : nil } ?? (since: now, count: 0)
         counts[host] = (current.since, current.count + 1)
     }

@@ -19,24 +19,24 @@ extension Engine {
     /// Refuses a request that would add documents or signals when a memory limit is reached.
     ///
     /// - Throws: 507.
-    package func checkRoom() throws(NodeError) {
+    package func checkCapacity() throws(NodeError) {
         // A request whose first write was accepted may finish.
-        guard currentRequest.isAnswering, !cluster.hasWrittenInRequest else { return }
-        try checkRoom(for: currentRequest.caller, isEnding: false)
+        guard currentRequest.isHandlingClient, !cluster.hasWrittenInRequest else { return }
+        try checkCapacity(for: currentRequest.caller, isEnding: false)
     }
 
     /// The same for a put of this size. A put that completes a client's earlier work may exceed the limits somewhat.
-    func checkRoom(forPut bytes: Int) throws(NodeError) {
-        guard !currentRequest.isAnswering else { return try checkRoom() }
+    func checkCapacity(forPut bytes: Int) throws(NodeError) {
+        guard !currentRequest.isHandlingClient else { return try checkCapacity() }
         guard bytes > Self.smallWriteBytes, !cluster.hasWrittenInRequest,
             currentRequest.caller.grants?.all.isEmpty == false
         else {
             return
         }
-        try checkRoom(for: currentRequest.caller, isEnding: true)
+        try checkCapacity(for: currentRequest.caller, isEnding: true)
     }
 
-    private func checkRoom(for writer: Caller, isEnding: Bool) throws(NodeError) {
+    private func checkCapacity(for writer: Caller, isEnding: Bool) throws(NodeError) {
         let (limit, used) = (settings.documentsBytes, documents.byteCount + signals.byteCount)
         let excess = isEnding ? limit / 4 : writer.isOperator ? 0 : -limit / Self.operatorsReserve
         guard used - excess < limit else {
