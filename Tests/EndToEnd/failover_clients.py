@@ -254,7 +254,7 @@ class Program:
                 async for message in socket:
                     message = json.loads(message)
                     # A node that has just started does not know the newest logs yet. A stream gets 503 for this.
-                    if message["type"] == "error" and "ask another node" in message["message"]:
+                    if message["type"] == "error" and message["code"] == "catching_up":
                         return
                     self.take(client, peer, message)
             finally:
