@@ -330,7 +330,7 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Appends a local entry whose body is `scratch`, with a stamp that was just issued. Returns its position.
     package mutating func write(_ kind: EntryKind, time: UInt64, _ reaction: inout Reaction) -> Int {
-        precondition(dryRun == nil, "a rehearsal writes nothing")
+        precondition(dryRun == nil, "a dry run writes nothing")
         // Moving the buffer out and back avoids a retain and a release.
         let body = exchange(&scratch, with: [])
         meter.charge(steps: Self.stepsPerEntry, bytes: 4 * body.count)
