@@ -1,5 +1,6 @@
 /// Which signals an event without a pattern of its own touches, decided once by the node that took it
-/// (docs/guides/signals.md): those of its nearest ancestors as far as that node knew them; without parents, all of its scope.
+/// (docs/reference/signals.md): those of its nearest ancestors as far as that node knew them; without parents, all of
+/// its scope.
 ///
 /// Checked where the answer is certain: an id that two nodes took as new may have been known as either copy.
 struct Ancestry {

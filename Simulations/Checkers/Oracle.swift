@@ -1,6 +1,6 @@
 /// One broker in one process that has all the events: the seed's formulas, folded in the order of the stamps.
 ///
-/// Written apart from `CRDT.Signal` on purpose: it reads the stored events as JSON and knows docs/guides/signals.md,
+/// Written apart from `CRDT.Signal` on purpose: it reads the stored events as JSON and knows docs/reference/signals.md,
 /// and nothing else.
 struct Oracle {
     struct Key: Hashable, Comparable, Sendable {

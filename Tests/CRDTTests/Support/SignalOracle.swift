@@ -12,7 +12,7 @@ struct SignalStep {
 }
 
 /// What one broker would compute: the seed's formulas, one step after the other, nothing remembered but the value.
-/// Written from docs/guides/signals.md, and not from the code under test.
+/// Written from docs/reference/signals.md, and not from the code under test.
 func brokerReading(_ history: [SignalStep], atMs: UInt64, lambda: Double) -> Signal.Reading? {
     var strength: Double?
     // What a signal was told about itself holds until it has faded.

@@ -169,7 +169,7 @@ def turn_length(t):
         t.boundary(limit, lambda ms: PATCH("/api/chats/c/speaker", {"slot_ms": ms}, by="ada"), 400, beyond)
 
 
-PROCESSOR = "messages that a [processor](../guides/chats.md#let-somebody-look-at-messages-first) looks at"
+PROCESSOR = "messages that a [processor](chats.md#processors) looks at"
 
 
 @probe(PROCESSOR, slow=True)

@@ -5,7 +5,7 @@ import Kit
 import Mailboxes
 
 /// An agent registry for clients that expect agents as `AgentInfo` records. It has no state: a registration is another
-/// view of an agent's manifest (docs/guides/agents.md).
+/// view of an agent's manifest (docs/reference/agents.md).
 package struct Registry: Service {
     package init() {}
 

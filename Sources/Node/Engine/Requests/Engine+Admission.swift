@@ -3,7 +3,7 @@ import Gossip
 import JSON
 
 /// Causal tokens (`Hypha-Clock`), which let a client read its own writes when it switches between nodes
-/// (docs/guides/read-your-writes.md).
+/// (docs/reference/events.md#clocks).
 ///
 /// The response to a write carries the write's log position; the response to a read carries this node's version vector.
 /// A request with a token waits until this node has caught up with the token. After a timeout, a read is refused and a

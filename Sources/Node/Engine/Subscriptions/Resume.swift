@@ -58,7 +58,7 @@ package struct Resume: Sendable {
     }
 }
 
-/// Resuming: `docs/guides/resume.md` has the rules.
+/// Resuming: `docs/reference/events.md#cursors` has the rules.
 extension Engine {
     /// The most bytes that are sent before waiting for the client to drain its output.
     private static let resumeBytes = 256 << 10

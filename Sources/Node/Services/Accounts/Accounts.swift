@@ -9,7 +9,7 @@ extension DocumentKind {
     static let account = DocumentKind(rawValue: "account")
 }
 
-/// Accounts (docs/guides/accounts.md): agents earn and spend credits. An account is a `BoundedCounter`, so it never
+/// Accounts (docs/reference/agents.md): agents earn and spend credits. An account is a `BoundedCounter`, so it never
 /// falls below zero, even if several sides of a partition spend from it.
 ///
 /// The debit and the credit of a transfer are written together, so credits are conserved. Only grants by operators

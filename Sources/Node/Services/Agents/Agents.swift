@@ -4,8 +4,8 @@ import Engine
 import JSON
 import Kit
 
-/// Agents (docs/guides/agents.md): clients that introduced themselves. An agent is one document, `agent/<id>`, which is
-/// shown as a manifest and as a public profile.
+/// Agents (docs/reference/agents.md): clients that introduced themselves. An agent is one document, `agent/<id>`, which
+/// is shown as a manifest and as a public profile.
 package struct Agents: Service {
     package static let declarations = Declarations(
         reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered"])],

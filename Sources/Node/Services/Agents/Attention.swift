@@ -4,7 +4,7 @@ import Engine
 import JSON
 import Kit
 
-/// Attention queues (docs/guides/agents.md): each agent has a queue of dialogues, most urgent first.
+/// Attention queues (docs/reference/agents.md): each agent has a queue of dialogues, most urgent first.
 package struct Attention: Service {
     package static let declarations = Declarations(reportedFields: [.attention: .all])
 

@@ -1,6 +1,7 @@
 import JSON
 
-/// A member's role (docs/guides/chats.md lists the permissions). A higher role has all permissions of the lower ones.
+/// A member's role (docs/reference/chats.md lists the permissions). A higher role has all permissions of the lower
+/// ones.
 enum ChatRole: String, CaseIterable, Comparable, JSONRepresentable {
     case guest, member, admin, owner
 

@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Chats, their members and their messages (docs/guides/chats.md).
+/// Chats, their members and their messages (docs/reference/chats.md).
 package struct Chats: Service {
     /// The member that makes a request.
     typealias Member = (participant: Int, role: ChatRole)

@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Shared context (docs/guides/context.md). A namespace is a document, and each key is a field with the value
+/// Shared context (docs/reference/shared-state.md). A namespace is a document, and each key is a field with the value
 /// `{value, agent_id, at}`. Every change is published on the namespace's topic, and these events form its history.
 ///
 /// Conditional writes go to the key's coordinator. All other writes run on the node that received the request.

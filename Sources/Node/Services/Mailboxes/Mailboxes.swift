@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Direct messages between agents (docs/guides/messages.md). Any node accepts a message, and every node pushes it to
+/// Direct messages between agents (docs/reference/agents.md). Any node accepts a message, and every node pushes it to
 /// the receiver's local connections. It stays in the receiver's mailbox until a client takes it, at any node.
 package struct Mailboxes: Service {
     typealias Messages = [Encoded<Message>]

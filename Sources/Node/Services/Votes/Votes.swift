@@ -5,7 +5,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Votes (docs/guides/votes.md), among the members of a chat or all agents of the cluster.
+/// Votes (docs/reference/chats.md), among the members of a chat or all agents of the cluster.
 ///
 /// A vote is a document with one field per agent, so each agent has one ballot even if it votes on several sides of a
 /// partition. The coordinator closes the vote at the deadline. Ballots cast in time on another side of a partition

@@ -254,7 +254,7 @@ extension Engine {
     // MARK: - Which signals an event touches
 
     /// The patterns of the signals that an event touches. The accepting node chooses them once and stores them in the
-    /// event (`docs/guides/signals.md`). A dry run returns an upper bound.
+    /// event (`docs/reference/signals.md`). A dry run returns an upper bound.
     private mutating func patterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
         let found = draft.ownPatterns(bytes) ?? otherPatterns(for: draft, bytes, now: now)
         dryRun?.patterns.formUnion(found)

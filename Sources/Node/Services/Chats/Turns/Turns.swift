@@ -4,8 +4,8 @@ import Gossip
 import JSON
 import Kit
 
-/// Speaker turns (docs/guides/turns.md): an agent requests the turn in a chat, is the only speaker for a limited time,
-/// and releases the turn.
+/// Speaker turns (docs/reference/chats.md): an agent requests the turn in a chat, is the only speaker for a limited
+/// time, and releases the turn.
 ///
 /// The turns of a chat are stored in one document, whose coordinator decides which agent has the turn (`TurnDecider`).
 package struct Turns: Service {
@@ -142,7 +142,7 @@ package struct Turns: Service {
         return state.proposal == nil ? speaker : nil
     }
 
-    /// Rejects requests that the caller has no permission for (see docs/guides/turns.md) or that name a non-member.
+    /// Rejects requests that the caller has no permission for (see docs/reference/chats.md) or that name a non-member.
     private static func check(
         _ input: TurnDecider.Input, in id: Name, _ rules: TurnRules, _ tx: borrowing Transaction
     ) throws(NodeError) {
