@@ -8,7 +8,6 @@ package struct Dice: RandomNumberGenerator, Sendable {
     private var s2: UInt64
     private var s3: UInt64
 
-    /// A generator with 64 bits of seed.
     package init(seed: UInt64) { self.init(seed: (seed, 0, 0, 0)) }
 
     /// A generator with 256 bits of seed, for ids that must not collide between machines.
@@ -27,7 +26,6 @@ package struct Dice: RandomNumberGenerator, Sendable {
         s3 = split(seed.3)
     }
 
-    /// The next 64 random bits.
     package mutating func next() -> UInt64 {
         let product = s1 &* 5
         let result = (product << 7 | product >> 57) &* 9
@@ -41,6 +39,6 @@ package struct Dice: RandomNumberGenerator, Sendable {
         return result
     }
 
-    /// A random number below `bound`, which must be above zero.
+    /// Returns a uniformly distributed number in `0..<bound`. The argument must be positive.
     package mutating func below(_ bound: UInt64) -> UInt64 { next(upperBound: bound) }
 }

@@ -1,14 +1,14 @@
 import CRDT
 
-/// The protocol versions that a node speaks: all from the lower bound to the upper one.
+/// The range of protocol versions that a node supports.
 ///
-/// Every datagram, rumor and handshake states a range. Two peers use the highest version that both speak. A node writes
-/// to an unknown peer in its own lowest version. So a cluster can be upgraded node by node, as long as neighbouring
-/// releases overlap.
+/// Every datagram, rumor and handshake carries a range. Two peers use the highest version that both support, and a node
+/// addresses an unknown peer in its own lowest version. This allows rolling upgrades, as long as the ranges of
+/// consecutive releases overlap.
 package typealias Versions = ClosedRange<UInt8>
 
 extension ClosedRange<UInt8> {
-    /// The version for two peers: the highest that both speak; nil if there is none.
+    /// The highest version in both ranges; nil if they do not overlap.
     func highestCommon(with other: Self) -> UInt8? {
         overlaps(other) ? Swift.min(upperBound, other.upperBound) : nil
     }
@@ -31,16 +31,16 @@ extension ByteCursor {
     }
 }
 
-/// Limits log lines about a peer or an address, because what is wrong there goes on.
+/// Rate-limits log messages about a persistent problem, separately for each peer or address.
 struct Complaints<Subject: Equatable & Sendable>: Sendable {
-    /// The time between two log lines about the same subject, in milliseconds.
+    /// The minimum interval between two messages about the same subject.
     let intervalMs: UInt64 = 300_000
-    /// Subjects remembered at once. Beyond it, the oldest one is forgotten.
+    /// The maximum number of tracked subjects. The oldest is evicted first.
     let limit = 64
 
     private var made: [(about: Subject, at: Instant)] = []
 
-    /// Whether a log line about this subject is due. The caller must write it then.
+    /// Returns whether a message about this subject may be logged now, and if so records it as logged.
     mutating func isDue(_ subject: Subject, now: Instant) -> Bool {
         made.removeAll { now.milliseconds(since: $0.at) >= intervalMs }
         guard !made.contains(where: { $0.about == subject }) else { return false }

@@ -4,14 +4,13 @@ import CRDT
 package struct ClockSkew: Sendable, CustomStringConvertible {
     /// The linked peer whose clock differs from that of this node.
     package let peer: ReplicaID
-    /// The peer's name.
     package let name: String
-    /// How far the peer's clock is ahead, in milliseconds; negative if this node's is.
+    /// How far the peer's clock is ahead of this node's; negative if it is behind.
     package let aheadMs: Int64
-    /// How far it may be (`Replication.Settings.maxSkewMs`).
+    /// The permitted skew (`Replication.Settings.maxSkewMs`).
     let allowedMs: UInt64
 
-    /// What is wrong, what follows from it, and what to do.
+    /// A message for operators, with the consequences and the fix.
     package var description: String {
         let (ahead, behind) =
             aheadMs > 0 ? ("\(name)'s clock", "this machine's") : ("this machine's clock", "\(name)'s")
@@ -20,7 +19,7 @@ package struct ClockSkew: Sendable, CustomStringConvertible {
             + "expiry differ between the two; correct the wrong clock (NTP does), then restart its node"
     }
 
-    /// A duration for people, without its sign.
+    /// Formats the magnitude of a duration in seconds or minutes.
     static func text(_ milliseconds: Int64) -> String {
         let ms = milliseconds.magnitude
         return ms < 120_000 ? "\(ms / 1_000).\(ms / 100 % 10) s" : "\((ms + 30_000) / 60_000) minutes"

@@ -13,18 +13,20 @@ extension Cluster {
     /// How far the stamp clock runs ahead of the wall clock, in milliseconds.
     package var leadMs: UInt64 { replication.log.leadMs }
 
-    /// Whether this node may delete data for its age: peers have confirmed its wall clock, or it has none.
+    /// Whether this node may delete data by age. That requires peers to have confirmed its wall clock, unless it is the
+    /// only member.
     package var trustsClock: Bool { clock.isFarAhead.map { !$0 } ?? (roster.members.count <= 1) }
 
-    /// Returns the stamp for the next entry of this node. First writes the entries that must precede it, so the caller
-    /// has to read on in `log` afterwards.
+    /// Returns the stamp for this node's next entry. It may first append a writer entry and retirements, so the caller
+    /// must read the new entries from `log` afterwards.
     package mutating func nextStamp(now: Instant) -> HybridTimestamp {
         let clockMs = stampClockMs(now)
         if owesWriterEntry { writePreamble(clockMs: clockMs) }
         return HybridTimestamp(time: hybrid.next(physicalMilliseconds: clockMs), replica: replication.log.me)
     }
 
-    /// Names this node and its lead. A new log also retires the node's earlier logs, so that vectors stay short.
+    /// Writes the entry that records this node's id and lead, and retires the node's earlier logs to keep version
+    /// vectors short.
     private mutating func writePreamble(clockMs: UInt64) {
         owesWriterEntry = false
         let (node, earlier) = (replication.node, log.namedLogs(of: replication.node).filter { $0 != log.me })
@@ -55,7 +57,6 @@ extension Cluster {
         min(clock.milliseconds(monotonicMs: now.milliseconds) + replication.log.leadMs, 1 << 48 - 1)
     }
 
-    /// A lower bound for all stamps that this node will give out from now on.
     func stampFloor(_ now: Instant) -> StampFloor {
         StampFloor(last: hybrid.last, clockMs: stampClockMs(now), maxSkewMs: maxSkewMs)
     }
@@ -68,9 +69,9 @@ package struct StampFloor: Sendable {
     /// The stamp clock, in milliseconds.
     package let clockMs: UInt64
 
-    /// The bound from the highest packed time that the node has given out or seen, and its stamp clock. The node may
-    /// set its clock back by a few skews if its peers agree that it is wrong. A clock that is wrong by more is ahead of
-    /// the peers' clocks, and they limit the bound to their own (`believable`).
+    /// Computes the floor from the highest packed time that the node has issued or seen, and its stamp clock. It stays
+    /// four skews below the clock, because the node may set its clock back if its peers agree that it is wrong. If the
+    /// clock is further ahead than that, peers clamp the floor to their own clocks (`clampedFloor`).
     package init(last: UInt64, clockMs: UInt64, maxSkewMs: UInt64) {
         self.clockMs = clockMs
         time = max(last, (clockMs - min(clockMs, 4 * maxSkewMs)) << 16)

@@ -1,7 +1,6 @@
 import CRDT
 
-/// What the engine asks of the cluster layer, besides writing entries: frames to peers, snapshots of its state, and what
-/// members have read.
+/// The engine's interface to the cluster, apart from writing entries: frames to peers, snapshots, and stability.
 extension Cluster {
     /// Sends a frame about the state of the engine.
     package mutating func sendState(
@@ -13,7 +12,8 @@ extension Cluster {
         schedule(into: &effects)
     }
 
-    /// How much `send` has given to a peer that may not have left yet, in bytes. What bears a loss is better left out when that is much.
+    /// An upper limit on the bytes from `send` that are still queued for a peer. Callers use it for backpressure, and
+    /// skip traffic that may be lost.
     package func unsentBytes(to peer: ReplicaID) -> Int { mesh.link(to: peer).flatMap { sentBytes[$0] } ?? 0 }
 
     /// Sends a frame of the engine to a peer. Returns false if there is no link to it. In a large cluster, the frame waits for a
@@ -42,7 +42,7 @@ extension Cluster {
         return true
     }
 
-    /// How far the peer that gets a snapshot over a link had read, with all retired logs.
+    /// The version vector of the peer that is receiving a snapshot over this link, including retired logs.
     package func snapshotBase(_ link: LinkID) -> VersionVector? {
         replication.index(of: link).flatMap { replication.links[$0].phase.snapshotBase }
     }
@@ -65,14 +65,14 @@ extension Cluster {
         return true
     }
 
-    /// Asks a peer for its whole state at a time, although the logs may be equal.
+    /// Schedules a request for a peer's snapshot, even if the logs are equal.
     package mutating func requestState(on link: LinkID, at due: Instant, into effects: inout [Effect]) {
         guard let i = replication.index(of: link), replication.links[i].stateDue == nil else { return }
         replication.links[i].stateDue = due
         schedule(into: &effects)
     }
 
-    /// Lets entries of peers wait, because the caller changes the state in several steps.
+    /// Buffers entries from peers until `endMerge`, while the caller changes the state over several turns.
     package mutating func beginMerge() { replication.isMerging = true }
 
     /// Ends a merge, and applies the entries that have waited for it.
@@ -82,9 +82,9 @@ extension Cluster {
         schedule(into: &effects)
     }
 
-    /// Asks linked peers to report as soon as they have read these entries: all peers, or only durable ones. Their
-    /// answers are in `replication.readers` and `replication.heads`, which change when `replication.reportCount` does.
-    /// `copies`: how many nodes are waited for, this one included. In a large cluster, this node links up with as many.
+    /// Requests a report from linked peers as soon as they have read these entries. The results appear in
+    /// `replication.readers` and `replication.heads`, and `replication.reportCount` signals changes. `copies` is the
+    /// number of nodes to wait for, including this one. In a large cluster, enough links are opened to reach it.
     package mutating func ask(
         for wanted: VersionVector, durableOnly: Bool, copies: Int, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
@@ -104,15 +104,15 @@ extension Cluster {
         return isCurrent
     }
 
-    /// Ends all requests made with `ask`.
+    /// Cancels all requests made with `requestConfirmation`.
     package mutating func stopAsking() { replication.stopAsking() }
 
-    /// Whether `collectable` leaves out a member of the roster, because it has been away for long. Collect only to
-    /// stay within memory then.
+    /// Whether `collectable` ignores a roster member that has been absent for a long time. If so, collect only to stay
+    /// within memory limits.
     package var awaitsAbsent: Bool { replication.stability.hasAbsent }
 
-    /// A time on the stamp clock, in milliseconds. Every member of the roster has read all entries stamped before it, and
-    /// this node has read what the members wrote without knowing them. In a large cluster it advances only after writes.
+    /// A stamp time in milliseconds. Every roster member has read all entries before it, and this node has read all
+    /// writes that were concurrent with them. In a large cluster it advances only after writes.
     package var settledMs: UInt64 { max(replication.stability.settledTime, replication.survey.settledForRoster) >> 16 }
 
     /// Returns the latest packed time up to which every known member has read everything; nil if it has not changed.
@@ -121,8 +121,8 @@ extension Cluster {
         replication.collectable(purpose, clockMs: stampFloor(now).clockMs)
     }
 
-    /// Remembers number and stamp of an entry that the sender of a snapshot no longer holds. Returns false for an entry
-    /// of this node's own log, which a peer cannot know better.
+    /// Remembers the sequence number and stamp of an entry that a snapshot's sender no longer holds. Returns false for
+    /// this node's own log, for which the local copy is authoritative.
     package mutating func remember(_ replica: ReplicaID, sequence: UInt64, time: UInt64) throws(DecodeError) -> Bool {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
         let slot = try replication.slot(ofPeers: replica)

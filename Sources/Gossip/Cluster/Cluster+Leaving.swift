@@ -1,11 +1,11 @@
-/// Leaves the cluster in good order.
+/// Graceful leave.
 extension Cluster {
     /// The progress of leaving.
     ///
     ///     running ── Input.leave ──► sayingGoodbye ── goodbyes sent ──► draining ── Effect.left ──► left
     enum Phase: Equatable, Sendable {
         case running
-        /// Membership sends its goodbyes. From here on, the node writes no surveys and no retirements.
+        /// Membership is sending its leave messages. From here on, the node writes no surveys and no retirements.
         case sayingGoodbye(since: Instant)
         /// The node waits for its peers to read its last entries.
         case draining(until: Instant)
@@ -15,7 +15,7 @@ extension Cluster {
     /// A leaving node waits this long for its peers to read its last entries, in milliseconds.
     private static let leaveGraceMs: UInt64 = 4_000
 
-    /// Handles `Input.leave`. A repeated one restarts the grace period only while the goodbyes are being sent.
+    /// Handles `Input.leave`. Repeating it restarts the grace period only while the leave messages are being sent.
     mutating func beginLeaving(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         switch phase {
         case .running, .sayingGoodbye: phase = .sayingGoodbye(since: now)
@@ -26,7 +26,7 @@ extension Cluster {
         tellMembership(.leave, RawSpan(), now: now, into: &effects, &out)
     }
 
-    /// Membership has sent its last goodbye.
+    /// Called when membership has sent its last leave message.
     mutating func beginDraining(now: Instant) {
         membershipWake = nil
         let since = if case .sayingGoodbye(let since) = phase { since } else { now }

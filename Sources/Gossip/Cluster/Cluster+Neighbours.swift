@@ -1,13 +1,13 @@
 import CRDT
 
-/// Goes over from a full mesh to neighbours when the cluster grows, and back.
+/// Switches between a full and a partial mesh as the cluster grows and shrinks.
 ///
-/// The engine need not know: every present member counts as linked. What the engine sends to one without a link waits until there is
-/// one.
+/// The switch is transparent to the engine, which sees every present member as linked. Frames for a member without a
+/// link are queued while one is opened.
 extension Cluster {
-    /// What waits for links, in the order in which it was sent.
+    /// Frames that are waiting for a link, in order for each peer.
     struct Outbox: Sendable {
-        /// The most bytes of all frames. Beyond it, the engine is told that they were not sent.
+        /// The limit on all queued frames together. Above it, `send` returns false.
         static let maximumBytes = 16 << 20
 
         private(set) var bytes = 0
@@ -22,7 +22,6 @@ extension Cluster {
 
         func holds(_ peer: ReplicaID) -> Bool { frames[peer] != nil }
 
-        /// Those for whom something waits.
         var peers: [ReplicaID] { frames.keys.sorted() }
 
         mutating func take(_ peer: ReplicaID) -> [[UInt8]] {
@@ -32,18 +31,18 @@ extension Cluster {
         }
     }
 
-    /// A mesh that was given up is complete again below this share of `meshLimit`, in quarters.
+    /// Hysteresis: a partial mesh becomes full again at this many quarters of `meshLimit`.
     private static let returnQuarters = 3
 
-    /// Lets a new node begin as a member of a large cluster that has formed already. For simulations of more nodes than could each
-    /// have a directory of their own. The directory must list this node, and more members than the limit of the mesh.
+    /// Starts this node as a member of a large cluster that has already formed. For simulations with too many nodes to
+    /// give each its own directory. The directory must include this node and have more than `meshLimit` members.
     package mutating func assume(_ directory: MemberDirectory, now: Instant) {
         membership.assume(directory, now: now)
         mesh.setFull(false, now: now)
         replication.setRelaying(true)
     }
 
-    /// Follows the number of members.
+    /// Switches the kind of mesh if the number of members requires it.
     mutating func followSize(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         let count = membership.presentCount
         let limit = mesh.isFull ? meshLimit : meshLimit * Self.returnQuarters / 4
@@ -71,7 +70,7 @@ extension Cluster {
         }
     }
 
-    /// Chooses neighbours in place of lost ones, and closes links that nobody wants.
+    /// Replaces lost neighbours, and closes links that neither end needs.
     mutating func keepNeighbours(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard !mesh.isFull else { return }
         mesh.closeUnwanted(now: now, into: &meshEffects)
@@ -86,7 +85,6 @@ extension Cluster {
         }
     }
 
-    /// Tells a peer what this node wants their link for.
     mutating func tellPurpose(_ link: LinkID, into effects: inout [Effect], _ out: inout [UInt8]) {
         let start = Frame.begin(.purpose, into: &out)
         out.append(mesh.purpose(of: link).rawValue)
@@ -103,7 +101,8 @@ extension Cluster {
         replication.setNeighbour(link, mesh.isBetweenNeighbours(link))
     }
 
-    /// Frames reach a member, though there may be no link to it yet. Tells what is known of it.
+    /// Reports a member to the engine as linked, although its link may only be opened on demand, and replays its
+    /// notices.
     mutating func reach(_ member: Member, into effects: inout [Effect]) {
         effects.append(.linked(member.replica, nonce: member.nonce))
         for notice in notices.notices(of: member.replica) where notice.nonce == member.nonce {
@@ -116,7 +115,8 @@ extension Cluster {
         for body in notice.bodies { effects.append(.told(notice.key.origin, type, body)) }
     }
 
-    /// A member of a large cluster has come or gone, or may have started again before anybody missed it.
+    /// In a large cluster, notifies the engine that a member has joined, is gone, or may have restarted without being
+    /// suspected.
     mutating func followMember(_ member: Member, was: MemberState?, into effects: inout [Effect]) {
         let wasPresent = was.map { $0 <= .suspect } ?? false
         guard !mesh.isFull, member.replica != membership.me.replica,
@@ -127,12 +127,13 @@ extension Cluster {
         effects.append(.unlinked(member.replica))
     }
 
-    /// A link to a peer is open. The engine tells the peer about this node (`introduce`), and then what waits may follow.
+    /// Handles a new link. The engine first sends its own state (`introduce`), and then the queued frames follow
+    /// (`sendWaiting`).
     mutating func linkUp(
         _ link: LinkID, to peer: Member, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         guard !mesh.isFull else {
-            // The peer tells everything again.
+            // In a full mesh, the peer resends its full state.
             notices.forget(peer.replica)
             return effects.append(.linked(peer.replica, nonce: peer.nonce))
         }
@@ -143,7 +144,8 @@ extension Cluster {
         effects.append(.write(link, Frame.end(start, into: &out)))
     }
 
-    /// Sends what has waited for links. Call it when the engine has introduced this node to new peers.
+    /// Sends the frames that were queued for links which are now open. Call it after the engine has introduced this
+    /// node to new peers.
     package mutating func sendWaiting(into effects: inout [Effect], _ out: inout [UInt8]) {
         guard outbox.bytes > 0 else { return }
         for peer in outbox.peers {
@@ -159,26 +161,26 @@ extension Cluster {
     /// The last link to a peer is closed.
     mutating func unlinked(_ peer: ReplicaID, into effects: inout [Effect]) {
         if mesh.isFull { return effects.append(.unlinked(peer)) }
-        // Frames on their way may be lost, so the engine sends them again. They wait for the next link.
+        // Frames in flight may be lost. Report the peer as unlinked and linked again, so that the engine resends them.
         guard let member = membership.member(peer), member.isPresent else { return }
         effects.append(.unlinked(peer))
         reach(member, into: &effects)
     }
 
-    /// Keeps a frame for a member without a link, and links up with it. Returns false if it cannot be kept.
+    /// Queues a frame for a member without a link, and requests a link. Returns false if the frame cannot be queued.
     mutating func keep(_ frame: [UInt8], for peer: ReplicaID, now: Instant) -> Bool {
         guard !mesh.isFull, let member = membership.member(peer), member.isPresent else { return false }
         _ = mesh.seek(member, for: .frames, now: now)
         return outbox.add(frame, to: peer)
     }
 
-    /// Links up with so many members that can say that they have read something.
+    /// Requests links to `count` members that can confirm a write.
     mutating func linkReaders(
         _ count: Int, durableOnly: Bool, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         var lacking = count
         func canAnswer(_ member: Member) -> Bool { member.isPresent && (!durableOnly || member.isDurable) }
-        // Those with a link come first. It must stay.
+        // Prefer members that already have a link, and mark it as needed so that it stays open.
         var taken = mesh.sought
         var chosen = taken.sorted().compactMap { membership.member($0) }.filter(canAnswer).prefix(count)
         lacking -= chosen.count
@@ -202,12 +204,13 @@ extension Cluster {
     package var neighbourCount: Int { mesh.isFull ? 0 : mesh.linkIDs.count(where: mesh.isBetweenNeighbours) }
     /// Bytes of frames for members without a link.
     package var unlinkedBytes: Int { outbox.bytes }
-    /// Bytes of all notices, and how many were too much to keep.
+    /// The size of all stored notices, and the number that were discarded because of a limit.
     package var noticeCounts: (bytes: Int, refused: Int) { (notices.bytes, notices.refused) }
 
     // MARK: - Notices
 
-    /// Tells all members a change of this node, or with `isWhole` everything. `bodies` are frames of this type.
+    /// Broadcasts a change of this node's state, or with `isWhole` the full state. `bodies` are frame bodies of this
+    /// type.
     package mutating func announce(
         _ type: Frame.FrameType, _ bodies: [[UInt8]], isWhole: Bool, into effects: inout [Effect],
         _ out: inout [UInt8]
@@ -224,18 +227,19 @@ extension Cluster {
         }
     }
 
-    /// Whether the next announcement should tell everything.
+    /// Whether the next announcement should carry the full state.
     package func isWholeDue(_ type: Frame.FrameType) -> Bool {
         notices.isWholeDue(Notices.Key(origin: membership.me.replica, type: type.rawValue))
     }
 
-    /// Tells a peer everything about this node, when `Effect.linked` has named it. Members that come later learn it from others.
+    /// Sends this node's full state to a peer after `Effect.linked`. In a large cluster, members that join later
+    /// receive it from their neighbours.
     package mutating func introduce(
         _ type: Frame.FrameType, to peer: ReplicaID, into effects: inout [Effect], _ out: inout [UInt8],
         _ state: () -> [[UInt8]]
     ) {
         let key = Notices.Key(origin: membership.me.replica, type: type.rawValue)
-        // In a large cluster, who has told nothing yet need not say so.
+        // In a large cluster, a node that has never sent a notice of this type has nothing to introduce.
         guard let link = mesh.link(to: peer), mesh.isFull || notices.series[key] != nil else { return }
         send(notices.sum(key, state(), of: membership.me), on: [link], into: &effects, &out)
     }
@@ -258,7 +262,8 @@ extension Cluster {
         let origin = notice.key.origin
         let isPresent = membership.isPresent(origin) && membership.member(origin)?.nonce == notice.nonce
         guard origin != membership.me.replica, notices.take(notice, isPresent: isPresent) else { return }
-        // A notice of an absent member, or of another start of it, counts only once that start is present (`reach`).
+        // A notice from an absent member, or from another start of it, is delivered only once that start is present
+        // (`reach`).
         if mesh.isFull || isPresent { tell(notice, into: &effects) }
         guard !mesh.isFull else { return }
         let others = mesh.linkIDs.filter { $0 != link && mesh.isBetweenNeighbours($0) }

@@ -14,14 +14,14 @@ extension Cluster {
 
     /// How `restore` treats missing entries.
     package enum Gaps: Sendable {
-        /// An entry that lacks one is blocked.
+        /// An entry with a missing predecessor or dependency is not appended.
         case block
-        /// They count as read from now on (`closeGap`).
+        /// Missing entries are treated as lost (`closeGap`).
         case close
     }
 
-    /// Takes over the context of a snapshot whose state was merged. Its history may follow with `restore`; call
-    /// `settleHistory` after that. Throws if the snapshot names too many logs.
+    /// Adopts the causal context of a snapshot whose state was merged. Append its history with `restore`, and then call
+    /// `settleHistory`. Throws if the snapshot lists too many logs.
     package mutating func cover(_ heads: Heads, now: Instant) throws(DecodeError) {
         for log in heads.logs { observe(log.tip.time, now: now) }
         try replication.cover(heads)
@@ -37,7 +37,8 @@ extension Cluster {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
         guard !log.hasRead(replica, sequence), replica != log.me else { return .known }
         let header = try LogEntry(entry)
-        // History needs its causes, too: a vector that covers a retirement tells peers that the retired log was read.
+        // Even history must wait for its dependencies, because a vector that covers a retirement implies that the
+        // retired log was read.
         let needsCauses = !replication.hasCauses(header, entry)
         if needsCauses || !log.hasRead(replica, sequence - 1) {
             guard gaps == .close else { return .blocked }
@@ -60,7 +61,7 @@ extension Cluster {
     /// Applies the retention. Call it only when all appended entries were read.
     package mutating func makeRoom() { replication.log.makeRoom() }
 
-    /// Marks a log as forked, as an earlier start has found it to be.
+    /// Marks a log as forked, because an earlier start detected the fork.
     package mutating func restoreFork(of replica: ReplicaID) {
         if let slot = log.knownSlot(of: replica) { replication.log.markForked(slot) }
     }
@@ -87,16 +88,17 @@ extension Cluster {
         return roster.members.allSatisfy { $0.replica == replication.node || mesh.link(to: $0.replica) != nil }
     }
 
-    /// Sets whether this node reads entries of peers. It must not while the disk takes none.
+    /// Pauses or resumes applying entries from peers. Pause it while the disk is not accepting writes.
     package mutating func setReading(_ isReading: Bool) { replication.isReading = isReading }
 
-    /// Lets this node write a new log, which begins with its first write. The old one becomes a log like any other.
+    /// Switches this node to a new log, which is created by its first write. The old log is then treated like any other
+    /// node's.
     package mutating func beginLog(_ replica: ReplicaID) {
         replication.beginLog(replica)
         setLead(leadMs)
     }
 
-    /// Takes part under a new identity. Forgets all members but `settings.remembered`, and all links. Returns the links
+    /// Rejoins under a new identity. Drops all links, and all members except `settings.remembered`. Returns the links
     /// that the caller must close.
     package mutating func assume(_ settings: Settings, now: Instant, dice: Dice) -> [LinkID] {
         let links = mesh.linkIDs

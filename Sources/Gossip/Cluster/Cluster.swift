@@ -1,24 +1,25 @@
 import CRDT
 
-/// Everything between peers as one value: membership, links, replication and the clock.
+/// The whole peer-to-peer layer of a node, as a state machine without I/O.
 ///
-/// `Membership` knows which members are alive, `Mesh` keeps a link to each of them, `Replication` moves the logs over
-/// the links. The engine writes its entries with `write`. After each call it reads new entries of all nodes from
-/// `log`, from the previous `log.end` on.
+/// `Membership` tracks which members are alive, `Mesh` keeps links to them, and `Replication` moves the logs over the
+/// links. This type routes effects between the three, and owns the clocks and the cluster keys. The engine appends
+/// entries with `write`. After each call, it reads the new entries of all nodes from `log`, starting at the previous
+/// `log.end`.
 package struct Cluster: Sendable {
-    /// Something that happened. Bytes that belong to an input are passed beside it.
+    /// An event to handle. Its payload, if any, is the `bytes` argument of `handle`.
     package enum Input: Sendable {
-        /// The time asked for by `Effect.wake` has come.
+        /// The time requested by `Effect.wake` has been reached.
         case tick
         /// A datagram has arrived.
         case datagram(from: Address)
         /// A TCP connection to a peer is open. `dialled` is the address that this node dialled; nil if the peer
-        /// dialled.
-        /// `key` is the cluster key that the peer has proven to have; nil if anybody can read the link.
+        /// dialled. `key` is the cluster key that authenticated the peer; nil for an unencrypted link.
         case linkOpened(LinkID, dialled: Address?, key: ClusterKey.ID? = nil)
-        /// Peers reach this node at this address; needed while it listens on all addresses and knows none of its own.
+        /// Reports an address at which peers reach this node. Needed if it listens on all interfaces and does not know
+        /// its own address.
         case reached(at: Address)
-        /// A dial has failed. `isRefused`: somebody listens there who has none of this node's keys.
+        /// A dial has failed. `isRefused` means that a node listens there but shares no key with this one.
         case dialFailed(Address, isRefused: Bool = false)
         /// One whole frame has arrived.
         case linkFrame(LinkID)
@@ -26,24 +27,23 @@ package struct Cluster: Sendable {
         case linkDrained(LinkID)
         /// The link is closed.
         case linkClosed(LinkID)
-        /// The seeds have other addresses now.
+        /// Replaces the seed addresses.
         case seeds([Address])
-        /// An operator says that this dead member will not come back.
+        /// An operator has removed this dead member permanently.
         case remove(ReplicaID)
         /// This node has become a voter, or its health has changed.
         case declare(isPending: Bool, isImpaired: Bool)
-        /// This node leaves the cluster in good order.
+        /// Starts a graceful leave.
         case leave
     }
 
-    /// Something the caller has to do or to know. Ranges point into the byte buffer passed along, unless they are said
-    /// to point into the input's bytes.
+    /// An action or notification for the caller. Ranges point into the output buffer, unless a case states otherwise.
     package enum Effect: Sendable {
         /// Send one datagram.
         case datagram(to: Address, Range<Int>)
         /// Open a TCP connection.
         case dial(Address)
-        /// This node looks for its seeds. Resolve their names again, and pass what has changed with `Input.seeds`.
+        /// Some seeds are unresponsive. Resolve their names again, and pass any change with `Input.seeds`.
         case seek
         /// Write one frame to a link.
         case write(LinkID, Range<Int>)
@@ -53,23 +53,23 @@ package struct Cluster: Sendable {
         case snapshotBegins(LinkID)
         /// The link can take another chunk.
         case chunkDue(LinkID)
-        /// The snapshot for this link has ended or was given up.
+        /// The snapshot on this link has completed or was aborted.
         case snapshotEnded(LinkID)
         /// A frame about the state of the engine has arrived. The range points into the input's bytes.
         case state(LinkID, Frame.FrameType, Range<Int>)
         /// The heads that end a peer's snapshot have arrived. Entries wait until the caller has merged it and calls
         /// `endMerge`.
         indirect case snapshotArrived(LinkID, Heads)
-        /// A repair over this link made no progress for too long. Another peer may be asked.
+        /// A repair over this link timed out. Another peer may be tried.
         case gaveUp(LinkID)
         /// A link that carried entries is closed.
         case linkLost(LinkID)
-        /// Frames reach this peer; `nonce` names the start of its process. In a small cluster, a link to it is open. Repeated for
-        /// each further link to it. What was sent before may be lost.
+        /// Frames can now be sent to this peer; `nonce` identifies its process. In a small cluster, this means that a
+        /// link is open. It repeats for every new link, and frames sent earlier may have been lost.
         case linked(ReplicaID, nonce: UInt64)
-        /// Frames do not reach this peer any more.
+        /// Frames can no longer be sent to this peer.
         case unlinked(ReplicaID)
-        /// A peer has told all members this about itself (`announce`).
+        /// A notice that a peer has broadcast about itself (`announce`).
         case told(ReplicaID, Frame.FrameType, [UInt8])
         /// A frame for the engine has arrived from this peer. The range is its body in the input's bytes.
         case frame(ReplicaID, Frame.FrameType, Range<Int>)
@@ -77,45 +77,39 @@ package struct Cluster: Sendable {
         case compare(LinkID)
         /// This log was found to be forked. If it is this node's own, call `beginLog`.
         case forked(ReplicaID)
-        /// This process was suspended for so long that it may be the clone of one. Call `beginLog`.
+        /// This process was suspended for so long that it may have been cloned meanwhile. Call `beginLog`.
         case resumed
         /// A process at this address runs under this node's id and started earlier. Call `assume` with a new id.
         case cloned(Address)
         /// Call `handle` with `tick` at this time or earlier.
         case wake(at: Instant)
-        /// Use these keys for links from now on, and keep them for the next start. Links under dropped keys end after what was
-        /// written to them.
+        /// Use these keys for links from now on, and store them for the next start. Links under dropped keys close
+        /// after sending their queued frames.
         indirect case keys(Secrets)
-        /// One line for the log.
+        /// A diagnostic message for operators.
         case log(Severity, String)
         /// This node has left the cluster.
         case left
     }
 
-    /// What a cluster needs to start.
     package struct Settings: Sendable {
-        /// This node.
         package var me: Member
-        /// The cluster's name.
         package var name: String
         /// Addresses at which this node looks for other members.
         package var seeds: [Address]
-        /// Timing of the gossip layer.
         package var profile: Profile
         /// Retention of the logs, clock skew, and the ages at which data is collected.
         package var replication: Replication.Settings
-        /// Bounds on the memory about other members.
         package var limits: Membership.Limits
         /// The roster of an earlier start.
         package var remembered: [Member] = []
         /// The cluster's keys; nil for a cluster without.
         package var secrets: Secrets?
-        /// While this node is alone, it asks by multicast who is there.
+        /// Whether to look for peers by multicast while this node is alone.
         package var searchesNetwork = false
-        /// The most members that are all linked to each other. In larger clusters, each node has a few neighbours (`Mesh.Purpose`).
+        /// The largest cluster that uses a full mesh. In larger ones, each node has a few neighbours (`Mesh.Purpose`).
         package var meshLimit = 128
 
-        /// Settings from their parts.
         package init(
             me: Member, name: String, seeds: [Address], profile: Profile, replication: Replication.Settings = .init(),
             limits: Membership.Limits = .init()
@@ -132,9 +126,7 @@ package struct Cluster: Sendable {
     /// After a pause of this length, in milliseconds, a node writes a new log.
     private static let longPauseMs: UInt64 = 30_000
 
-    /// The members and their states.
     package internal(set) var membership: Membership
-    /// The links to peers.
     package internal(set) var mesh: Mesh
     /// The logs, and what each peer has read of them.
     package internal(set) var replication: Replication
@@ -145,16 +137,15 @@ package struct Cluster: Sendable {
     package let hasKeys: Bool
     /// Seals datagrams; nil without keys.
     package internal(set) var seal: DatagramSeal?
-    /// Whether peers have dropped every key of this node. It is stored, because every write asks.
+    /// Whether peers have dropped every key of this node. Cached, because every write checks it.
     package internal(set) var isLockedOut = false
-    /// The wall clock.
     package private(set) var clock: DisciplinedClock
-    /// The hybrid clock that gives out stamps.
+    /// Issues the stamps.
     package internal(set) var hybrid = HybridClock()
-    /// The digest of the logs as they are on the disk. Datagrams carry this one, because they do not wait for the disk.
-    /// Nil for a node in memory.
+    /// The digest of the logs on disk; nil for an in-memory node. Datagrams carry this instead of the current digest,
+    /// because they are sent without waiting for a sync.
     package var syncedDigest: UInt64?
-    /// The same for `rosterHash`.
+    /// The `rosterHash` of the roster on disk; nil for an in-memory node.
     package var syncedRoster: UInt64?
     /// Rises whenever the table of members changes, so that the caller knows when to store it.
     package internal(set) var memberChanges = 0
@@ -175,14 +166,13 @@ package struct Cluster: Sendable {
     package private(set) var badFrames = 0
 
     let meshLimit: Int
-    /// Until then, this node counts on more members than it knows, because a peer does.
+    /// Until this time, the node keeps a partial mesh even if it knows few members, because a peer has reported a large
+    /// cluster.
     var expectsManyUntil = Instant(microseconds: 0)
-    /// Frames for members without a link.
     var outbox = Outbox()
-    /// What all nodes have told about themselves.
     var notices = Notices()
 
-    /// What `send` has written to each link since that last said that all was sent.
+    /// The bytes that `send` has written to each link since it last drained.
     var sentBytes: [LinkID: Int] = [:]
     private var memberEffects = Membership.Effects()
     var meshEffects: [Mesh.Effect] = []
@@ -195,12 +185,11 @@ package struct Cluster: Sendable {
     /// When this node started, by its wall clock, in milliseconds.
     private let startedMs: UInt64
     let maxSkewMs: UInt64
-    /// Whether the next entry must be preceded by one that names this node and its lead.
+    /// Whether the next entry must be preceded by an `EntryKind.writer` entry.
     var owesWriterEntry = false
-    /// Peers about whose clock the log has a line.
     private var skewComplaints = Complaints<ReplicaID>()
 
-    /// A node that starts now and knows nobody but the seeds and the remembered members.
+    /// Creates a starting node, which knows only its seeds and the remembered members.
     package init(_ settings: Settings, wallMs: UInt64, now: Instant, dice: Dice) {
         (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, dice: dice)
         replication = Replication(
@@ -219,7 +208,6 @@ package struct Cluster: Sendable {
         membershipWake = now
     }
 
-    /// Membership and mesh of a node with these settings.
     static func membershipAndMesh(of settings: Settings, now: Instant, dice: Dice) -> (Membership, Mesh) {
         var dice = dice
         let (first, second, cookie) = (Dice(seed: dice.next()), Dice(seed: dice.next()), dice.next() | 1)
@@ -248,7 +236,7 @@ package struct Cluster: Sendable {
     ) -> Int {
         if !replication.postponesRetention { replication.log.makeRoom() }
         let position = replication.write(kind, time: time, body: body, by: by, into: &replicationEffects, &out)
-        // Within a request, its end does the rest once.
+        // Inside a request, `endRequest` flushes once for all entries.
         if replication.openRequests == 0 {
             flushReplication(now: now, into: &effects, &out)
             schedule(into: &effects)
@@ -256,12 +244,12 @@ package struct Cluster: Sendable {
         return position
     }
 
-    /// The most bytes of entries in one request. Peers may apply a larger request in parts, because it does not fit
-    /// into a frame (`Frame.maximumBytes`).
+    /// The maximum size of a request's entries. A larger request may not fit into a frame (`Frame.maximumBytes`), so
+    /// peers may apply it in parts.
     package static let maximumRequestBytes = 12 << 20
 
-    /// Begins a request: every peer applies all entries written until `endRequest`, or none of them. Requests can be
-    /// nested; the outermost one counts. Until it ends, call `handle` for nothing but closed links.
+    /// Begins an atomic request: every peer applies either all entries written until `endRequest`, or none. Requests
+    /// can be nested, and the outermost one counts. While one is open, the only input allowed is `linkClosed`.
     package mutating func beginRequest() { replication.beginRequest() }
 
     /// Whether a request is open that has written something.
@@ -274,8 +262,8 @@ package struct Cluster: Sendable {
         schedule(into: &effects)
     }
 
-    /// Begins a burst: several requests whose entries share frames. Each request stays all or nothing by itself. Applies the
-    /// retention first, so the oldest entries may be gone afterwards.
+    /// Begins a burst: several requests whose entries share frames. Each request remains atomic by itself. Applies
+    /// retention first, so the oldest entries may be dropped.
     package mutating func beginBurst() {
         replication.log.makeRoom()
         replication.beginBurst()
@@ -288,7 +276,8 @@ package struct Cluster: Sendable {
         schedule(into: &effects)
     }
 
-    /// Handles one input. `bytes` belong to the input; effects and the bytes that they point to are appended.
+    /// Handles one input, with `bytes` as its payload. Appends to `effects`, and appends the bytes that they refer to
+    /// to `out`.
     package mutating func handle(
         _ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -298,7 +287,7 @@ package struct Cluster: Sendable {
         if case .linkClosed = input {} else { replication.log.makeRoom() }
         switch input {
         case .tick:
-            // This process stood still. It may be a copy of one that goes on, too.
+            // The process was stalled. It may have been cloned meanwhile, and two processes must not share a salt.
             if let lastWake, now.milliseconds(since: lastWake) > Self.stallMs {
                 renewSalt(now: now, into: &effects, &out)
             }
@@ -318,7 +307,7 @@ package struct Cluster: Sendable {
         case .reached(let address):
             tellMembership(.reached(at: address), bytes, now: now, into: &effects, &out)
         case .linkOpened(let link, let dialled, let key) where isDropped(key):
-            // A durable node tells its transport of a dropped key only after the next commit.
+            // A durable node notifies its transport of a dropped key only after the next commit.
             if let dialled { mesh.dialFailed(dialled, now: now, into: &meshEffects) }
             effects.append(.hangUp(link, flush: false))
         case .linkOpened(let link, let dialled, let key):
@@ -388,7 +377,7 @@ package struct Cluster: Sendable {
                 let away = membership.awayCount
                 tellMembership(
                     .table, bytes.extracting(cursor.offset..<cursor.end), now: now, into: &effects, &out)
-                // No rumor names a member that has been away for a while, so news of one spreads over the links.
+                // Long-absent members no longer appear in rumors, so forward newly learned ones over the links.
                 if !mesh.isFull, membership.awayCount > away {
                     for other in mesh.linkIDs where other != link && mesh.peer(on: other) != nil {
                         sendTable(other, onlyAway: true, now: now, into: &effects, &out)
@@ -483,7 +472,8 @@ package struct Cluster: Sendable {
         receiveRoll(from: roll.peer, roster: roll.roster, isAnswer: roll.isAnswer, now: now, into: &effects, &out)
     }
 
-    /// Opens a link to the sender of a datagram. A failed dial during a partition must not delay the healing.
+    /// Opens a link to the sender of a datagram. Expected addresses are retried sooner, so that a dial that failed
+    /// during a partition does not delay the healing.
     mutating func meet(_ address: Address, now: Instant) {
         mesh.visit(address, isSeed: false, isExpected: membership.expects(address), now: now, into: &meshEffects)
     }
@@ -492,7 +482,8 @@ package struct Cluster: Sendable {
         _ summary: Membership.Summary, of peer: ReplicaID, ageMs: UInt64?, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        // Who has no link may be anybody, and so may the sender of a datagram that answers no probe.
+        // Trust a clock reading only from a linked peer, and only in response to a probe. Other datagrams may be
+        // forged.
         if ageMs != nil, mesh.link(to: peer) != nil {
             discipline(peer, clockMs: summary.clockMs, ageMs: ageMs, now: now, into: &effects)
         }
@@ -546,7 +537,8 @@ package struct Cluster: Sendable {
                     expectsManyUntil = now.advanced(milliseconds: membership.profile.dialIntervalMs * 5)
                     followSize(now: now, into: &effects, &out)
                 }
-                // A peer that is taken for another process under its id learns that from the table.
+                // If the table lists another process under the peer's id, the peer must receive the table to find that
+                // out.
                 let isMistaken = membership.member(hello.member.replica)?.nonce != hello.member.nonce
                 if mesh.isFull || isMistaken || hello.member.isPending
                     || hello.members < membership.presentCount * 15 / 16
@@ -567,7 +559,7 @@ package struct Cluster: Sendable {
                 guard mesh.link(to: peer) == nil else { break }
                 clock.forget(peer)
                 holders.keys[peer] = nil
-                // The others may all have the newest one.
+                // Without this peer, all remaining ones may have the newest key.
                 chooseKey(into: &effects)
                 unlinked(peer, into: &effects)
                 effects.append(.log(.info, "link to \(membership.member(peer)?.name ?? "\(peer)") is gone"))
@@ -603,7 +595,7 @@ package struct Cluster: Sendable {
 
     mutating func flushReplication(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard !replicationEffects.isEmpty else { return }
-        // Two buffers take turns, so that no input allocates one.
+        // Alternate between two buffers to avoid allocating.
         var list = spareEffects
         spareEffects = []
         swap(&list, &replicationEffects)
@@ -629,7 +621,6 @@ package struct Cluster: Sendable {
         spareEffects = list
     }
 
-    /// Writes an entry that says that a log has ended.
     private mutating func retire(
         _ replica: ReplicaID, last: UInt64, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -639,7 +630,6 @@ package struct Cluster: Sendable {
         push(now: now, into: &effects, &out)
     }
 
-    /// Writes a survey.
     private mutating func ask(
         _ result: Survey.Result, of known: [ReplicaID], now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]

@@ -1,12 +1,13 @@
 import CRDT
 
-/// What each node tells all others about itself: which clients are connected to it, and what they want to hear.
+/// Ephemeral state that each node broadcasts about itself, such as its connected clients and their subscriptions.
 ///
-/// Notices are no entries. They are worth no more than the node, so they are neither kept on disk nor repaired from logs. Each
-/// node has one *series* of them for each type of frame: its whole state at some time, and the changes since then. In a small
-/// cluster each node tells its peers itself. In a large one neighbours pass notices on, and keep them for members that come later.
+/// Notices are not log entries. They lose their meaning when their node stops, so they are neither stored on disk nor
+/// repaired from logs. Each node has one *series* per frame type: its full state at some point, followed by the changes
+/// since then. In a small cluster, each node sends its notices directly to its peers. In a large one, neighbours relay
+/// them, and keep them for members that join later.
 struct Notices: Sendable {
-    /// Where a series belongs.
+    /// Identifies a series.
     struct Key: Hashable, Comparable, Sendable {
         let origin: ReplicaID
         let type: UInt8
@@ -14,7 +15,7 @@ struct Notices: Sendable {
         static func < (a: Self, b: Self) -> Bool { (a.origin, a.type) < (b.origin, b.type) }
     }
 
-    /// What one start of a node has told.
+    /// The notices of one type from one start of a node.
     struct Series: Sendable {
         var epoch: UInt64
         var nonce: UInt64
@@ -22,7 +23,7 @@ struct Notices: Sendable {
         var replaced: [UInt64] = []
         /// The number of the last change.
         var last: UInt64 = 0
-        /// The whole state before the changes that follow; nil if there are all changes.
+        /// The full state that precedes `changes`; nil if `changes` starts at the first change.
         var whole: [[UInt8]]?
         var changes: [[[UInt8]]] = []
         /// Bytes of the whole state and of the changes.
@@ -41,7 +42,7 @@ struct Notices: Sendable {
             changeBytes += change.reduce(0) { $0 + $1.count }
         }
 
-        /// The notices that somebody lacks who has read up to a number.
+        /// The notices that follow `number`, starting with the full state if the changes do not reach back that far.
         func notices(_ key: Key, after number: UInt64) -> [Notice] {
             let first = last - UInt64(changes.count)
             var found: [Notice] = []
@@ -66,7 +67,7 @@ struct Notices: Sendable {
     /// | type | 1 | `Frame.FrameType` |
     /// | number | varint | counts the changes from 1 |
     /// | flags | 1 | bit 0: this is the whole state after that change |
-    /// | bodies | varint length and bytes, to the end | what the engine reads |
+    /// | bodies | varint length and bytes, to the end | the engine's payloads |
     struct Notice {
         let key: Key
         let epoch: UInt64
@@ -109,25 +110,26 @@ struct Notices: Sendable {
         }
     }
 
-    /// Changes are replaced by the whole state when they are this many times as large, and at least so many bytes.
+    /// The full state is resent once the changes exceed both this multiple of its size and `minimumChangeBytes`.
     private static let changesPerWhole = 2
     private static let leastChangeBytes = 64 << 10
-    /// The most bytes kept of one series of another node. Of more, nothing is kept until that node tells everything anew.
+    /// The maximum size of another node's series. A larger one is emptied, and stays incomplete until that node resends
+    /// its full state.
     private static let maximumBytes = 8 << 20
-    /// The most series, and the most bytes of all. Beyond it, those of other nodes are not kept.
+    /// Limits on the number and total size of all series. Above them, notices from other nodes are not stored.
     private static let maximumSeries = 65_536
     private static let maximumTotal = 512 << 20
     /// The most replaced starts that a series remembers. Beyond it, only the present start replaces it.
     private static let maximumReplaced = 8
 
     private(set) var series: [Key: Series] = [:]
-    /// Notices of others that were too much to keep.
+    /// The number of notices that were discarded because of a size limit.
     private(set) var refused = 0
 
     /// Bytes of all notices kept.
     private(set) var bytes = 0
 
-    /// Whether a node should tell everything anew.
+    /// Whether the changes have grown large enough to be replaced by the full state.
     func isWholeDue(_ key: Key) -> Bool {
         guard let known = series[key] else { return false }
         return known.changeBytes > max(known.wholeBytes * Self.changesPerWhole, Self.leastChangeBytes)
@@ -142,7 +144,7 @@ struct Notices: Sendable {
             key: key, epoch: own.epoch, nonce: own.nonce, number: own.last, isWhole: isWhole, bodies: bodies)
     }
 
-    /// Notes the present state of this node, in place of the changes that led to it.
+    /// Replaces this node's changes by its current full state, without advancing the series.
     mutating func sum(_ key: Key, _ state: [[UInt8]], of me: Member) -> Notice {
         var own = series[key] ?? Series(epoch: me.incarnation.epoch, nonce: me.nonce)
         own.set(state, at: own.last)
@@ -150,10 +152,10 @@ struct Notices: Sendable {
         return Notice(key: key, epoch: own.epoch, nonce: own.nonce, number: own.last, isWhole: true, bodies: state)
     }
 
-    /// Adds a notice of another node. Returns whether it is news that follows what is known.
+    /// Adds a notice from another node. Returns whether it is new and continues the known series.
     ///
-    /// Two starts in one epoch have no order. If each could replace the other, their notices would be relayed forever. So a
-    /// replaced start returns only if `isPresent` says that the member table has it.
+    /// Two starts in one epoch are unordered. If each could replace the other, their notices would be relayed forever.
+    /// So a replaced start is accepted again only if `isPresent`, which means that the member table lists it.
     mutating func take(_ notice: Notice, isPresent: Bool = false) -> Bool {
         var (known, replaced) = (series[notice.key], [UInt64]())
         if let old = known, old.epoch != notice.epoch || old.nonce != notice.nonce {
@@ -184,12 +186,12 @@ struct Notices: Sendable {
         series[key] = next
     }
 
-    /// Forgets what a node has told.
+    /// Removes all series of a node.
     mutating func forget(_ origin: ReplicaID) {
         for key in series.keys where key.origin == origin { bytes -= series.removeValue(forKey: key)?.bytes ?? 0 }
     }
 
-    /// This node goes on under a new id, and knows nothing of others.
+    /// Moves this node's series to its new id, and drops those of all other nodes.
     mutating func begin(as me: Member, inPlaceOf old: ReplicaID) {
         let own = series.filter { $0.key.origin == old }
         (series, bytes) = ([:], 0)
@@ -208,7 +210,7 @@ struct Notices: Sendable {
         return old.isEmpty ? [] : notices(of: me.replica)
     }
 
-    /// What a node has told, in order.
+    /// All stored notices of a node, in order.
     func notices(of origin: ReplicaID) -> [Notice] {
         series.filter { $0.key.origin == origin }.sorted { $0.key < $1.key }.flatMap {
             $0.value.notices($0.key, after: 0)
@@ -217,7 +219,7 @@ struct Notices: Sendable {
 
     // MARK: - Comparing
 
-    /// Appends how far this node knows each series.
+    /// Appends the epoch and last number of each series.
     func encodeCounts(into out: inout [UInt8]) {
         for (key, known) in series.sorted(by: { $0.key < $1.key }) {
             out.append(replica: key.origin)
@@ -227,7 +229,7 @@ struct Notices: Sendable {
         }
     }
 
-    /// Reads what `encodeCounts` wrote, and returns what the sender lacks.
+    /// Decodes the output of `encodeCounts`, and returns the notices that its sender lacks.
     func lacking(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) -> [Notice] {
         var theirs: [Key: (epoch: UInt64, last: UInt64)] = [:]
         while cursor.remaining > 0 {

@@ -1,18 +1,20 @@
 import CRDT
 
-/// Collects the evidence that admits a new node to a large cluster, without a link to each voter.
+/// Admits a new node to a large cluster without a link to every voter.
 ///
-/// The node sends a hash of its roster to a member, in one datagram. The member confirms it only if it has stored the same
-/// roster. That proves as much as a member table over a link: the member has recorded the node, and the node knows every
-/// member that the other one knows.
+/// The node sends the hash of its roster to a member in one datagram. The member confirms only if it has stored the
+/// same roster. That is as strong as receiving its member table over a link: the member has recorded the node, and the
+/// node knows every member that the member knows.
 ///
-/// Rosters differ while news of a join is on its way, so the node calls few members until some confirm. If none does for a
-/// dial interval, because nodes keep joining or datagrams are blocked, it opens a few temporary links and gets their tables.
+/// Rosters differ while a join is being gossiped, so the node calls only a few members until some confirm. If none does
+/// for a dial interval, because nodes keep joining or UDP is blocked, it opens a few temporary links and reads their
+/// tables.
 struct RollCall: Sendable {
-    /// The members drawn in one round: at least so many, and two more for each confirmation in the last round.
+    /// Each round calls this many members, plus two for each confirmation in the previous round, up to `maximumCalls`.
     static let leastCalls = 4
     static let mostCalls = 64
-    /// The rounds in a row in which a member is called if datagrams are sealed. Each side first challenges the other.
+    /// With encrypted datagrams, a member is called in this many consecutive rounds, because each side first challenges
+    /// the other.
     static let sealedRounds = 3
     /// The temporary links that are open at a time.
     static let links = 4
@@ -24,7 +26,7 @@ struct RollCall: Sendable {
     /// The hash that the last round has sent, and the number of confirmations since.
     var hash: UInt64?
     var answers = 0
-    /// When the next round is due; nil while there is nobody to call.
+    /// When the next round is due; nil if no member is left to call.
     var nextRound: Instant?
     /// When temporary links are opened, unless a member confirms first.
     var nextLinks: Instant?

@@ -1,20 +1,19 @@
 import CRDT
 
-/// The nodes that belong to the cluster, however long they are away. Majorities count them, and shares wait for them.
+/// The nodes that belong to the cluster, however long they are absent. Majorities and shares of credits are based on
+/// it.
 ///
-/// No timer removes a member. It leaves when an operator removes it, when it stops and has no disk, or when another node
-/// replaces it (`Member.replaces`).
+/// No timer removes a member. It leaves the roster when an operator removes it, when it leaves gracefully and has no
+/// disk, or when another node replaces it (`Member.replaces`).
 ///
-/// A new node is *pending*: it votes only after a majority of the voters has recorded it. Otherwise two new nodes beside
-/// a node that is cut off would be a second majority.
+/// A new node is *pending*: it votes only after a majority of the voters has recorded it. Otherwise, two new nodes that
+/// join a partitioned node would form a second majority.
 package struct Roster: Sendable {
     /// The members, in no particular order. This node is among them unless it was removed.
     package let members: [Member]
 
-    /// A roster of these members.
     package init(_ members: [Member]) { self.members = members }
 
-    /// Whether a node is a member.
     package func contains(_ node: ReplicaID) -> Bool { members.contains { $0.replica == node } }
 
     /// The members that vote, or will once they are not pending: those with a disk, or all if none has one.
@@ -50,8 +49,8 @@ package struct Roster: Sendable {
 
     /// Whether a pending node that reaches these members may become a voter.
     ///
-    /// Pending nodes found a cluster only if `mayFound`: they have looked for long enough to have met an existing one.
-    /// `cofounders` are the members that the node has met before there was any voter.
+    /// Pending nodes form a new cluster only if `mayFound`, which means that they have searched long enough to have met
+    /// an existing one. `cofounders` are the members that the node met before there was any voter.
     package func admits(mayFound: Bool, cofounders: Set<ReplicaID> = [], where isReachable: (Member) -> Bool) -> Bool {
         // The first node with a disk is admitted by nodes without one.
         let admitted = Self.electorate(of: members.filter { !$0.isPending })
@@ -71,8 +70,9 @@ extension Member {
     /// Whether this member is on the roster, but not present.
     var isAway: Bool { isOnRoster && !isPresent }
 
-    /// Whether this running member takes the place of another on the roster. A member without a disk is replaced by one
-    /// with its address, or with its name unless several nodes use that. A member with a disk can come back elsewhere, so both have to match.
+    /// Whether this running member replaces another on the roster. A member without a disk is replaced by one with its
+    /// address, or with its name unless several nodes share that name. A durable member can return at another address,
+    /// so both name and address must match.
     func replaces(_ other: Member, isNameShared: Bool) -> Bool {
         let (hasName, hasAddress) = (name == other.name, gossip == other.gossip)
         return replica != other.replica
@@ -98,7 +98,8 @@ extension Membership {
         if absent[member.replica] != known { effects.list.append(.rosterChanged) }
     }
 
-    /// Whether an address is a seed, or belongs to a member that is away and cannot have been made up.
+    /// Whether an address is trusted to belong to the cluster: it is a seed, or the verified or remembered address of a
+    /// member that is away.
     func expects(_ address: Address) -> Bool {
         seeds.contains { $0.address == address } || absent.values.contains { $0.gossip == address }
             || records.all(at: address).contains { !$0.member.isPresent && ($0.isProven || $0.finding == .memory) }
@@ -112,7 +113,7 @@ extension Membership {
         absent.count + (census.present < records.count ? records.count { $0.member.isAway } : 0)
     }
 
-    /// Changes what this node says of itself, under a new incarnation.
+    /// Updates this node's flags, and gossips them under a new incarnation.
     mutating func declare(isPending: Bool, isImpaired: Bool, into effects: inout Effects) {
         guard phase == .present, me.incarnation.counter < .max else { return }
         (me.isPending, me.isImpaired) = (isPending, isImpaired)
@@ -161,8 +162,9 @@ extension Cluster {
         return others
     }
 
-    /// Whether a majority of the voters knows this node, so that it need not be pending. Only members count that have
-    /// sent their table or answered the `RollCall`. A member that gossip calls alive may have been cut off a moment ago.
+    /// Whether a majority of the voters has recorded this node, so that it can stop being pending. Only members that
+    /// have sent their table or confirmed a `RollCall` count, because a member that is listed as alive may have just
+    /// been partitioned away.
     package func isAdmitted(mayFound: Bool) -> Bool {
         guard !tableSenders.isEmpty else { return false }
         return roster.admits(mayFound: mayFound, cofounders: cofounders) { member in

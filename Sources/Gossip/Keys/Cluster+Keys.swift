@@ -1,36 +1,34 @@
 import CRDT
 
-/// The cluster's keys: exchanged over links, and used for datagrams here and for links by the shell.
+/// Distribution and rotation of the cluster keys. This module encrypts datagrams with them, and the I/O layer encrypts
+/// links.
 ///
-/// A node seals with the newest key that all of its linked peers have said to have, and accepts every key of its ring. So a
-/// rotation needs no coordinator, and a member that was away comes back with its old key and is told the others.
+/// A node encrypts with the newest key that all of its linked peers have reported, and accepts every live key in its
+/// ring. So rotation needs no coordinator. A member that was absent reconnects with its old key and receives the newer
+/// ones.
 extension Cluster {
-    /// What a node knows of the cluster's keys when it starts.
+    /// A node's keys and its settings for using them.
     package struct Secrets: Sendable {
-        /// All keys.
         package var ring: KeyRing
-        /// The key for what this node begins.
+        /// The key for new links and for datagrams that are not responses.
         package var sealing: ClusterKey.ID
-        /// Peers without a key are accepted, too.
+        /// Whether peers without a key are also accepted.
         package var isOptional = false
-        /// They follow from those of another cluster, from which each node computes them. So no peer is told one.
+        /// Whether each node derives these keys from those of another cluster. Derived secrets are never sent to peers.
         package var isDerived = false
-        /// For datagrams.
         package let cipher: any DatagramCipher
 
-        /// Secrets from their parts. The ring must have the key.
         package init(_ ring: KeyRing, sealing: ClusterKey.ID, cipher: any DatagramCipher) {
             (self.ring, self.sealing, self.cipher) = (ring, sealing, cipher)
             self.ring.prepareContents(cipher)
         }
     }
 
-    /// What linked peers have said to have.
     struct KeyHolders: Sendable {
         var keys: [ReplicaID: [ClusterKey.ID]] = [:]
         /// The key of each sealed link. Keys are exchanged over these links only.
         var linkKeys: [LinkID: ClusterKey.ID] = [:]
-        /// When keys that nobody needs any more are looked for.
+        /// When `dropOldKeys` runs next.
         var nextCheck = Instant(microseconds: 0)
         /// The number of consecutive checks at which every member seemed to have the sealing key.
         var passedChecks = 0
@@ -45,8 +43,8 @@ extension Cluster {
         }
     }
 
-    /// Adds a key, and seals with it as soon as all linked peers have it. With `evicting`, the other keys end at once, and that
-    /// member is told nothing: it is out.
+    /// Adds a key, which is used as soon as all linked peers have it. With `evicting`, all other keys are dropped
+    /// immediately and the evicted member does not receive the new one.
     package mutating func rotate(
         to key: ClusterKey, evicting member: ReplicaID? = nil, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
@@ -69,12 +67,12 @@ extension Cluster {
         learn(ring, now: now, into: &effects, &out)
     }
 
-    /// The keys have changed from which those here are derived.
+    /// Adopts newly derived keys after those of the parent cluster have changed.
     package mutating func follow(_ ring: KeyRing, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         learn(ring, now: now, into: &effects, &out)
     }
 
-    /// Accepts peers without a key, too, or no longer.
+    /// Sets whether peers without a key are accepted.
     package mutating func setKeyOptional(_ isOptional: Bool, into effects: inout [Effect]) {
         guard let secrets, secrets.isOptional != isOptional else { return }
         self.secrets?.isOptional = isOptional
@@ -115,7 +113,7 @@ extension Cluster {
         chooseKey(into: &effects)
     }
 
-    /// Draws a new salt for datagrams, and tells it the linked peers.
+    /// Generates a new datagram salt and sends it to the linked peers.
     mutating func renewSalt(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         seal?.renew()
         for link in mesh.linkIDs {
@@ -123,7 +121,7 @@ extension Cluster {
         }
     }
 
-    /// A process that comes later than this may have been copied meanwhile.
+    /// A tick that is later than this means that the process was suspended, and may have been cloned.
     static let stallMs: UInt64 = 1_000
 
     private mutating func learn(
@@ -140,7 +138,7 @@ extension Cluster {
         effects.append(.log(.info, "the cluster's keys are now \(names)"))
         for link in mesh.linkIDs {
             if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, now: now, into: &effects, &out) }
-            // What was written to the link is still sent, but nothing more is read: an evicted member could add a key of its own.
+            // Flush the link but stop reading from it, because an evicted member could add a key of its own.
             if isDropped(holders.linkKeys[link]) { mesh.close(link, now: now, into: &meshEffects) }
         }
         chooseKey(into: &effects, hasChanged: true)
@@ -154,7 +152,7 @@ extension Cluster {
         let peers = mesh.linkedPeers
         let common = live.first { key in peers.allSatisfy { holders.keys[$0]?.contains(key.id) ?? false } }
         let now = live.firstIndex { $0.id == secrets.sealing } ?? live.count
-        // It never goes back to an older one, so that a member that has missed the rotation changes nothing.
+        // Never return to an older key, so that a member that missed the rotation cannot undo it.
         let isNewer = common.map { key in live[..<now].contains(key) } ?? false
         if let common, isNewer, !peers.isEmpty {
             self.secrets?.sealing = common.id
@@ -171,14 +169,14 @@ extension Cluster {
     /// Old keys are dropped after this many checks, one in each minute that the process runs.
     private static let checksBeforeDropping = 10
 
-    /// The members that one check links up with, in a large cluster.
+    /// In a large cluster, the number of temporary links that one check opens.
     private static let linksPerCheck = 64
 
-    /// Drops keys that were replaced long ago, once every member of the roster has the newer one.
+    /// Drops keys that were replaced long ago, once every roster member has the newer key.
     ///
-    /// That locks out a member without it, so one check is not enough: a node that has just started may not know the
-    /// roster. A member counts only if it has listed the key over a link. In a large cluster, the member with the lowest id
-    /// links up with the others in turn, and its neighbours pass the drop on.
+    /// This locks out any member that lacks it, so one check is not enough: a node that has just started may not know
+    /// the roster. A member counts only if it has listed the key over a link. In a large cluster, the member with the
+    /// lowest id connects to the others in turn, and its neighbours propagate the drop.
     mutating func dropOldKeys(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard let secrets, !secrets.isDerived, now >= holders.nextCheck else { return }
         holders.nextCheck = now.advanced(milliseconds: 60_000)
@@ -210,7 +208,7 @@ extension Cluster {
 
     // MARK: - Datagrams
 
-    /// Opens a datagram, and hands what it contains to the members' protocol.
+    /// Decrypts a datagram if the cluster has keys, and passes it to membership.
     mutating func receiveDatagram(
         _ bytes: RawSpan, from: Address, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -230,24 +228,25 @@ extension Cluster {
             let start = out.count
             out += answer
             effects.append(.datagram(to: from, start..<out.count))
-            // It has a key, and did not read what it was sent: they may be strangers yet.
+            // A challenge shows that the sender has a key but discarded our datagram. The two nodes may not have met
+            // yet.
             guard isProof else { break }
             if mesh.isFull || !membership.isPresent(at: from) { meet(from, now: now) }
             tellMembership(.unread(at: from), RawSpan(), now: now, into: &effects, &out)
-        // One of the seeds may be this node itself: a link shows it.
+        // A seed may be this node itself. A handshake confirms that.
         case .own: mesh.visit(from, isSeed: false, now: now, into: &meshEffects)
         case .nothing: isLockedOut = seal!.isLockedOut
         }
     }
 
-    /// Appends a datagram as it is sent: sealed, unless the receiver has no key yet.
+    /// Appends a datagram in its wire form. It is encrypted, unless keys are optional and the receiver has none.
     mutating func append(datagram: RawSpan, to address: Address, now: Instant, into out: inout [UInt8]) {
         let isOpen = secrets?.isOptional == true && !hasKeys(at: address)
         guard seal != nil, !isOpen else { return out.append(copying: datagram) }
         seal!.seal(datagram, to: address, isAway: !membership.isPresent(at: address), now: now, into: &out)
     }
 
-    /// Whether the member at an address has told its keys.
+    /// Whether the member at an address has reported its keys.
     private func hasKeys(at address: Address) -> Bool {
         holders.keys.keys.contains { membership.member($0)?.gossip == address }
     }

@@ -1,14 +1,12 @@
 import CRDT
 
-/// A secret that all nodes of a cluster share. Whoever has it can do everything in the cluster.
+/// A secret shared by all nodes of a cluster. It grants full access to the cluster.
 package struct ClusterKey: Equatable, Sendable {
-    /// Names a key without telling its secret.
+    /// Identifies a key without revealing its secret.
     package struct ID: Hashable, Comparable, Sendable, CustomStringConvertible {
-        /// The number, chosen at random.
+        /// A random number.
         package let rawValue: UInt32
-        /// Wraps a number.
         package init(_ rawValue: UInt32) { self.rawValue = rawValue }
-        /// By number.
         package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 
         /// Eight hexadecimal digits.
@@ -27,17 +25,16 @@ package struct ClusterKey: Equatable, Sendable {
     static let secretBytes = 32
     private static let prefix = "hyk1_"
 
-    /// The name of the key.
     package let id: ID
     /// 32 random bytes; empty once the key is dropped.
     package internal(set) var secret: [UInt8]
-    /// Seals what only some may read, on the nodes' disks. It outlives the key, so that old messages stay readable. 32 bytes; empty
-    /// until it is computed from the secret.
+    /// A 32-byte key for encrypting restricted content on disk. It is derived from the secret, and is kept after the
+    /// key is dropped so that old messages stay readable. Empty until `prepareContents` has run.
     package internal(set) var content: [UInt8] = []
     /// When the key was made, in milliseconds since the Unix epoch; 0 if that is not known here.
     package internal(set) var createdMs: UInt64
 
-    /// Whether nobody may use the key any more.
+    /// Whether the key has been revoked.
     package var isDropped: Bool { secret.isEmpty }
 
     init(id: ID, secret: [UInt8], createdMs: UInt64) {
@@ -51,7 +48,7 @@ package struct ClusterKey: Equatable, Sendable {
         self.init(id: ID(id), secret: Array(random[4...]), createdMs: createdMs)
     }
 
-    /// The key as people copy it: `hyk1_` and 48 characters.
+    /// The text form for operators: `hyk1_` followed by 48 base64url characters.
     package var text: String {
         let id = (0..<4).map { UInt8(truncatingIfNeeded: self.id.rawValue >> (24 - 8 * $0)) }
         return Self.prefix + Base64URL.encode(id + secret)
@@ -67,19 +64,18 @@ package struct ClusterKey: Equatable, Sendable {
     }
 }
 
-/// The keys that a node knows. Two rings merge to the same one in either order, so nodes that exchange theirs agree.
+/// The keys that a node knows. Merging is commutative, so nodes that exchange their rings converge.
 package struct KeyRing: Equatable, Sendable {
-    /// The most keys that are in use at once.
+    /// The maximum number of live keys.
     package static let limit = 8
-    /// The most keys known, dropped ones included. Of those, the oldest are forgotten.
+    /// The maximum number of keys including dropped ones. The oldest dropped keys are forgotten first.
     private static let mostKnown = 64
 
     /// All keys, by id.
     package private(set) var keys: [ClusterKey] = []
-    /// Members that were thrown out: they are told no key. The latest 64.
+    /// Evicted members, which are never sent keys. Sorted by id; above 64, the lowest id is forgotten.
     package private(set) var evicted: [ReplicaID] = []
 
-    /// A ring of these keys.
     package init(_ keys: [ClusterKey] = []) { for key in keys { add(key) } }
 
     /// The keys in use, the newest first.
@@ -90,7 +86,6 @@ package struct KeyRing: Equatable, Sendable {
     /// The keys in use, the newest first, and then the dropped ones.
     var ordered: [ClusterKey] { live + keys.filter(\.isDropped) }
 
-    /// The key with this id.
     package subscript(id: ClusterKey.ID) -> ClusterKey? { keys.first { $0.id == id } }
 
     /// Adds a key. A dropped one stays dropped.
@@ -102,14 +97,14 @@ package struct KeyRing: Equatable, Sendable {
         if key.isDropped { keys[at].secret = [] }
     }
 
-    /// Adds a key that nobody may use any more.
+    /// Adds a key that has already been dropped.
     package mutating func addDropped(_ id: ClusterKey.ID, content: [UInt8], createdMs: UInt64) {
         var key = ClusterKey(id: id, secret: [], createdMs: createdMs)
         key.content = content
         add(key)
     }
 
-    /// Computes from each secret what seals contents.
+    /// Derives `ClusterKey.content` for each live key that lacks it.
     mutating func prepareContents(_ cipher: some DatagramCipher) {
         for at in keys.indices where keys[at].content.isEmpty && !keys[at].isDropped {
             keys[at].content = ["hypha content 1", "hypha content 2"].flatMap {
@@ -118,12 +113,12 @@ package struct KeyRing: Equatable, Sendable {
         }
     }
 
-    /// Ends the use of a key, everywhere and for ever.
+    /// Revokes a key permanently. The revocation spreads when rings are merged.
     package mutating func drop(_ id: ClusterKey.ID) {
         if let at = keys.firstIndex(where: { $0.id == id }) { keys[at].secret = [] }
     }
 
-    /// Tells a member no key any more.
+    /// Excludes a member from all future key exchanges.
     package mutating func evict(_ member: ReplicaID) {
         guard !evicted.contains(member) else { return }
         evicted.append(member)
@@ -131,7 +126,7 @@ package struct KeyRing: Equatable, Sendable {
         if evicted.count > Self.mostKnown { evicted.removeFirst() }
     }
 
-    /// Adds what another ring knows. Returns whether anything was new.
+    /// Merges another ring into this one, and returns whether anything changed.
     @discardableResult
     package mutating func merge(_ other: KeyRing) -> Bool {
         let before = self
@@ -146,8 +141,8 @@ package struct KeyRing: Equatable, Sendable {
         return self != before
     }
 
-    /// The keys of a cluster that belongs to this one: each secret is computed from one here, so that who has the one ring has the
-    /// other, and the other does not tell this one.
+    /// The ring of a child cluster, with each secret derived from the corresponding one here. `derive` must be one-way,
+    /// so that the child's keys do not reveal the parent's.
     package func deriving(_ derive: ([UInt8]) -> [UInt8]) -> KeyRing {
         var derived = self
         for at in keys.indices {
@@ -157,11 +152,11 @@ package struct KeyRing: Equatable, Sendable {
         return derived
     }
 
-    /// The same keys with zeros for their secrets: says which ones there are.
+    /// A copy with zeroed secrets, which reveals only the ids and states of the keys.
     var namesOnly: KeyRing { deriving { [UInt8](repeating: 0, count: $0.count) } }
 
-    /// Appends the ring: for each key its id (4), when it was made (varint), and its secret and what seals contents, each behind its
-    /// length; then the evicted members.
+    /// Encodes the ring. Each key has its id (4 bytes), its creation time (varint), and its secret and content key,
+    /// each prefixed with its length. The evicted members follow.
     func encode(into out: inout [UInt8]) {
         out.append(varint: UInt64(keys.count))
         for key in keys {

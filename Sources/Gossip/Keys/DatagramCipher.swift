@@ -1,10 +1,11 @@
-/// The ciphers that `DatagramSeal` needs. The shell has them from OpenSSL; simulations use a toy.
+/// The cryptographic primitives for `DatagramSeal`. The server implements them with OpenSSL, and simulations use an
+/// insecure substitute.
 package protocol DatagramCipher: Sendable {
-    /// Random bytes that nobody can guess.
+    /// Cryptographically secure random bytes.
     func random(_ count: Int) -> [UInt8]
     /// The key under which the sender with this salt seals, derived from the secret of a cluster key.
     func senderKey(_ secret: [UInt8], salt: DatagramSalt) -> any SenderKey
-    /// 16 bytes that only who knows the secret can compute.
+    /// A 16-byte message authentication code.
     func mac(_ secret: [UInt8], _ message: [UInt8]) -> [UInt8]
 }
 
@@ -13,36 +14,34 @@ package protocol SenderKey: Sendable {
     /// Encrypts the bytes from `start + DatagramSeal.headBytes` to the end in place, authenticates them and the head, and appends
     /// 16 bytes. Each counter is used once.
     func seal(_ bytes: inout [UInt8], from start: Int, counter: UInt64)
-    /// The text of a whole sealed datagram; nil if it was sealed under another key, or changed.
+    /// Decrypts a whole datagram; nil if authentication fails.
     func open(_ datagram: RawSpan, counter: UInt64) -> [UInt8]?
 }
 
-/// Twelve random bytes that each start of a node draws anew, so that no two starts ever seal under the same key: not even
-/// if they run from copies of one data directory.
+/// Twelve random bytes that a node generates at every start. They ensure that no two starts encrypt under the same
+/// derived key, even if they run from copies of one data directory.
 package struct DatagramSalt: Hashable, Comparable, Sendable {
     /// The first eight bytes, little-endian.
     package let first: UInt64
     /// The last four bytes, little-endian.
     package let last: UInt32
 
-    /// A salt from its parts.
     package init(first: UInt64, last: UInt32) { (self.first, self.last) = (first, last) }
 
-    /// By bytes.
     package static func < (a: Self, b: Self) -> Bool { (a.first, a.last) < (b.first, b.last) }
 }
 
-/// Tells a sender's datagrams from recordings. A counter is the sender's monotonic time in microseconds, so it shows both
-/// whether a datagram was read before and how long it was on its way.
+/// Detects replayed and delayed datagrams from one sender. A counter is the sender's monotonic time in microseconds, so
+/// it reveals both duplicates and transit time.
 ///
-/// The two clocks have different origins. The smallest difference so far between an arrival and its counter stands for
-/// no delay. If the sender's clock falls behind, its datagrams seem late until it has answered a challenge.
+/// The two clocks have different origins, so the smallest difference seen between arrival time and counter is taken as
+/// zero delay. If the sender's clock falls behind, its datagrams appear late until it has responded to a challenge.
 struct ReplayWindow: Sendable {
-    /// The highest counters that were seen. A datagram that all of them have overtaken is refused.
+    /// The 16 highest counters seen. A datagram that is older than all of them is rejected.
     private var highest: InlineArray<16, UInt64>
     private var leastLag: Int64
 
-    /// Accepts counters above this one, which the sender has reached now.
+    /// Accepts counters above `counter`, which is the sender's current value.
     init(after counter: UInt64, now: Instant) {
         (highest, leastLag) = (InlineArray(repeating: counter), Self.lag(counter, now))
     }

@@ -1,7 +1,7 @@
 import CRDT
 
-/// Seals the datagrams of this node, and opens those of its peers. A datagram that was changed, sealed under another key, or
-/// sent again by somebody who recorded it, never reaches `Membership`.
+/// Authenticated encryption for datagrams, with replay protection. A datagram that was modified, encrypted under
+/// another key or replayed never reaches `Membership`.
 ///
 /// | bytes | |
 /// |---|---|
@@ -12,53 +12,53 @@ import CRDT
 /// | … | the text, encrypted with AES-256-GCM; the bytes before it are authenticated, too |
 /// | 16 | the tag |
 ///
-/// Under each salt, each counter is accepted once (`ReplayWindow`). An unknown salt may belong to a recording. So its sender
-/// is asked to prove that it is there: it has to send back what a `challenge` to its address contained. The challenge is
-/// not stored here, but computed again. Peers that are linked tell each other their salts over the link.
+/// Under each salt, each counter is accepted once (`ReplayWindow`). An unknown salt may come from a replay, so its
+/// sender must show that it is live by echoing a `challenge` sent to its address. Challenges are recomputed instead of
+/// stored. Linked peers skip this, because they exchange their salts over the link.
 ///
-/// A datagram that was recorded and withheld has an unused counter, and could bring back a member that is long gone. So one
-/// that is more than three probe intervals late is not read either, and its sender is challenged like an unknown one.
+/// A datagram that was recorded and withheld has an unused counter, and could bring back a member that is long gone. So
+/// one that is more than three probe intervals late is discarded too, and its sender is challenged like an unknown one.
 ///
-/// A node that was away during an eviction has only dropped keys, so no link can tell it. Its datagrams are answered with
-/// a *refusal*: 0x6b, the bytes 1 to 21 of the datagram, and 16 bytes of a MAC over these under `ClusterKey.content`,
-/// which outlives the key.
+/// A node that was away during an eviction has only dropped keys, so it cannot open a link to find that out. Peers
+/// respond to its datagrams with a *refusal*: 0x6b, the bytes 1 to 21 of the datagram, and 16 bytes of a MAC over these
+/// under `ClusterKey.content`, which outlives the key.
 package struct DatagramSeal: Sendable {
     /// Counts since the start.
     package struct Counters: Equatable, Sendable {
-        /// Datagrams under a key that is not here, or changed.
+        /// Datagrams that were malformed or failed authentication.
         package var refused = 0
-        /// Datagrams that came a second time, or too late.
+        /// Replayed datagrams, and invalid or expired responses to challenges.
         package var replayed = 0
-        /// Senders with an unknown salt or a late datagram that were asked to prove themselves.
+        /// Challenges sent because of an unknown salt or a late datagram.
         package var challenged = 0
-        /// Datagrams with unknown salts that were not looked at, because too many came.
+        /// Datagrams with unknown salts that the rate limit discarded.
         package var skipped = 0
-        /// Datagrams without a seal.
+        /// Unencrypted datagrams that were discarded.
         package var open = 0
 
-        /// All zero.
         package init() {}
     }
 
-    /// What came.
     enum Opened {
-        /// A peer sent this datagram now.
+        /// The plaintext of an authentic, recent datagram.
         case datagram([UInt8])
-        /// Send this back. `isProof`: the sender has not read what it was sent before.
+        /// Send these bytes back. `isProof` means that they respond to a challenge, so the sender discarded this node's
+        /// previous datagram.
         case answer([UInt8], isProof: Bool)
         /// The datagram is one of this node's own.
         case own
-        /// Nothing that counts.
+        /// There is nothing to deliver or to send.
         case nothing
     }
 
-    /// The bytes that a seal adds.
+    /// The size of the header and the authentication tag together.
     package static let overhead = headBytes + 16
-    /// The bytes before the text.
+    /// The size of the header.
     package static let headBytes = 22
-    /// The most senders known. Of more, the one that was silent for longest has to prove itself again.
+    /// The maximum number of known senders. Above it, the least recently active one is evicted and must pass a
+    /// challenge again.
     static let mostSenders = 4_096
-    /// Datagrams with unknown salts that are looked at in one second: each costs a new key, which takes microseconds.
+    /// The rate limit for datagrams with unknown salts. Each one requires a key derivation, which takes microseconds.
     static let strangersPerSecond = 200
 
     private enum Kind: UInt8 { case datagram = 0x68, challenge, proof, refusal }
@@ -69,9 +69,8 @@ package struct DatagramSeal: Sendable {
         var heardAt: Instant
     }
 
-    /// What links tell peers.
+    /// This node's salt, which peers also receive over their links.
     package private(set) var salt: DatagramSalt
-    /// The counts so far.
     package internal(set) var counters = Counters()
 
     private let cipher: any DatagramCipher
@@ -79,20 +78,21 @@ package struct DatagramSeal: Sendable {
     private var droppedKeys: [ClusterKey] = []
     /// The keys that are in use here, and that a peer has dropped.
     private var refusedKeys: Set<ClusterKey.ID> = []
-    /// The key for datagrams that answer nothing.
+    /// The key for datagrams that are not responses.
     private var sealing: ClusterKey.ID
     private var own: [(id: ClusterKey.ID, key: any SenderKey)] = []
     /// The counter of the last datagram.
     private var lastCounter: UInt64 = 0
     /// The number of datagrams under this salt.
     private var sealed: UInt64 = 0
-    /// The longest that a datagram may be on its way, in milliseconds.
+    /// The maximum transit time of a datagram.
     private let maxDelayMs: UInt64
     private var senders: [DatagramSalt: Sender] = [:]
     private var strangers: (second: UInt64, count: Int) = (0, 0)
-    /// Only this node can compute its challenges.
+    /// The MAC key for challenges, which never leaves this process.
     private let challengeSecret: [UInt8]
-    /// While a datagram is handled: its sender gets the answers under the key that it used, as it may have no other.
+    /// Set while a datagram is being handled. Responses use the same key as that datagram, because its sender may have
+    /// no other.
     private var answering: (to: Address, under: ClusterKey.ID)?
 
     init(_ cipher: any DatagramCipher, _ keys: [ClusterKey], sealing: ClusterKey.ID, profile: Profile) {
@@ -110,12 +110,12 @@ package struct DatagramSeal: Sendable {
             let bytes = cipher.random(12)
             let first = bytes[..<8].reversed().reduce(UInt64(0)) { $0 << 8 | UInt64($1) }
             let last = bytes[8...].reversed().reduce(UInt32(0)) { $0 << 8 | UInt32($1) }
-            // Datagrams without a seal are told by these two bytes (`isOpen`).
+            // Avoid salts that would put the magic number of an unencrypted datagram at its offset (`isOpen`).
             if first >> 16 & 0xffff != UInt64(Datagram.magic) { return DatagramSalt(first: first, last: last) }
         }
     }
 
-    /// Whether a datagram has no seal.
+    /// Whether a datagram is unencrypted.
     static func isOpen(_ bytes: RawSpan) -> Bool {
         bytes.byteCount >= 6
             && bytes.unsafeLoadUnaligned(fromByteOffset: 4, as: UInt16.self) == Datagram.magic.littleEndian
@@ -130,8 +130,8 @@ package struct DatagramSeal: Sendable {
         for salt in senders.keys { senders[salt]?.keys.removeAll { !isLive($0.id) } }
     }
 
-    /// Draws a new salt. After a long pause this process may be a copy of another one that goes on, too: a machine that was
-    /// resumed from a snapshot.
+    /// Generates a new salt. Call it after a long pause, because a machine resumed from a snapshot may be a clone of a
+    /// running process.
     mutating func renew() {
         (salt, sealed, own) = (Self.newSalt(cipher), 0, [])
     }
@@ -139,7 +139,7 @@ package struct DatagramSeal: Sendable {
     /// The current counter. All later datagrams have higher ones.
     func counter(at now: Instant) -> UInt64 { max(lastCounter, now.microseconds) }
 
-    /// A linked peer has told its salt and its current counter.
+    /// Trusts a salt and counter that a peer has sent over its link, so that no challenge is needed.
     mutating func introduce(_ salt: DatagramSalt, after counter: UInt64, now: Instant) {
         if senders[salt] == nil, salt != self.salt { add(salt, after: counter, now: now) }
     }
@@ -153,12 +153,13 @@ package struct DatagramSeal: Sendable {
         senders[salt] = Sender(window: ReplayWindow(after: counter, now: now), heardAt: now)
     }
 
-    /// Where the answers to the datagram at hand go; nil when it is handled.
+    /// Marks the end of handling a datagram.
     mutating func endAnswer() { answering = nil }
 
     // MARK: - Sealing
 
-    /// Appends a sealed datagram. Who is away may have only an old key: for such a receiver, any of the keys is used.
+    /// Appends an encrypted datagram. A receiver that is away may have only an old key, so the key for it is chosen
+    /// pseudo-randomly from the live ones.
     mutating func seal(_ text: RawSpan, to address: Address, isAway: Bool, now: Instant, into out: inout [UInt8]) {
         var key = sealing
         if let answering, answering.to == address {
@@ -261,7 +262,7 @@ package struct DatagramSeal: Sendable {
     private mutating func noteRefusal(_ bytes: RawSpan) {
         let received = bytes.withUnsafeBytes { Array($0) }
         for key in keys where !key.content.isEmpty {
-            // Takes the same time wherever the two differ.
+            // Compare in constant time.
             let difference = zip(refusal(of: bytes, under: key), received).reduce(0) { $0 | ($1.0 ^ $1.1) }
             if difference == 0 { refusedKeys.insert(key.id) }
         }
@@ -274,7 +275,7 @@ package struct DatagramSeal: Sendable {
         return strangers.count <= Self.strangersPerSecond
     }
 
-    /// Tries the keys whose ids fit.
+    /// Tries each live key whose id matches the byte in the header.
     private func decrypt(
         _ bytes: RawSpan, _ salt: DatagramSalt, _ counter: UInt64
     ) -> (ClusterKey.ID, any SenderKey, [UInt8])? {
@@ -301,7 +302,7 @@ package struct DatagramSeal: Sendable {
         return out
     }
 
-    /// What a sender at this address has to send back. It changes with each period of `maxDelayMs`.
+    /// The challenge for a sender at this address. It changes with each period of `maxDelayMs`.
     private func challenge(_ salt: DatagramSalt, _ address: Address, period: UInt64) -> [UInt8] {
         var message: [UInt8] = []
         message.append(littleEndian: salt.first)

@@ -1,33 +1,33 @@
-/// A queue whose elements keep their numbers: it appends at the end and drops at the front without moving the rest.
+/// A queue with stable indices: an element keeps its index when older elements are dropped.
 ///
-/// Elements lie in chunks of 4,096, so growing copies no old elements, and dropping returns memory. The functions are
-/// inlinable because each event reads and appends records several times.
+/// Elements are stored in chunks of 4,096, so growing never copies full chunks, and dropping frees memory. The methods
+/// are inlinable because every event reads and appends records several times.
 @usableFromInline package struct ChunkedQueue<Element: BitwiseCopyable & Sendable>: Sendable {
     @inlinable static var shift: Int { 12 }
     @inlinable static var mask: Int { 1 << shift - 1 }
-    /// The full chunks, and the one that is being filled. That one stands apart because most reads and all appends go there.
+    /// The full chunks. The last, partial chunk is stored separately in `tail`, because most reads and all appends use
+    /// it.
     @usableFromInline var chunks: ContiguousArray<ContiguousArray<Element>> = []
     @usableFromInline var tail: ContiguousArray<Element> = []
-    /// The number of the first chunk's first element.
+    /// The index of the first chunk's first element.
     @usableFromInline var base: Int
     @usableFromInline var first: Int
     @usableFromInline var next: Int
 
-    /// An empty queue whose first element will have the number `start`.
+    /// Creates an empty queue whose first element will have the index `start`.
     @inlinable package init(start: Int = 0) {
         base = start
         first = start
         next = start
     }
 
-    /// The number of the oldest element.
+    /// The index of the oldest element.
     @inlinable package var start: Int { first }
-    /// One past the number of the newest element.
+    /// One past the index of the newest element.
     @inlinable package var end: Int { next }
-    /// The number of elements.
     @inlinable package var count: Int { next - first }
 
-    /// The element with this number, which must be from `start` on and below `end`.
+    /// Accesses an element. The index must be in `start..<end`.
     @inlinable package subscript(index: Int) -> Element {
         get {
             precondition(index >= first && index < next, "no such element in the queue")
@@ -41,7 +41,7 @@
         }
     }
 
-    /// Adds an element and returns its number.
+    /// Appends an element and returns its index.
     @discardableResult @inlinable package mutating func append(_ element: Element) -> Int {
         tail.append(element)
         if tail.count > Self.mask { beginChunk() }
@@ -49,7 +49,8 @@
         return next &- 1
     }
 
-    /// Only the first chunk grows as needed: every log has a queue, and most logs are short.
+    /// Starts a new chunk at full capacity. Only the first chunk grows incrementally, because every log has a queue and
+    /// most logs are short.
     @usableFromInline mutating func beginChunk() {
         chunks.append(tail)
         tail = []

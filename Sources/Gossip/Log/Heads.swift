@@ -62,7 +62,6 @@ package struct Heads: Sendable {
         }
     }
 
-    /// Appends the encoding.
     package func encode(into out: inout [UInt8]) {
         out.append(varint: UInt64(logs.count))
         for log in logs {

@@ -1,6 +1,6 @@
 import CRDT
 
-/// What the body of an entry means: a number from 1 to 63.
+/// The type of an entry's body: a number from 1 to 63.
 ///
 /// | numbers | belong to |
 /// |---|---|
@@ -9,24 +9,22 @@ import CRDT
 ///
 /// Entries of kinds that this build does not know are stored and forwarded like all others.
 package struct EntryKind: RawRepresentable, Hashable, Sendable {
-    /// The number on the wire and on the disk.
     package let rawValue: UInt8
-    /// Wraps a number.
     package init(rawValue: UInt8) { self.rawValue = rawValue }
 
-    /// Says that a log has ended (`Retirement`). Clients never see these entries.
+    /// Marks the end of a log (`Retirement`). Not visible to clients.
     package static let retirement = EntryKind(rawValue: 7)
-    /// Asks all members how far they have read (`Survey`). Clients never see these entries.
+    /// Requests every member's read position (`Survey`). Not visible to clients.
     package static let survey = EntryKind(rawValue: 9)
     /// Names the node that writes a log, and its lead from here on: 8 bytes of the node's id, and a varint of
     /// milliseconds. A log without one has no lead, and its id is that of its node. Clients never see these entries.
     package static let writer = EntryKind(rawValue: 10)
-    /// A placeholder without a body for an entry that a disk has lost and no peer has. It keeps the log contiguous, so
-    /// the entries on both sides of a hole stay readable. It travels only in snapshots.
+    /// A placeholder without a body, for an entry that was lost from disk and that no peer has. It keeps the log
+    /// contiguous, so the entries on both sides of the hole stay readable. Only snapshots carry placeholders.
     package static let lost = EntryKind(rawValue: 11)
 }
 
-/// The fixed part of one log entry. The body lies behind it in the same bytes.
+/// The fixed part of one log entry. The body follows it in the same buffer.
 ///
 /// | field | bytes | |
 /// |---|---|---|
@@ -38,20 +36,17 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
 ///
 /// The log, the disk and the wire hold the same bytes, and the running hash covers them.
 package struct LogEntry: Sendable {
-    /// The most bytes of a body: 1 MiB from a client, and 384 KiB that the node adds to an event (most of it up to 256
+    /// The maximum body size: 1 MiB from a client, plus 384 KiB that the node adds to an event (mostly up to 256
     /// patterns of 1 KiB).
     package static let maximumBodyBytes = (1 << 20) + (384 << 10)
-    /// The most bytes of `by`.
     package static let maximumByBytes = 255
-    /// The most bytes of one entry: a body, `by`, and a dependency on every log that a vector may name.
+    /// The maximum entry size: a body, `by`, and a dependency on every log that a version vector can list.
     package static let maximumBytes = maximumBodyBytes + maximumByBytes + 18 + maximumDependencies * 18
-    /// The most dependencies of one entry.
     package static let maximumDependencies = VersionVector.maximumEntries
 
     private static let joinsBit: UInt8 = 0x80
     private static let byBit: UInt8 = 0x40
 
-    /// What the body means.
     package let kind: EntryKind
     /// Whether the entry belongs to the same request as the one before it in its log. Nodes apply both or neither.
     package let joinsPrevious: Bool
@@ -59,11 +54,9 @@ package struct LogEntry: Sendable {
     package let time: UInt64
     /// The range of the dependencies, without their count.
     package let dependencies: Range<Int>
-    /// The number of dependencies.
     package let dependencyCount: Int
     /// The range of the writer's name, in UTF-8; empty if the entry has none.
     package let by: Range<Int>
-    /// The range of the body.
     package let body: Range<Int>
 
     /// Reads the fixed part of the entry that is all of `bytes`. Throws if it is malformed.
@@ -95,7 +88,7 @@ package struct LogEntry: Sendable {
         return found
     }
 
-    /// Reads `by`. An empty one is refused, so that each entry has one encoding only.
+    /// Decodes `by`. An empty name is rejected, so that each entry has only one encoding.
     private static func by(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) -> Range<Int> {
         let range = try cursor.block(bytes, limit: maximumByBytes)
         let isText = bytes.extracting(range).withUnsafeBytes {

@@ -8,8 +8,9 @@ extension ReplicatedLog {
     /// The end of a log.
     struct Tip: Equatable, Sendable {
         var sequence: UInt64
-        /// The packed time up to which the state includes every entry. It is the time of the last entry while `hash` is
-        /// intact. After a hole it stays behind, so a join never mistakes a lost write for a deleted one.
+        /// The packed time up to which the state includes every entry of the log. While `hash` is intact, this is the
+        /// time of the last entry. It does not advance past a hole, so a join never mistakes a lost write for a deleted
+        /// one.
         var time: UInt64
         var hash: UInt64
 
@@ -30,7 +31,7 @@ extension ReplicatedLog {
     /// The node that wrote a log.
     package func node(of log: ReplicaID) -> ReplicaID { nodes.isEmpty ? log : nodes[log] ?? log }
 
-    /// The logs of a node that vectors name.
+    /// The logs of a node that the version vector lists.
     package func namedLogs(of node: ReplicaID) -> [ReplicaID] {
         vector.entries.map(\.replica).filter { self.node(of: $0) == node }
     }
@@ -46,9 +47,8 @@ extension ReplicatedLog {
     /// Whether a log was ever retired.
     package func isRetired(_ log: ReplicaID) -> Bool { retirements.logCount > 0 && retirements.last(of: log) > 0 }
 
-    /// Whether a log has ended, and none of its entries is held or remembered any more.
+    /// Whether a retired log has released its slot, so that only its tip remains.
     package func isFreed(_ log: ReplicaID) -> Bool { ended[log] != nil }
-    /// Whether that is true of any log.
     package var hasFreedLogs: Bool { !ended.isEmpty }
 
     /// Applies the body of an `EntryKind.writer`.
@@ -93,7 +93,7 @@ extension ReplicatedLog {
     /// Whether the state includes entries that were not appended yet.
     package var lacksHistory: Bool { covered.contains { head(of: $0.key) < $0.value.sequence } }
 
-    /// Whether the effects of an entry came with a snapshot.
+    /// Whether an entry's effects are already in the state, because a merged snapshot included them.
     package func isHistory(_ replica: ReplicaID, _ sequence: UInt64) -> Bool {
         !covered.isEmpty && sequence <= covered[replica]?.sequence ?? 0
     }
@@ -103,7 +103,7 @@ extension ReplicatedLog {
         if let theirs = covered[logs[slot].replica], theirs.sequence == logs[slot].head { advance(slot, to: theirs) }
     }
 
-    /// Counts a log as read up to the tip of a snapshot.
+    /// Advances a log to a snapshot's tip, skipping any entries in between.
     mutating func advance(_ slot: Int, to theirs: Tip) {
         let (mine, joined) = (tip(of: slot), tip(of: slot).joined(theirs))
         if joined.hash == RunningHash.forked { markForked(slot) }
@@ -118,8 +118,8 @@ extension ReplicatedLog {
 }
 
 extension Replication {
-    /// Takes over the context of a snapshot whose state was merged. The logs skip the entries that its sender no longer
-    /// holds. Throws if it names too many logs.
+    /// Adopts the causal context of a snapshot whose state was merged. Each log skips the entries that the sender no
+    /// longer holds. Throws if the snapshot lists too many logs.
     mutating func cover(_ heads: Heads) throws(DecodeError) {
         for retirement in heads.retirements { log.retire(retirement) }
         for other in heads.logs where other.replica != log.me {
@@ -142,7 +142,7 @@ extension Replication {
         isReportDue = true
     }
 
-    /// Counts all history as read. Entries that no peer has supplied are lost.
+    /// Finishes a merge by advancing every log to the snapshot's tip. Entries that no peer supplied become holes.
     mutating func settleHistory() {
         for (replica, tip) in log.covered.sorted(by: { $0.key < $1.key }) {
             guard let slot = log.knownSlot(of: replica) else { continue }
@@ -155,7 +155,7 @@ extension Replication {
         isReportDue = true
     }
 
-    /// Counts a log as read up to an entry although entries are lost.
+    /// Advances a log to `sequence`, treating the missing entries as lost.
     mutating func closeGap(in replica: ReplicaID, through sequence: UInt64) throws(DecodeError) {
         guard !log.hasRead(replica, sequence), replica != log.me, VersionVector.sequences.contains(sequence) else {
             return
@@ -163,7 +163,7 @@ extension Replication {
         fillHole(try slot(ofPeers: replica), through: sequence)
     }
 
-    /// The most placeholders for one hole. The floor of the log moves past a larger one.
+    /// The maximum number of placeholders for one hole. For a larger hole, the log's floor moves past it instead.
     private static let largestHole: UInt64 = 1 << 20
 
     /// Appends placeholders to a log up to a number.

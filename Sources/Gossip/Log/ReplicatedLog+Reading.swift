@@ -1,8 +1,8 @@
 import CRDT
 
-/// What readers of the logs, such as subscribers, have seen of them.
+/// Conversions between log positions and the version vectors that subscribers use as cursors.
 extension ReplicatedLog {
-    /// The vector of this node when it had applied the entry at `position` and none behind it.
+    /// This node's version vector just after it applied the entry at `position`.
     package func vector(through position: Int) -> VersionVector {
         guard position + 1 < end else { return vector }
         var vector = VersionVector()
@@ -13,12 +13,12 @@ extension ReplicatedLog {
         return vector
     }
 
-    /// The vector at a position for a client's cursor. It also names recently retired logs: a node that has not read
-    /// their retirement would show their entries again.
+    /// The version vector at a position, for use as a client's cursor. It also lists recently retired logs, because a
+    /// node that has not read their retirement would otherwise deliver their entries again.
     ///
-    /// A node that was declared gone may be alive on the other side of a partition, where no known member is. So its
-    /// log is named for as long as its entries are held here. So is a log that went on after its node had retired it, because
-    /// that node was started from an image of the writer's disk.
+    /// A retired log stays listed for as long as its entries are held if its writer may still be running. That is the
+    /// case if another node retired it, since the writer may be on the other side of a partition. It is also the case
+    /// if the log continued after its retirement, which happens when a node starts from an image of the writer's disk.
     package func seen(through position: Int) -> VersionVector {
         var seen = vector(through: position)
         for at in retirements.all.indices.reversed() {
@@ -68,8 +68,8 @@ extension ReplicatedLog {
         return VersionVector(known)
     }
 
-    /// Translates a compact vector to the logs known here, with the retired logs that it implies. If the beginning of an id fits several logs, none of them
-    /// counts as read, because showing an event twice is better than never.
+    /// Resolves the id prefixes in a compact vector, and adds the retired logs that it implies. If a prefix matches
+    /// several logs, none of them counts as read, because a duplicate event is better than a lost one.
     package func known(of seen: CompactVector) -> VersionVector {
         let known = everKnown
         var found = VersionVector()

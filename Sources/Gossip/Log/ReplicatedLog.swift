@@ -1,12 +1,14 @@
 import CRDT
 
-/// The logs of all nodes, in the order in which this node applied their entries.
+/// The logs of all nodes, interleaved in the order in which this node applied their entries.
 ///
-/// The *position* of an entry is its number in that order, and differs from node to node. Entries lie back to back in
-/// slabs, so storing one allocates nothing. When the retention reaches a bound, the oldest slab is dropped as a whole.
-/// Each log has a running hash, `hash(entry, seed: hash so far)`: an equal sequence with another hash means a fork. A
-/// log uses a *slot*. The slot becomes free when the log is retired and none of its entries is remembered; its
-/// `Tip` stays for ever, as a part of the causal context (ReplicatedLog+Context.swift).
+/// An entry's *position* is its index in that order, and differs between nodes. Entries are stored contiguously in
+/// slabs, so appending rarely allocates. When a retention limit is reached, the oldest slab is dropped as a whole. Each
+/// log has a running hash, `hash(entry, seed: previous hash)`. Two copies with different hashes at the same sequence
+/// number reveal a fork.
+///
+/// Each log occupies a *slot*. The slot is freed once the log is retired and none of its entries is remembered. The
+/// log's `Tip` is kept forever as part of the causal context (ReplicatedLog+Context.swift).
 @usableFromInline package struct ReplicatedLog: Sendable {
     /// The log, the number and the location of one entry.
     @usableFromInline package struct Record: BitwiseCopyable, Sendable {
@@ -22,22 +24,18 @@ import CRDT
         let offset: UInt32
     }
 
-    /// Bounds for the entries that are kept. Slabs are dropped whole, and only between inputs, so the logs may hold a
-    /// little more. The newest slab always stays.
+    /// Limits on the entries that are kept. Slabs are dropped whole and only between inputs, so the logs can briefly
+    /// exceed them. The newest slab is never dropped.
     package struct Retention: Equatable, Sendable {
-        /// The most bytes of entries.
         package var bytes: Int
-        /// The most entries.
         package var entries: Int
-        /// The highest age of an entry, in milliseconds.
         package var ageMs: UInt64
-        /// The time for which numbers and stamps of dropped entries are remembered, in milliseconds. An event posted
-        /// again under its id is recognised for so long. Clients are promised 10 minutes.
+        /// How long the sequence numbers and stamps of dropped entries are remembered. This is the deduplication window
+        /// for event ids, which the API guarantees to be 10 minutes.
         package var memoryMs: UInt64 = 600_000
-        /// The most dropped entries that are remembered.
+        /// The maximum number of dropped entries that are remembered.
         package var remembered = 1 << 20
 
-        /// Bounds from their parts; by default 1 GiB, with any number and age.
         package init(bytes: Int = 1 << 30, entries: Int = .max, ageMs: UInt64 = .max) {
             self.bytes = bytes
             self.entries = entries
@@ -55,11 +53,11 @@ import CRDT
         var floorHash = RunningHash.empty
         /// The packed time up to which the state includes every entry (`Tip.time`).
         var time: UInt64 = 0
-        /// The running hash at every 32nd number.
+        /// The running hash at every 32nd entry, so that `hash(of:at:)` rehashes at most 31 entries.
         var marks = ChunkedQueue<UInt64>(start: 1)
         /// The approximate times of its entries.
         var timeline = Timeline()
-        /// The numbers of its placeholders for lost entries, in rising order.
+        /// The ranges of sequence numbers that are placeholders, in ascending order.
         var holes: [ClosedRange<UInt64>] = []
         /// The number of its records, including those of dropped entries.
         var records = 0
@@ -69,7 +67,8 @@ import CRDT
         var share: UInt64 = 0
 
         @inlinable var head: UInt64 { UInt64(positions.end - 1) }
-        /// Whether vectors name this log. They do not if it ends where it was retired, because every node has read it.
+        /// Whether the version vector lists this log. A log that ends at its retirement is omitted, because the
+        /// retirement entry implies it.
         var isNamed: Bool { head > 0 && head != retiredAt }
     }
 
@@ -80,7 +79,7 @@ import CRDT
         var opened: UInt64 = 0
         /// The wall time of the youngest entry, in milliseconds since the Unix epoch.
         var youngestMs: UInt64 = 0
-        /// Where the last request begins.
+        /// The offset of the last request's first entry.
         var requestStart = 0
     }
 
@@ -97,35 +96,33 @@ import CRDT
     private var changed: [Int] = []
     private var isChanged: ContiguousArray<Bool> = []
     var retirements = Retirements()
-    /// The logs without a slot.
+    /// The tips of retired logs that have released their slots.
     var ended: [ReplicaID: Tip] = [:]
-    /// The logs of which the state includes entries that were not appended yet, because it came as a snapshot.
+    /// The tips from a merged snapshot, for logs whose entries are in the state but may not have been appended yet.
     var covered: [ReplicaID: Tip] = [:]
     /// The node of each log whose id is not that of its node.
     var nodes: [ReplicaID: ReplicaID] = [:]
-    /// The leads of all logs.
+    /// How far each log's stamps run ahead of wall time.
     package internal(set) var leads = Leads()
     /// This node's lead, in milliseconds.
     var leadMs: UInt64 { leads.own.leadMs }
-    /// Whether entries are dropped for their age. They are not while the wall clock may be ahead.
+    /// Whether age-based retention is active. It is suspended while the wall clock may be ahead.
     var expiresByAge = true
-    /// A packed time up to which every member of the roster has read the logs. Dropped entries after it are remembered, as
-    /// far as there is room, because a member may still bring another copy of their events.
+    /// A packed time up to which every roster member has read the logs. Dropped entries after it stay remembered, up to
+    /// `Retention.remembered`, because a member may still deliver a duplicate of their events.
     var stableTime = UInt64.max
 
     /// The id of this node's own log.
     package private(set) var me: ReplicaID
     /// The slot of this node's own log.
     package private(set) var mine = 0
-    /// Bounds for the entries that are kept.
     package let retention: Retention
     /// The position of the oldest entry held.
     @usableFromInline package private(set) var start = 0
     /// Bytes of entries held.
     package private(set) var heldBytes = 0
-    /// Rises when a log gets or loses its slot, or its first entry.
+    /// Increases when a log gains or releases a slot, or receives its first entry.
     package private(set) var logChanges = 0
-    /// Entries held.
     package private(set) var heldEntries = 0
     /// Entries dropped by the retention.
     package private(set) var dropped = 0
@@ -133,15 +130,13 @@ import CRDT
     package private(set) var forgottenEarly = 0
     /// How far this node has read each log, without retired logs. Peers receive this vector.
     package private(set) var vector = VersionVector()
-    /// A hash over all logs: how far each was read, and its content. Does not depend on their order. Equal digests mean
-    /// equal logs.
+    /// An order-independent hash over the head and running hash of every listed log. Equal digests mean equal logs.
     package private(set) var digest: UInt64 = 0
-    /// When the newest slab was opened, in milliseconds; nil after `makeRoom`.
+    /// The stamp time at which the next `applyRetention` runs; nil if none is scheduled.
     private var roomDue: UInt64?
-    /// The dependencies of the entry being written. Kept for its memory.
+    /// A scratch buffer for the dependencies of the entry being written.
     private var dependencies: [VersionVector.Entry] = []
 
-    /// Empty logs for the node `me`.
     package init(me: ReplicaID, retention: Retention) {
         self.me = me
         self.retention = retention
@@ -163,8 +158,8 @@ import CRDT
     @inlinable @inline(__always) package func holds(_ position: Int) -> Bool {
         position >= start && records[position].length > 0
     }
-    /// Whether the entry at a position is sent to peers that read its log: it is held, and not below the floor. Entries
-    /// below the floor may be held if a snapshot closed a gap behind them.
+    /// Whether the entry at a position can be sent to peers: it is held, and not below its log's floor. An entry below
+    /// the floor can still be held if a snapshot made the log skip ahead.
     package func isServed(_ position: Int) -> Bool {
         holds(position) && records[position].sequence >= floor(of: Int(records[position].slot))
     }
@@ -179,7 +174,7 @@ import CRDT
     package func head(of replica: ReplicaID) -> UInt64 {
         slots[replica].map { logs[$0].head } ?? ended[replica]?.sequence ?? 0
     }
-    /// Whether vectors name the log in a slot.
+    /// Whether the version vector lists the log in a slot.
     func isNamed(_ slot: Int) -> Bool { logs[slot].isNamed }
     /// The running hash at the head of the log in a slot.
     package func hash(of slot: Int) -> UInt64 { logs[slot].hash }
@@ -237,7 +232,7 @@ import CRDT
         return nil
     }
 
-    /// The first held entry of a log that is stamped at `time`, packed, or later; one past its head if there is none.
+    /// The first held entry of a log with a packed time of at least `time`; one past the head if there is none.
     package func first(of replica: ReplicaID, from time: UInt64) -> UInt64 {
         guard let slot = slots[replica] else { return 1 }
         let positions = logs[slot].positions
@@ -285,8 +280,8 @@ import CRDT
 
     // MARK: - Appending
 
-    /// Appends an entry to this node's own log and returns its position. Its dependencies are the logs that this node
-    /// has read on in since its previous own entry.
+    /// Appends an entry to this node's own log and returns its position. The entry depends on every log that has
+    /// advanced since this node's previous entry.
     mutating func write(
         _ kind: EntryKind, joinsPrevious: Bool = false, time: UInt64, body: RawSpan, by: String = ""
     ) -> Int {
@@ -348,7 +343,7 @@ import CRDT
         }
         me = replica
         logChanges += 1
-        // The first entry of the new log depends on all that was read, including the old log.
+        // The first entry of the new log depends on everything read so far, including the old log.
         for slot in logs.indices where logs[slot].isNamed { noteChange(slot) }
     }
 
@@ -376,8 +371,8 @@ import CRDT
 
     /// Returns the offset for the next entry in the last slab, and opens a new slab if needed.
     ///
-    /// All entries of a request lie in one slab. Slabs are dropped whole, so the retention never keeps a part of a
-    /// request, and every floor lies between two requests. For that, a slab may outgrow its size by
+    /// All entries of a request share one slab. Slabs are dropped whole, so retention never keeps part of a request,
+    /// and every floor is a request boundary. To allow that, a slab may exceed its size by
     /// `Cluster.maximumRequestBytes`.
     private mutating func beginEntry(atMost bytes: Int, time: UInt64, joinsPrevious: Bool) -> Int {
         // An array's capacity depends on the allocator, so it must not decide where a slab ends.
@@ -385,7 +380,7 @@ import CRDT
         if let last = slabs.indices.last {
             let used = slabs[last].bytes.count
             if joinsPrevious, used < Self.slabBytes + Cluster.maximumRequestBytes { return used }
-            // A slab that outgrows its size is copied. So a request begins only where one like the last would fit.
+            // Growing a slab copies it. So start a request here only if one as large as the previous request would fit.
             let expected = max(bytes, min(used - slabs[last].requestStart, used / 4))
             if size - used >= expected, !isFull(slabs[last], time) {
                 slabs[last].requestStart = used
@@ -452,11 +447,11 @@ import CRDT
 
     // MARK: - Retention
 
-    /// Lets the next `makeRoom` apply the retention at this stamp time, in milliseconds.
+    /// Makes the next `applyRetention` run at this stamp time.
     mutating func askForRoom(clockMs: UInt64) { roomDue = max(roomDue ?? 0, clockMs) }
 
-    /// Applies the retention if a slab was opened since the last call, or somebody asked. Call it between two inputs
-    /// only: the caller still reads the entries of the last one.
+    /// Applies the retention limits if a slab was opened or `scheduleRetention` was called since the last time. Call it
+    /// only between inputs, because the caller may still be reading the entries of the current one.
     mutating func makeRoom() {
         guard let clockMs = roomDue else { return }
         roomDue = nil
@@ -471,7 +466,8 @@ import CRDT
 
     private func isOverdue(_ slab: Slab, _ clockMs: UInt64) -> Bool {
         if heldBytes > retention.bytes || heldEntries > retention.entries { return true }
-        // A writer's clock may be behind, or may have pushed the stamps ahead, so both ages count.
+        // The entries must be old by both wall time and stamp time, because a writer's clock may be behind or may have
+        // pushed the stamps ahead.
         return expiresByAge && retention.ageMs < .max
             && max(slab.youngestMs + leadMs, slab.opened >> 16) + retention.ageMs < clockMs
     }
@@ -549,7 +545,8 @@ import CRDT
     }
 }
 
-/// The hash of a log up to an entry. Two values are no hashes but states, which later entries do not change.
+/// The hash of a log up to an entry. The values `unknown` and `forked` are sentinels, which later entries do not
+/// change.
 enum RunningHash {
     /// Entries are missing, so the state may lack their effects.
     static let unknown: UInt64 = 0
@@ -581,7 +578,7 @@ extension ReplicatedLog {
             recordCount += logs[slot].records
             shares &+= logs[slot].share
             if isChanged[slot] { flagged += 1 }
-            // Free slots have the id 0, which a hostile peer can give to a log, too.
+            // Free slots have the id 0, but a hostile peer can also use that id for a log.
             guard logs[slot].replica.rawValue != 0 || slots[logs[slot].replica] == slot else { continue }
             used += 1
             if vector[logs[slot].replica] > 0 { named += 1 }

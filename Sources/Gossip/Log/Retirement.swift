@@ -1,9 +1,9 @@
 import CRDT
 
-/// Says that a log has ended at a number, because its node has started again or is gone for good.
+/// Records that a log has ended, because its node has restarted or is permanently gone.
 ///
-/// Retirements only save space. The retirement entry depends on the log, so a vector that covers that entry need not
-/// name the log. If a node holds entries beyond `last`, they are read like all others, and vectors name the log again.
+/// Retirements only keep version vectors short. The retirement entry depends on the log, so a vector that covers that
+/// entry can omit the log. If entries beyond `last` turn up, they are applied normally, and vectors list the log again.
 struct Retirement: Hashable, Sendable {
     let log: ReplicaID
     let last: UInt64
@@ -32,11 +32,12 @@ struct Retirement: Hashable, Sendable {
 
 /// All retirements that ever happened, in causal order.
 struct Retirements: Sendable {
-    /// The most retirements that count as unstable. It limits the length of cursors while a member is absent.
+    /// The maximum number of retirements that count as unstable. It limits the size of cursors while a member is
+    /// absent.
     static let maximumUnstable = 64
 
     private(set) var all: [Retirement] = []
-    /// The indexes in `all` of each log's retirements. A log has several if it was read on after the first.
+    /// The indices in `all` of each log's retirements. A log has several if it continued after the first.
     private var indexes: [ReplicaID: [Int]] = [:]
     /// Every known member has read the retirements before this index.
     var stable = 0
@@ -78,7 +79,7 @@ extension ReplicatedLog {
         return head
     }
 
-    /// Whether a vector names an entry, or the retirement of its log, or the retirement of that one's log, and so on.
+    /// Whether a vector covers an entry, either directly or through a chain of retirements.
     private func covers(_ vector: VersionVector, _ entry: VersionVector.Entry) -> Bool {
         var (open, seen) = ([entry], Set<VersionVector.Entry>())
         while let entry = open.popLast() {
@@ -107,8 +108,8 @@ extension ReplicatedLog {
 }
 
 extension Replication {
-    /// A log is retired this many repair delays after its writer was found gone. The writer may also be a new member
-    /// whose entries arrived before the news of it.
+    /// The number of repair delays to wait before retiring the log of an unknown writer. The writer may be a new member
+    /// whose entries arrived before the rumor of its join.
     private static let retirementDelays: UInt64 = 5
 
     /// Removes retired logs from the peers' vectors when every member of the roster has read their retirements.
@@ -148,10 +149,11 @@ extension Replication {
             let since = goneSince[replica] ?? now
             gone[replica] = since
             guard now.milliseconds(since: since) >= profile.repairDelayMs * Self.retirementDelays else { continue }
-            // The writer's last entries may wait here for their causes.
+            // The writer's last entries may still be in the reorder buffer.
             guard let slot = log.knownSlot(of: replica), reorderBuffer.entry(slot: slot, sequence: head + 1) == nil
             else { continue }
-            // The log may end with a survey, which is no reason for another one otherwise.
+            // Surveys do not normally trigger further surveys. If this log ends with one, another is needed to settle
+            // it.
             if isRelaying { survey.lastWrite = max(survey.lastWrite, log.latestTime(of: replica, at: head)) }
             let agree =
                 writer == node

@@ -1,5 +1,5 @@
-/// The approximate times at which the entries of one log were written. It outlives the entries. It holds few marks, and
-/// fewer per entry as the log grows.
+/// A sparse index from sequence numbers to times for one log, which outlives the entries. It keeps at most 64 marks,
+/// and doubles their spacing as the log grows.
 struct Timeline: Sendable {
     private static let maximumMarks = 64
 

@@ -1,27 +1,29 @@
 import CRDT
 
-/// The content of one datagram. Every datagram may carry rumors behind its own fields.
+/// The typed part of a datagram. Rumors can be piggybacked after any message.
 enum Message: Equatable, Sendable {
-    /// Asks whether a member is alive. `target` names the member, because another replica may use the address by now.
+    /// A direct probe. `target` names the expected member, because another node may have taken over the address.
     /// `table` is the sender's `Membership.tableHash`.
     case ping(sequence: UInt32, target: ReplicaID, table: UInt32, Membership.Summary)
-    /// Answers a ping. `of` is the member that is alive: the sender itself, or the member that it was asked to ping.
+    /// The response to a ping. `of` is the member that responded: the sender itself, or the target of an indirect
+    /// probe.
     case ack(sequence: UInt32, of: ReplicaID, table: UInt32, Membership.Summary)
-    /// Asks the receiver to ping a member (SWIM's ping-req).
+    /// Requests an indirect probe of a member (SWIM's ping-req).
     case ask(sequence: UInt32, target: ReplicaID, at: Address)
-    /// Answers `ask`: the sender is alive, but the member that it pinged does not answer (Lifeguard, IV-A).
+    /// The response to a ping request whose target did not respond. It shows that the sender is reachable (Lifeguard,
+    /// IV-A).
     case nack(sequence: UInt32)
-    /// Introduces the sender. `you` is the receiver's address as the sender knows it. With `wantsTable`, the receiver
-    /// answers with all members it knows.
+    /// Introduces the sender. `you` is the address to which the datagram was sent. `wantsTable` requests the receiver's
+    /// member table.
     case announce(you: Address, wantsTable: Bool, Membership.Summary)
-    /// Answers `announce`, or a ping that was meant for another replica. `you` is the address that the datagram came
-    /// from.
+    /// The response to `announce`, or to a ping that was meant for another node. `you` is the source address of that
+    /// datagram.
     case welcome(you: Address, Membership.Summary)
     /// Carries rumors only.
     case gossip
-    /// Asks whether the receiver has stored the roster with this hash (`RollCall`).
+    /// Requests confirmation that the receiver has stored the roster with this hash (`RollCall`).
     case rollCall(roster: UInt64)
-    /// Answers `rollCall` with yes. There is no answer otherwise.
+    /// Confirms a `rollCall`. A member with a different roster does not respond.
     case recorded(roster: UInt64)
 }
 
@@ -32,24 +34,24 @@ enum Message: Equatable, Sendable {
 /// | 4        | checksum: the low half of XXH64 (seed 0) over all that follows                                 |
 /// | 2        | magic: 0x48 0x79, "Hy"                                                                         |
 /// | 1        | version in which the datagram is written                                                       |
-/// | 2        | the lowest and the highest version the sender speaks, so that it is answered in one it reads   |
+/// | 2        | the lowest and the highest version that the sender supports                                    |
 /// | varint   | the sender's epoch (the persisted number of its start)                                         |
 /// | 8        | cluster: XXH64 of its name                                                                     |
 /// | 8        | sender                                                                                         |
 /// | 8        | nonce of the sender's start                                                                    |
-/// | 8        | cookie: what the receiver gave the sender on their link; without a link, a mark of the sender  |
+/// | 8        | cookie: the receiver's `Membership.cookie` if the sender knows it, else the sender's `echo`    |
 /// | 1        | type                                                                                           |
-/// | 1 + ≤255 | the type's own fields behind their length; a newer peer may add to their end                   |
+/// | 1 + ≤255 | length, then the message's fields; a newer version may append more fields                      |
 /// | …        | rumors to the end, each as described at `Rumor`                                                |
 ///
 /// The layout is the same in every version up to the nonce of the sender's start. So a node that cannot read the rest
-/// still knows the sender and the versions that the sender speaks.
+/// still knows the sender and the versions that the sender supports.
 ///
 /// | type | name     | fields                                                                                   |
 /// |------|----------|------------------------------------------------------------------------------------------|
 /// | 1    | ping     | sequence (4), target (8), table hash (4), summary                                        |
 /// | 2    | ack      | sequence (4), of (8), table hash (4), summary                                            |
-/// | 3    | ask      | sequence (4), target (8), its address (18)                                               |
+/// | 3    | ping-req | sequence (4), target (8), its address (18)                                               |
 /// | 4    | nack     | sequence (4)                                                                             |
 /// | 5    | announce | the receiver's address as the sender sees it (18), flags (1; bit 0: send me your table), summary |
 /// | 6    | welcome  | the receiver's address as the sender sees it (18), summary                               |
@@ -57,10 +59,10 @@ enum Message: Equatable, Sendable {
 /// | 8    | rollCall | roster hash (8)                                                                          |
 /// | 9    | recorded | roster hash (8)                                                                          |
 ///
-/// A summary is the digest of the logs (8) and the stamp clock in milliseconds (varint).
+/// A summary is the digest of the logs (8) and the wall clock in milliseconds (varint).
 struct Datagram: Equatable, Sendable {
     static let sizeLimit = 1_400
-    /// The most bytes before the rumors: the fields above, with ten bytes for each varint.
+    /// The maximum size of everything before the rumors, allowing ten bytes for each varint.
     static let headLimit = 99
     static let checksumSize = 4
     /// "Hy" as a little-endian number.
@@ -69,28 +71,28 @@ struct Datagram: Equatable, Sendable {
     /// The result of reading an intact datagram.
     enum Reading: Equatable {
         case datagram(Datagram)
-        /// It is written in a version that this node does not speak. The sender speaks these versions.
+        /// The datagram uses a version that this node does not support. Carries the sender's range of versions.
         case foreignVersion(from: ReplicaID, Versions)
-        /// It belongs to a cluster of another name.
+        /// The datagram belongs to a cluster with another name.
         case foreignCluster
-        /// Its type is unknown: the sender is newer.
+        /// The message type is unknown, so the sender runs a newer release.
         case unknownType(UInt8)
     }
 
     var sender: ReplicaID
-    /// The number of the sender's start.
+    /// The sender's `Incarnation.epoch`.
     var epoch: UInt64
-    /// The nonce of the sender's start.
+    /// The sender's `Member.nonce`.
     var start: UInt64
-    /// What this node gave the sender on their link.
+    /// The receiver's `Membership.cookie` if the sender knows it, and otherwise the sender's `Membership.echo`.
     var cookie: UInt64 = 0
-    /// The versions the sender speaks.
+    /// The versions that the sender supports.
     var protocols = Frame.protocols
     var message: Message
     var rumors: [Rumor] = []
 
-    /// Appends everything before the rumors, with room for the checksum that `seal` fills in. Without a `version`,
-    /// writes the sender's lowest one, as to an unknown peer.
+    /// Appends everything before the rumors, with a placeholder for the checksum that `seal` fills in. `version`
+    /// defaults to the sender's lowest.
     static func open(
         _ message: Message, from sender: Member, cluster: UInt64, version: UInt8? = nil,
         cookie: UInt64 = 0, into out: inout [UInt8]
@@ -121,7 +123,7 @@ struct Datagram: Equatable, Sendable {
         UInt32(truncatingIfNeeded: XXH64.hash(bytes.extracting(range.lowerBound + checksumSize..<range.upperBound)))
     }
 
-    /// Reads a whole datagram, so that nothing acts on a part of one. Throws if it is damaged.
+    /// Decodes a complete datagram before any part of it takes effect. Throws if it is corrupt or malformed.
     static func read(
         _ bytes: RawSpan, cluster: UInt64, speaking mine: Versions = Frame.protocols
     ) throws(DecodeError) -> Reading {

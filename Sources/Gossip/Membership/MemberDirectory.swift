@@ -1,7 +1,10 @@
 import CRDT
 
-/// Who the members of a cluster are and where: the part of a member table that is the same at every node, and that stays when a
-/// member is suspected or dies. Copies share their memory, so one process can simulate ten thousand nodes.
+/// The attributes of members that are the same at every node and do not depend on their state, such as names and
+/// addresses.
+///
+/// It is separate from `MemberTable` so that copies share their storage. This lets one process simulate ten thousand
+/// nodes.
 package struct MemberDirectory: Sendable {
     struct Entry: Equatable, Sendable {
         let name: String
@@ -19,16 +22,15 @@ package struct MemberDirectory: Sendable {
         }
     }
 
-    /// In rising order, so that nothing depends on the order of a hash table.
+    /// Sorted, so that no behaviour depends on the iteration order of a hash table.
     private(set) var ids: [ReplicaID] = []
     private(set) var entries: [Entry] = []
     private(set) var byAddress: [Address: [ReplicaID]] = [:]
     private(set) var byName: [String: [ReplicaID]] = [:]
 
-    /// A directory without members.
     package init() {}
 
-    /// Adds a member that is not listed yet, with what it expects in datagrams (`Membership.cookie`).
+    /// Adds a member that is not listed yet, with its `Membership.cookie`.
     package mutating func add(_ member: Member, cookie: UInt64) {
         let at = position(of: member.replica)
         ids.insert(member.replica, at: at)
@@ -63,7 +65,7 @@ package struct MemberDirectory: Sendable {
         byName[entry.name] = others(byName[entry.name])
     }
 
-    /// Traps if the ids are out of order, or an index has another size (`Cluster.checkInvariants`).
+    /// Traps if the ids are unsorted or an index has the wrong size (`Cluster.checkInvariants`).
     func checkInvariants() {
         for at in ids.indices.dropFirst() {
             precondition(ids[at - 1] < ids[at], "member \(ids[at]) follows \(ids[at - 1])")

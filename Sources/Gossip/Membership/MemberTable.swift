@@ -1,23 +1,26 @@
 import CRDT
 
-/// The other members as this node knows them, ordered by replica. What a datagram needs of it does not take longer with more
-/// members: counts are kept up to date, and members are found by id, address and name.
+/// This node's view of the other members, ordered by id.
+///
+/// Counts are maintained incrementally, and members are indexed by id, address and name, so that handling a datagram
+/// needs no scan of the table.
 struct MemberTable: RandomAccessCollection, Sendable {
-    /// What this node knows of another member.
+    /// One member, with the local bookkeeping about it.
     struct Record: Sendable {
         var member: Member
         var finding = Membership.Finding.gossip
-        /// The member that reported the state; this node itself if the member is alive.
+        /// The member that reported the current state.
         var accuser: ReplicaID
         /// When a dead or left member is removed.
         var forgetAt: Instant
-        /// Whether the member answered its last probe over the link only.
+        /// Whether the last probe succeeded only over the TCP link.
         var isDeafToDatagrams = false
-        /// What the member expects in datagrams; 0 before this node, or a member that told it, was linked to its present
-        /// process.
+        /// The member's `Membership.cookie`, learned from a handshake or a rumor; 0 if it is unknown for the member's
+        /// current process.
         var cookie: UInt64 = 0
-        /// Whether the member has answered at its address: over a link, or with the number of a ping that was sent there.
-        /// Datagrams may come from anybody, so until then this node does not send it more than it got.
+        /// Whether the member has shown that it is reachable at its address, with a handshake or by acknowledging a
+        /// ping. Source addresses can be forged, so responses to unverified members are limited in size
+        /// (`Limits.amplificationFactor`).
         var isProven = false
     }
 
@@ -27,7 +30,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         var present = 0
         /// The sum of `lifeHash` over all present members. It does not depend on their order.
         var lives: UInt64 = 0
-        /// Members that speak other versions than this node.
+        /// The number of members whose range of versions differs from this node's.
         var foreign = 0
     }
 
@@ -54,7 +57,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         var isPresent: Bool { state <= .suspect }
     }
 
-    /// Lists this node, too, at `mine`.
+    /// Includes this node, at index `mine`.
     private var directory = MemberDirectory()
     private var mine = 0
     private(set) var beliefs: [Belief] = []
@@ -63,7 +66,8 @@ struct MemberTable: RandomAccessCollection, Sendable {
     /// A table without other members.
     init(me: Member) { directory.add(me, cookie: 0) }
 
-    /// A table in which all members of a directory are alive, in the incarnation of `me`, who is one of them.
+    /// Creates a table in which all members of `directory` are alive, with the same incarnation as `me`. The directory
+    /// must include `me`.
     init(me: Member, among directory: MemberDirectory, now: Instant) {
         (self.directory, mine) = (directory, directory.position(of: me.replica))
         precondition(directory.ids[mine] == me.replica, "\(me.replica) is not in the directory")
@@ -109,7 +113,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         return at < count && self.replica(at) == replica ? at : nil
     }
 
-    /// The members at an address: one, and perhaps some that were there before it.
+    /// The members with this address. There can be several if nodes have replaced each other.
     func all(at address: Address) -> [Record] { all(directory.byAddress[address]) }
 
     func all(named name: String) -> [Record] { all(directory.byName[name]) }
@@ -137,10 +141,10 @@ struct MemberTable: RandomAccessCollection, Sendable {
         return record
     }
 
-    /// Draws the indices of at most `wanted` members at random, from those that fit.
+    /// Returns the indices of up to `wanted` distinct random members that satisfy `fits`.
     func draw(_ wanted: Int, _ dice: inout Dice, where fits: (Int) -> Bool) -> [Int] {
         var drawn: [Int] = []
-        // In a long table, guessing is faster than looking at all members, unless few of them fit.
+        // In a large table, rejection sampling is faster than a scan, unless few members match.
         if count > Self.guesses * wanted {
             for _ in 0..<Self.guesses * wanted {
                 let at = Int(dice.below(UInt64(count)))
@@ -156,13 +160,13 @@ struct MemberTable: RandomAccessCollection, Sendable {
         return drawn
     }
 
-    /// The most guesses for each member that is drawn.
+    /// The number of rejection-sampling attempts per wanted member, before falling back to a scan.
     private static let guesses = 16
 
-    /// The index of another member in the directory.
+    /// Converts a table index to a directory index, skipping this node.
     private func listed(_ at: Int) -> Int { at < mine ? at : at + 1 }
 
-    /// Adds a member to the census, or with -1 takes it out.
+    /// Adds a member to the census (`sign` is 1) or subtracts it (-1).
     private mutating func tally(_ at: Int, _ sign: Int) {
         if directory.entries[listed(at)].protocols != directory.entries[mine].protocols { census.foreign += sign }
         guard beliefs[at].isPresent else { return }

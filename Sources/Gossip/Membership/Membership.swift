@@ -1,67 +1,70 @@
 import CRDT
 
-/// SWIM membership with Lifeguard, as a value. Sockets, clock and randomness stay outside: the caller passes inputs and
-/// the current time, and carries out the effects in order.
+/// SWIM membership with Lifeguard, as a state machine without I/O.
 ///
-/// Das, Gupta, Motivala: "SWIM" (DSN 2002) for probes, indirect probes, suspicion and piggybacked rumors. Dadgar et
-/// al.: "Lifeguard" (2018) for local health, nacks, shorter suspicion and telling the suspect first. Neither paper says
-/// how a partition heals. Here each node keeps announcing itself to seeds and dead members.
+/// The caller passes inputs and the current time, and performs the effects in order. `SWIM` wraps this type for other
+/// packages. `Cluster` combines it with TCP links, which add a fallback for probes and distribute the cookies that
+/// authenticate datagrams.
+///
+/// Probes, indirect probes, suspicion and piggybacked rumors follow "SWIM" (Das, Gupta, Motivala, DSN 2002). Local
+/// health, nacks, dynamic suspicion timeouts and the buddy system follow "Lifeguard" (Dadgar et al., 2018). Neither
+/// paper covers healing a partition. For that, each node keeps announcing itself to its seeds and to dead members.
 package struct Membership: Sendable {
-    /// The state of a node's logs and clock, on every probe and answer. Membership only carries it.
+    /// The log digest and clock that pings and acks carry for `Cluster`. Membership does not interpret them.
     package struct Summary: Equatable, Sendable {
-        /// A hash of the node's logs: how far each was read, and the content (`ReplicatedLog.digest`).
+        /// The node's `ReplicatedLog.digest`.
         package var digest: UInt64
         /// The node's wall clock (`DisciplinedClock.announced`).
         package var clockMs: UInt64
 
-        /// A summary from its parts.
         package init(digest: UInt64 = 0, clockMs: UInt64 = 0) {
             self.digest = digest
             self.clockMs = clockMs
         }
     }
 
-    /// Something that happened. Bytes that belong to an input are passed beside it.
+    /// An event to handle. Its payload, if any, is the `bytes` argument of `handle`.
     package enum Input: Sendable {
-        /// The time asked for by `Effect.wake` has come. An additional tick does no harm.
+        /// The time requested by `Effect.wake` has been reached. Extra ticks are harmless.
         case tick
         /// A datagram has arrived. The bytes are the datagram.
         case datagram(from: Address)
-        /// A frame of any type has arrived over the link of this peer. It answers a probe, but refutes no suspicion.
+        /// Some frame has arrived over this peer's link. It counts as a response to a probe, but does not refute a
+        /// suspicion.
         case frame(from: ReplicaID)
-        /// A member table has arrived over a link. The bytes are what `encodeTable` wrote.
+        /// A member table has arrived over a link, in the format of `encodeTable`.
         case table
-        /// Peers reach this node at this address: a link of theirs ends there. Any port.
+        /// Reports the local address of a link, at which peers can evidently reach this node.
         case reached(at: Address)
-        /// Whoever is at this address has not read what was sent there last.
+        /// The node at this address discarded the last datagram and sent a challenge (`DatagramSeal`), so a pending
+        /// ping must be repeated.
         case unread(at: Address)
-        /// The handshake with this peer has succeeded on a link.
-        /// With `cookie`, which the peer gave this node there, datagrams to it prove who sends them.
+        /// The handshake with this peer has succeeded. `cookie` is the peer's secret, which datagrams to it must carry.
         case linked(Member, cookie: UInt64 = 0)
-        /// Another process under this node's id, which ran in this epoch, gives up the id.
+        /// A clone of this node, which ran in this epoch, is giving up the id.
         case outlived(epoch: UInt64)
-        /// This node itself answers at this address.
+        /// A connection to this address led back to this node.
         case own(Address)
-        /// The seeds have other addresses now.
+        /// Replaces the seed addresses.
         case seeds([Address])
-        /// An operator says that this dead member will not come back.
+        /// An operator has removed this dead member permanently.
         case remove(ReplicaID)
         /// This node has become a voter, or its health has changed.
         case declare(isPending: Bool, isImpaired: Bool)
-        /// Ask a member whether it has stored the roster with this hash, or confirm that to it (`RollCall`).
+        /// Sends a roll call for the roster with this hash to a member, or confirms one (`RollCall`).
         case roll(ReplicaID, roster: UInt64, isAnswer: Bool)
-        /// This node leaves: send goodbyes, then emit `Effect.left`.
+        /// Starts a graceful leave, which ends with `Effect.left`.
         case leave
     }
 
-    /// Something the caller has to do or to know, in order. Ranges point into `Effects.bytes`.
+    /// An action or notification for the caller. Ranges point into `Effects.bytes`.
     package enum Effect: Equatable, Sendable {
         /// Send one datagram (at most 1,400 bytes).
         case datagram(to: Address, Range<Int>)
-        /// A probe by datagram got no answer. Ping this peer over its link, if there is one; any frame from it answers
-        /// the probe (`Input.frame`).
+        /// A direct probe has timed out. Ping this peer over its link, if there is one, and report any frame from it
+        /// with `Input.frame`.
         case askLink(ReplicaID)
-        /// A member calls the roll, or answers a call (`Input.roll`).
+        /// A member has sent or confirmed a roll call (`Input.roll`).
         case roll(ReplicaID, roster: UInt64, isAnswer: Bool)
         /// A member's state or attributes changed (`was` is nil for a new member), or this node's own incarnation or
         /// address did.
@@ -70,35 +73,34 @@ package struct Membership: Sendable {
         case forgotten(Member)
         /// `absentMembers` has changed.
         case rosterChanged
-        /// A member has answered at its address for the first time.
+        /// A member's address has been verified.
         case proven(ReplicaID)
-        /// This node looks for its seeds. Resolve their names again, and pass what has changed with `Input.seeds`.
+        /// Some seeds are unresponsive. Resolve their names again, and pass any change with `Input.seeds`.
         case seek
-        /// A seed does not answer. Open a link to it, which says why.
+        /// A seed does not respond to datagrams. Open a link to it, to diagnose the reason.
         case visit(Address)
-        /// Somebody unknown speaks from this address. Open a link to it, which says who.
+        /// An unauthenticated node may be at this address. Open a link to it, so that the handshake identifies it.
         case meet(Address)
-        /// A peer's summary. It is at most `ageMs` old; nil if no round trip limits its age.
+        /// A peer's summary. `ageMs` is the round-trip time, which limits its age; nil if it did not come in response
+        /// to the current probe.
         case summary(of: ReplicaID, Summary, ageMs: UInt64?)
         /// Another process runs under this node's id, from a copied data directory. Repeated until one of the two takes
         /// a new id.
         case cloned(epoch: UInt64, nonce: UInt64, at: Address)
-        /// Call `handle` with `tick` at this time or earlier. The latest one counts.
+        /// Call `handle` with `tick` no later than this. Replaces any earlier request.
         case wake(at: Instant)
-        /// One line for the log.
+        /// A diagnostic message for operators.
         case log(Severity, String)
-        /// The goodbyes have been sent. Membership sends and accepts nothing any more.
+        /// The leave is complete. Further inputs are ignored.
         case left
     }
 
     /// The buffers that every call appends to. The caller empties and reuses them.
     package struct Effects: Sendable {
-        /// What to do, in order.
         package var list: [Effect] = []
         /// The bytes that ranges in `list` point into.
         package var bytes: [UInt8] = []
 
-        /// Empty buffers.
         package init() {}
 
         /// Empties both buffers and keeps their memory.
@@ -108,41 +110,39 @@ package struct Membership: Sendable {
         }
     }
 
-    /// Bounds on the memory about other members.
+    /// Limits on the memory and traffic that other nodes can cause.
     package struct Limits: Equatable, Sendable {
-        /// Members known at once.
+        /// The maximum size of the member table, including this node.
         package var members = 16_384
-        /// Dead and left members among them. Beyond it, those that expire first are removed.
+        /// The maximum number of dead, left and removed members. Above it, those closest to expiry are dropped.
         package var gone = 4_096
-        /// Pings carried out for other members at once.
+        /// The maximum number of concurrent indirect probes for other members.
         package var relays = 256
-        /// Addresses that one round of announcements reaches.
+        /// The maximum number of addresses in one round of announcements.
         package var announces = 32
-        /// The answers to a stranger's datagram together have at most so many times its size, so that nobody can use this
-        /// node to flood another address. RFC 9000, section 8.1, sets the same limit.
+        /// The responses to an unverified sender total at most this multiple of its datagram's size. This prevents
+        /// amplification attacks, as in RFC 9000, section 8.1.
         package var answerFactor = 3
-        /// Datagrams that tell a new member about the others. A link carries the whole table later.
+        /// The maximum number of datagrams that send the member table to a new member. The full table follows over a
+        /// link.
         package var welcomeDatagrams = 8
-        /// A dead durable member is known for this long, in milliseconds. The profile does not scale it.
+        /// How long a dead durable member stays in the table. The profile does not scale this.
         package var forgetAfterMs: UInt64 = 72 * 3_600_000
-        /// A dead member without a disk is known for this long, in milliseconds. The profile scales it.
+        /// How long a dead member without a disk stays in the table. The profile scales this.
         package var forgetVolatileAfterMs: UInt64 = 300_000
 
-        /// The defaults.
         package init() {}
     }
 
     /// Counts since the start, for metrics.
     package struct Counters: Equatable, Sendable {
-        /// Datagrams sent.
         package var datagramsSent = 0
-        /// Bytes of all datagrams sent.
         package var bytesSent = 0
         /// Datagrams received, valid or not.
         package var datagramsReceived = 0
         /// Damaged datagrams and member tables.
         package var malformed = 0
-        /// Datagrams in a version that this node does not speak.
+        /// Datagrams in a version that this node does not support.
         package var foreignVersion = 0
         /// Datagrams not sent because the peer and this node have no version in common.
         package var unspeakable = 0
@@ -150,49 +150,47 @@ package struct Membership: Sendable {
         package var foreignCluster = 0
         /// Datagrams of an unknown type.
         package var unknownType = 0
-        /// Datagrams from an earlier start of their sender, and late answers.
+        /// Datagrams that were ignored as outdated or unauthenticated, including late acks.
         package var stale = 0
-        /// Probes started.
         package var probes = 0
-        /// Probes without an answer, direct or indirect.
+        /// Probes without a direct or indirect ack.
         package var probesFailed = 0
-        /// Suspicions that this node began or joined.
+        /// Suspicions started, plus confirmations of them.
         package var suspicions = 0
-        /// Times a member came to be believed dead.
+        /// Transitions of a member to the dead state.
         package var deaths = 0
         /// Accusations that this node refuted.
         package var refutations = 0
-        /// Times the caller called much later than asked.
+        /// Calls that came more than half a probe timeout after the requested wake time.
         package var stalls = 0
         /// Members, pings and announcements refused because of a limit.
         package var refused = 0
 
-        /// All zero.
         package init() {}
     }
 
-    /// How this node came to know a member.
+    /// How this node first learned of a member.
     package enum Finding: String, Sendable {
-        /// It has the address of a seed, or has answered there.
+        /// The member has a seed's address, or responded at one.
         case join
-        /// It answered a question to the whole network.
+        /// The member introduced itself while this node was running multicast discovery.
         case discovery
-        /// It introduced itself.
+        /// The member introduced itself.
         case itself
-        /// Another member told of it.
+        /// Another member reported it.
         case gossip
-        /// It was known at an earlier start.
+        /// The member was in the stored roster from an earlier start.
         case memory
     }
 
     typealias Record = MemberTable.Record
 
-    /// A seed, and the member that answered there last. The member may advertise another address than the seed's.
+    /// A seed address, and the member that last responded there. That member may advertise a different address.
     struct Seed: Sendable {
         let address: Address
         var answeredBy: ReplicaID?
-        /// The sender of the last answer from there that had no cookie. A seed answers that way if it advertises another
-        /// address. Such an answer can be forged, so only `finding` uses this.
+        /// The sender of the last unauthenticated response from this address. A seed that advertises another address
+        /// responds without the cookie. Such a response can be forged, so only `finding` uses this.
         var claimedBy: ReplicaID?
         /// Whether the seed is this node itself.
         var isMe = false
@@ -206,29 +204,26 @@ package struct Membership: Sendable {
 
     /// This node.
     package internal(set) var me: Member
-    /// Timing.
     package let profile: Profile
-    /// Bounds on the memory about other members.
     package let limits: Limits
-    /// How far this node distrusts its own timing.
     package internal(set) var localHealth = LocalHealth()
-    /// Counts since the start.
     package internal(set) var counters = Counters()
 
     let clusterHash: UInt64
-    /// A secret of this process, which it tells its peers over their links. Anybody can write anything into a datagram, so only
-    /// what comes with the cookie counts. 0: every datagram counts, for tests without links.
+    /// A per-process secret that authenticates datagrams. Peers receive it over their links, and a datagram can change
+    /// the member table only if it carries this value. With 0, every datagram is trusted, which is how `SWIM` runs
+    /// without links.
     package let cookie: UInt64
-    /// What a datagram carries to an address whose cookie is not known. If that is this node's own address, it recognises the
-    /// datagram by it. It does not give away the cookie.
+    /// The value sent in place of a cookie when the receiver's cookie is unknown. If the datagram loops back, this node
+    /// recognises it by this value. It is a hash of the cookie, so the cookie itself is not sent.
     var echo: UInt64 { XXH64.avalanche(cookie) ^ cookie }
     var dice: Dice
     var records: MemberTable
-    /// Members of the roster that have been gone for too long to be in `records`. There are at most `Limits.gone`.
+    /// Roster members whose records have expired from `records`. There are at most `Limits.gone`.
     var absent: [ReplicaID: Member] = [:]
-    /// The names under which this node has seen two nodes run at once, as nodes on one host do by default.
+    /// Names that two running nodes have been seen to share, as nodes on one host do by default.
     var sharedNames: Set<String> = []
-    /// Members that were sent a state that they disagree with, during the last gossip interval.
+    /// Members that were sent a correction during the last gossip interval.
     var corrected: [(replica: ReplicaID, at: Instant)] = []
     var seeds: [Seed]
     var rumors = RumorQueue()
@@ -240,9 +235,9 @@ package struct Membership: Sendable {
     var relays: [Relay] = []
     var checks: [AddressCheck] = []
     var suspicions = Suspicions()
-    /// The suspicion that the next datagram repeats first.
+    /// The index of the suspicion that the next datagram retransmits first.
     var nextRepeated = 0
-    /// Pings sent, from a random number on.
+    /// The number of pings sent, plus a random initial value.
     var pingCount: UInt64
 
     var nextProbe: Instant
@@ -251,33 +246,34 @@ package struct Membership: Sendable {
     var nextQuery: Instant
     var nextPull: Instant
     var announceRounds = 0
-    /// While this node is alone, it asks by multicast who is there: how often it did, and when it does again.
+    /// Whether this node uses multicast discovery while it is alone. The next two fields count and schedule the
+    /// attempts.
     var searchesNetwork = false
     var searches = 0
     var nextSearch = Instant(microseconds: 0)
-    /// Since when all table hashes of peers differ from this node's.
+    /// When peers' table hashes began to differ from this node's; nil after a match.
     var differsSince: Instant?
-    /// The last time given with `wake`; nil before the first.
+    /// The time in the last `Effect.wake`; nil if no wake is pending.
     var asked: Instant?
     var lastClone: Instant?
-    /// The caller visits a clone once in so many probe intervals.
+    /// The minimum number of probe intervals between two reports of a clone.
     static let cloneVisits: UInt64 = 5
-    /// While a datagram is being answered: its source address, the versions that its sender speaks, what the sender expects in
-    /// datagrams, and how many bytes the answers may have.
+    /// Set while a datagram is being handled: its source address, the sender's versions and cookie, and the bytes that
+    /// responses may still use.
     var answering: (from: Address, protocols: Versions, cookie: UInt64, budget: Int)?
-    /// The most bytes of a datagram.
+    /// The maximum datagram size, reduced by the encryption overhead if there is any.
     var datagramBytes = Datagram.sizeLimit
-    /// The most bytes of the datagram that is being written.
+    /// The size limit of the datagram that is being encoded.
     var sizeLimit = Datagram.sizeLimit
-    /// Whether the receiver of that datagram is a member, which may know what others expect.
+    /// Whether the datagram that is being encoded goes to an authenticated member, and may therefore include cookies.
     var tellsCookies = false
     var complaints = Complaints<ReplicaID>()
-    /// When seeds that do not answer are visited next.
+    /// When unresponsive seeds and unverified dead members are next contacted.
     var nextVisit: Instant
 
-    /// A node that starts now. Peers fill in an unspecific address of `me`, and a nonce of zero is drawn here. The
-    /// first `tick` announces the node to the seeds and to the remembered members, which count as dead until they
-    /// answer.
+    /// Creates the membership of a starting node. If the address of `me` is unspecific, it is completed from peers'
+    /// observations. A zero nonce is replaced by a random one. The first `tick` announces the node to the seeds and the
+    /// remembered members, which count as dead until they respond.
     package init(
         me: Member, seeds: [Address], remembered: [Member] = [], cluster: String, cookie: UInt64 = 0, profile: Profile,
         limits: Limits = Limits(), dice: Dice,
@@ -307,7 +303,8 @@ package struct Membership: Sendable {
         }
     }
 
-    /// Handles one input. `bytes` belong to the input; `summary` is this node's present one; effects are appended.
+    /// Handles one input and appends its effects. `bytes` is the input's payload, and `summary` is this node's current
+    /// summary.
     package mutating func handle(
         _ input: Input, _ bytes: RawSpan, summary: Summary, now: Instant, into effects: inout Effects
     ) {
@@ -321,7 +318,7 @@ package struct Membership: Sendable {
         case .datagram(let from):
             receive(bytes, from: from, now: now, into: &effects)
         case .frame(from: let replica):
-            // The hot path: every frame of every link comes here, and few of them answer a probe.
+            // Hot path: this runs for every frame on every link, and few frames end a probe.
             guard probe?.target == replica else { return }
             answered(viaLink: true, now: now, into: &effects)
         case .table:
@@ -362,13 +359,14 @@ package struct Membership: Sendable {
         gossip(now: now, into: &effects)
     }
 
-    /// Moves all deadlines by the time for which this process did not run. Other members are not blamed for it.
+    /// Detects that this process was stalled, and postpones all deadlines accordingly, so that a local pause does not
+    /// make other members look dead.
     private mutating func noticeStall(now: Instant, into effects: inout Effects) {
         guard let asked, now.milliseconds(since: asked) > profile.probeTimeoutMs / 2 else { return }
         let lateMs = now.milliseconds(since: asked)
         counters.stalls += 1
         localHealth.worsen()
-        // Adds one timeout, because answers may still wait in the socket.
+        // Add one probe timeout, because acks may still be queued in the socket.
         let shiftMs = lateMs + profile.probeTimeoutMs
         probe?.shift(byMs: shiftMs)
         nextProbe = nextProbe.advanced(milliseconds: shiftMs)
@@ -422,25 +420,23 @@ extension Membership {
         replica == me.replica ? me : index(of: replica).map { records[$0].member }
     }
 
-    /// Whether nobody is missing who is known to be away: no member is dead, and a present one answers at every seed.
+    /// Whether no member is dead, and every seed is either this node or a present member.
     package var isWhole: Bool {
         (census.present == records.count || !records.beliefs.contains { $0.state == .dead })
             && seeds.allSatisfy { $0.isMe || isPresent(at: $0.address) || isPresent($0.answeredBy) }
     }
 
-    /// Whether a present member has this address.
     func isPresent(at address: Address) -> Bool {
         records.all(at: address).contains { $0.member.isPresent }
     }
 
-    /// How this node came to know a member; nil for itself. A seed counts as `join` even if it was first heard of otherwise.
+    /// How this node learned of a member; nil for itself and for unknown ids. A seed always counts as `join`.
     package func finding(_ replica: ReplicaID) -> Finding? {
         guard let record = index(of: replica).map({ records[$0] }) else { return nil }
         let isSeed = seeds.contains { $0.address == record.member.gossip || ($0.answeredBy ?? $0.claimedBy) == replica }
         return isSeed ? .join : record.finding
     }
 
-    /// Whether a member has answered at its address.
     func isProven(_ replica: ReplicaID) -> Bool { index(of: replica).map { records[$0].isProven } ?? false }
 
     /// The number of alive members, this node included.
@@ -475,16 +471,16 @@ extension Membership {
         return Replication.Others(known: known, writing: writing, present: presentPeers)
     }
 
-    /// Takes all members of a directory for alive, in place of those known so far.
+    /// Replaces the member table with the members of `directory`, all alive. For simulations of large clusters.
     mutating func assume(_ directory: MemberDirectory, now: Instant) {
         records = MemberTable(me: me, among: directory, now: now)
         ring = ProbeRing(presentPeers.shuffled(using: &dice))
     }
 
-    /// Draws a present member at random; nil if there is none besides these.
+    /// Returns a random present member that is not in `taken`; nil if there is none.
     mutating func drawPresent(besides taken: Set<ReplicaID>) -> Member? {
         guard !records.isEmpty else { return nil }
-        // Nearly all are present, so a few attempts find one.
+        // Nearly all members are present, so the scan usually ends after a few steps.
         let start = Int(dice.below(UInt64(records.count)))
         for step in records.indices {
             let member = records[(start + step) % records.count].member
@@ -493,6 +489,6 @@ extension Membership {
         return nil
     }
 
-    /// Scales a time that the profile does not hold, given for a LAN, to this profile.
+    /// Scales a duration for `Profile.lan` to the current profile, in proportion to the probe interval.
     func scaled(_ lanMs: UInt64) -> UInt64 { max(1, lanMs * profile.probeIntervalMs / Profile.lan.probeIntervalMs) }
 }

@@ -2,12 +2,12 @@ import CRDT
 
 /// Joining, healing partitions, spreading rumors and leaving.
 extension Membership {
-    /// Announces this node to everybody who may not know it: seeds that no live member uses, and dead members that are
-    /// not removed yet. This goes on for ever, so partitions heal by themselves.
+    /// Announces this node to unresponsive seeds and to dead members that have not been removed. The rounds never stop,
+    /// so partitions heal automatically.
     mutating func announceRound(now: Instant, into effects: inout Effects) {
         let unanswered = seeds.filter { !$0.isMe && !isPresent($0.answeredBy) }.map(\.address)
         if !unanswered.isEmpty { effects.list.append(.seek) }
-        // Addresses of members that never answered may be made up.
+        // Unverified addresses may be forged, so they are contacted less often.
         let isUnprovenDue = now >= nextVisit
         var dead: [Address] = []
         if census.present < records.count {
@@ -17,7 +17,7 @@ extension Membership {
         if isUnprovenDue {
             dead += absentMembers.map(\.gossip)
             nextVisit = now.advanced(milliseconds: profile.visitIntervalMs)
-            // Of a seed that was there before, the log says already that it died.
+            // Skip seeds that have responded before. Their death is already logged.
             for seed in seeds
             where announceRounds > 0 && !seed.isMe && seed.address != me.gossip && seed.answeredBy == nil
                 && !isPresent(at: seed.address)
@@ -33,7 +33,7 @@ extension Membership {
         for address in order { announce(to: address, wantsTable: true, now: now, into: &effects) }
         searchNetwork(now: now, into: &effects)
 
-        // Datagrams get lost, and a link does not.
+        // Datagrams can be lost, so the second round also tries a TCP link.
         if announceRounds == 1 {
             for address in unanswered where address != me.gossip { effects.list.append(.meet(address)) }
         }
@@ -46,11 +46,11 @@ extension Membership {
             default: profile.announceIntervalMs
             }
         announceRounds = min(announceRounds + 1, 2)
-        // The pause varies between three and five quarters, so that nodes do not fall into step.
+        // Add a jitter of ±25 %, so that the rounds of different nodes do not synchronise.
         nextAnnounce = now.advanced(milliseconds: pauseMs * 3 / 4 + dice.below(pauseMs / 2 + 1))
     }
 
-    /// The members that fit; of a longer table, at most `count` of them, drawn at random.
+    /// Returns the members that satisfy `fits`, or a random sample of `count` of them if the table is larger than that.
     private mutating func sample(_ count: Int, where fits: (MemberTable.Belief) -> Bool) -> [Record] {
         let table = records
         let found =
@@ -59,8 +59,8 @@ extension Membership {
         return found.map { table[$0] }
     }
 
-    /// Asks everybody in the network who is there: three times at first, then once a minute. Only a node without peers asks, so
-    /// two clusters that run never find each other like this.
+    /// Sends a multicast announcement in the first three rounds, and then once a minute. Only a node without peers does
+    /// this, so two running clusters never merge through discovery.
     private mutating func searchNetwork(now: Instant, into effects: inout Effects) {
         guard searchesNetwork else { return }
         guard census.present == 0 else { return searches = 0 }
@@ -70,12 +70,11 @@ extension Membership {
         announce(to: .everybody(port: me.gossip.port), now: now, into: &effects)
     }
 
-    /// The seeds at these addresses.
     static func seeds(at addresses: [Address], _ limits: Limits) -> [Seed] {
         Set(addresses).filter(\.isSpecific).sorted().prefix(limits.members).map { Seed(address: $0) }
     }
 
-    /// Looks for seeds at other addresses from now on, and announces this node there at once.
+    /// Replaces the seeds, and schedules an immediate announcement if any of them is new.
     mutating func setSeeds(_ addresses: [Address], now: Instant) {
         let known = seeds
         seeds = Self.seeds(at: addresses, limits).map { seed in known.first { $0.address == seed.address } ?? seed }
@@ -84,8 +83,8 @@ extension Membership {
 
     func isPresent(_ replica: ReplicaID?) -> Bool { replica.flatMap { member($0)?.isPresent } ?? false }
 
-    /// Announces this node to an address. Adds what is believed of the member that was last there, so that it can
-    /// refute it.
+    /// Announces this node to an address. If the member at that address is suspect or dead, includes that rumor so that
+    /// the member can refute it.
     mutating func announce(
         to address: Address, wantsTable: Bool = false, now: Instant, into effects: inout Effects
     ) {
@@ -99,7 +98,8 @@ extension Membership {
             into: &effects)
     }
 
-    /// Answers an announcement. With `everybody`, tells the new member about all others.
+    /// Responds to an announcement. With `includesTable`, also sends the member table, in up to
+    /// `Limits.welcomeDatagrams` datagrams.
     mutating func welcome(
         _ address: Address, first: [Rumor] = [], everybody: Bool = false, now: Instant, into effects: inout Effects
     ) {
@@ -151,7 +151,7 @@ extension Membership {
 // MARK: - Comparing tables
 
 extension Incarnation {
-    /// A hash of one incarnation of one member; see `Membership.tableHash`.
+    /// A hash of a member's id and incarnation, which is one term of `Membership.tableHash`.
     func lifeHash(of replica: ReplicaID) -> UInt64 {
         let life = epoch << 32 ^ UInt64(counter)
         return XXH64.avalanche(replica.rawValue ^ XXH64.avalanche(life &+ 1))
@@ -161,14 +161,14 @@ extension Incarnation {
 extension Membership {
     /// A hash of all present members and their incarnations. Suspicions do not change it.
     ///
-    /// Each rumor is sent a limited number of times, so a few in a thousand miss a member, and more do when many
-    /// members join at once. Equal hashes on probes and answers prove that none was missed.
+    /// Each rumor is retransmitted a limited number of times, so it occasionally misses a member, especially when many
+    /// nodes join at once. Pings and acks carry this hash to detect that.
     var tableHash: UInt32 {
         UInt32(truncatingIfNeeded: census.lives &+ me.incarnation.lifeHash(of: me.replica))
     }
 
-    /// Compares a peer's table hash with this node's. Hashes differ while a rumor is on its way. If they still differ
-    /// after a while, this node asks the peer for its table.
+    /// Compares a peer's table hash with the local one. They differ briefly while a rumor spreads. If they still differ
+    /// after `Profile.repairDelayMs`, this node requests the peer's table.
     mutating func compareTables(_ theirs: UInt32, with peer: Address, now: Instant, into effects: inout Effects) {
         guard theirs != tableHash else { return differsSince = nil }
         let since = differsSince ?? now
@@ -182,8 +182,8 @@ extension Membership {
 // MARK: - Spreading rumors
 
 extension Membership {
-    /// Whether a member is sent rumors. Members that died recently are: if they are alive after all, they learn that
-    /// they must refute it.
+    /// Whether a member is a gossip target. Recently dead members are included, so that one that is in fact alive
+    /// learns of its death and refutes it.
     func receivesGossip(_ at: Int, now: Instant) -> Bool {
         let belief = records.beliefs[at]
         return belief.isPresent || belief.state == .dead && now.milliseconds(since: belief.since) < scaled(30_000)
@@ -205,11 +205,11 @@ extension Membership {
 // MARK: - Leaving
 
 extension Membership {
-    /// Members that receive a goodbye in each round; the rumor spreads from there.
+    /// The number of members that receive the leave message in each round. Gossip spreads it from there.
     private static let goodbyes = 10
     private static let goodbyeRounds = 3
 
-    /// Leaves under a new incarnation, so that no earlier accusation overrides the goodbye.
+    /// Starts a graceful leave under a new incarnation, which overrides all earlier rumors about this node.
     mutating func startLeaving(now: Instant, into effects: inout Effects) {
         guard phase == .present else { return }
         if me.incarnation.counter < .max { me.incarnation.counter += 1 }

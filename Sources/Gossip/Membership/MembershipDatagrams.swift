@@ -2,19 +2,20 @@ import CRDT
 
 /// Sending and receiving datagrams.
 extension Membership {
-    /// The most suspicions that one datagram repeats, besides that of its receiver.
+    /// The maximum number of suspicions retransmitted per datagram, not counting one about the receiver.
     static let repeatLimit = 8
-    /// So many rumors that did not fit end the search for one that does.
+    /// Filling a datagram stops after this many queued rumors were skipped.
     private static let refusals = 8
 
-    /// Sends one message and fills the datagram with rumors: first those passed in, then suspicions of the receiver,
-    /// then news, then running suspicions. Sends nothing if there is no common version.
+    /// Sends one message and fills the datagram with rumors, in this order: `first`, a suspicion of the receiver,
+    /// queued rumors, and other active suspicions. Sends nothing if the two nodes have no common version.
     ///
-    /// Each piece of news is sent a limited number of times, so a few in a thousand miss a member. For joins and
-    /// deaths, comparing tables makes up for it. But a suspicion that its subject never learns of becomes a death. So
-    /// every node that knows a running suspicion repeats it on every datagram it sends anyway. The suspect learns of it
-    /// from all who send to it (Lifeguard, IV-C, "buddy system"), and so do the members that alone can reach the
-    /// suspect. The repeated rumor names the first accuser, because knowing of a suspicion does not confirm it.
+    /// A queued rumor is retransmitted a limited number of times, so it occasionally misses a member. For joins and
+    /// deaths, the table comparison repairs that. But a suspect that never learns of its suspicion is declared dead. So
+    /// every node piggybacks active suspicions on all of its datagrams. The suspect then learns of it from any node
+    /// that contacts it (Lifeguard, IV-C, "buddy system"), and the rumor also reaches members that have the only
+    /// working path to the suspect. A retransmission names the original accuser, so it does not count as an independent
+    /// confirmation.
     mutating func send(
         _ message: Message, to address: Address, first: [Rumor] = [], now: Instant, into effects: inout Effects
     ) {
@@ -43,11 +44,12 @@ extension Membership {
         effects.list.append(.datagram(to: address, start..<effects.bytes.count))
     }
 
-    /// What the node at an address expects in datagrams; `echo` if there was no link to it.
+    /// The cookie of the node at this address, or `echo` if it is unknown.
     private func cookie(for address: Address) -> UInt64 {
         if let answering, answering.from == address { return answering.cookie }
         let there = records.all(at: address).filter { $0.cookie != 0 }
-        // A member that is believed dead may still be there. Those whose place it took are not.
+        // If several members have had this address, prefer the one in the best state, and then the most recent one. A
+        // dead member may still be running.
         return there.min { ($0.member.state, $1.member.since) < ($1.member.state, $0.member.since) }?.cookie ?? echo
     }
 
@@ -62,7 +64,7 @@ extension Membership {
         }
     }
 
-    /// Appends as much news as fits.
+    /// Appends queued rumors until the datagram is full.
     private mutating func appendNews(
         _ included: inout [ReplicaID], from start: Int, now: Instant, to bytes: inout [UInt8]
     ) {
@@ -70,7 +72,7 @@ extension Membership {
         let limit = RumorQueue.limit(members: presentCount, factor: profile.retransmitFactor)
         var queue = rumors
         rumors = RumorQueue()
-        // When some did not fit, the datagram is full.
+        // A few rumors in a row that do not fit mean that the datagram is full.
         queue.send(limit: limit, refusals: Self.refusals) { item in
             guard !included.contains(item.replica), let rumor = rumor(about: item, now: now),
                 append(rumor, from: start, to: &bytes)
@@ -81,7 +83,7 @@ extension Membership {
         rumors = queue
     }
 
-    /// Appends running suspicions, at most `repeatLimit`. If there are more, the datagrams take turns.
+    /// Appends up to `repeatLimit` active suspicions. Successive datagrams rotate through them.
     private mutating func repeatSuspicions(
         besides included: [ReplicaID], from start: Int, now: Instant, to bytes: inout [UInt8]
     ) {
@@ -134,7 +136,8 @@ extension Membership {
             let isSameStart = sender?.member.nonce == datagram.start
             let isGenuine = datagram.cookie == cookie
             let isKnown = isGenuine && isSameStart && sender?.isProven ?? false && sender?.member.gossip == from
-            // The cookie of a member is told to nobody who only uses its name.
+            // Use the sender's cookie in responses only if the datagram is authenticated. Otherwise anyone could obtain
+            // it by forging the sender's id.
             answering = (
                 from, datagram.protocols, isGenuine ? sender?.cookie ?? 0 : 0,
                 isKnown ? .max : bytes.byteCount * limits.answerFactor
@@ -155,8 +158,8 @@ extension Membership {
         answering = nil
     }
 
-    /// Answers a datagram without this node's cookie. Nothing that it says counts, except that somebody may be there: to find
-    /// out who, this node opens a link.
+    /// Handles a datagram that lacks this node's cookie. Its rumors are ignored. Pings and announcements get a
+    /// response, and the node may open a link to identify the sender.
     private mutating func answerStranger(
         _ datagram: Datagram, from: Address, isLinked: Bool, now: Instant, into effects: inout Effects
     ) {
@@ -165,7 +168,7 @@ extension Membership {
             send(
                 .ack(sequence: theirs, of: me.replica, table: tableHash, summary), to: from, now: now, into: &effects)
         case .ack(let theirs, let replica, _, _):
-            // Only who got the ping knows its number.
+            // The sequence number is unpredictable, so a matching ack comes from the receiver of the ping.
             if isProbe(theirs, of: replica), member(replica)?.gossip == from {
                 answered(viaLink: false, now: now, into: &effects)
             }
@@ -174,7 +177,7 @@ extension Membership {
             fallthrough
         case .welcome:
             for i in seeds.indices where seeds[i].address == from { seeds[i].claimedBy = datagram.sender }
-            // The node with the lower id opens the link, so that there is one.
+            // Only the node with the lower id connects, to avoid duplicate links.
             if !isLinked, me.replica < datagram.sender { effects.list.append(.meet(from)) }
         case .ping, .ask, .nack, .gossip, .rollCall, .recorded: counters.stale += 1
         }
@@ -186,8 +189,8 @@ extension Membership {
         let sender = datagram.sender
         guard sender != me.replica else { return receiveFromOwnID(datagram, from: from, now: now, into: &effects) }
         guard index(of: sender).map({ records[$0].member.incarnation.epoch <= datagram.epoch }) ?? true else {
-            // The datagram is from an earlier start of its sender and proves nothing about the present one. Or it is
-            // from the original of a copied data directory, which must learn of the copy.
+            // The datagram is from an earlier start of its sender, and is no evidence about the current one. It may
+            // also be from the original of a copied data directory, which must be informed of the copy.
             counters.stale += 1
             if datagram.message.wantsAnswer, let at = index(of: sender), records[at].member.gossip != from {
                 welcome(from, first: [rumor(records[at], now: now)], now: now, into: &effects)
@@ -203,7 +206,7 @@ extension Membership {
             if isOutdated(rumor.member) { outdated.append(rumor.member.replica) }
         }
         let isStranger = index(of: sender).map { records[$0].member.incarnation.epoch < datagram.epoch } ?? true
-        // Of two processes under one id, only the one that is known counts.
+        // If two processes share an id, accept summaries only from the one in the table.
         let isSameStart = index(of: sender).map { records[$0].member.nonce == datagram.start } ?? false
         if let (about, theirs) = datagram.message.summary(from: sender), isSameStart, index(of: about) != nil {
             let ageMs = datagram.message.answers.flatMap { probeAgeMs(sequence: $0, of: about, now: now) }
@@ -212,7 +215,7 @@ extension Membership {
         if !isStranger, let theirs = datagram.message.table {
             compareTables(theirs, with: from, now: now, into: &effects)
         }
-        // Before the answer, which may use up all that a stranger gets.
+        // Send the address check first, because the response may use up the amplification budget.
         checkAddress(of: sender, datagram.message, now: now, into: &effects)
         let correction = correction(of: datagram, outdated: outdated, now: now)
         var isCorrected = correction.isEmpty
@@ -254,14 +257,14 @@ extension Membership {
         }
     }
 
-    /// Whether this node takes over the address at which the sender says that it reaches it: from seeds, and from members
-    /// that have answered at theirs.
+    /// Whether to believe the sender's observation of this node's address. Only seeds and verified members are
+    /// believed.
     private func isTrusted(_ sender: ReplicaID, at address: Address) -> Bool {
         seeds.contains { $0.address == address } || index(of: sender).map { records[$0].isProven } ?? false
     }
 
-    /// Rumors that the sender must be told: an accusation against it, so that it can refute it, another process under
-    /// its id, and newer states of members that it reported.
+    /// Returns the rumors that correct the sender's view: an accusation for it to refute, a clone under its id, and
+    /// newer states for up to four members in its outdated rumors.
     private func correction(of datagram: Datagram, outdated: [ReplicaID], now: Instant) -> [Rumor] {
         var rumors: [Rumor] = []
         if let at = index(of: datagram.sender) {
@@ -278,14 +281,14 @@ extension Membership {
         return rumors
     }
 
-    /// Whether a claim accuses an incarnation that its member has refuted. The sender missed that, and would come to
-    /// believe that the member is dead.
+    /// Whether a claim accuses an incarnation that has already been refuted. Without a correction, its sender would
+    /// eventually declare the member dead.
     private func isOutdated(_ claim: Member) -> Bool {
         guard claim.state != .alive, let known = member(claim.replica) else { return false }
         return claim.incarnation < known.incarnation
     }
 
-    /// Sends the correction if the answer to the message did not hold it; at most once per gossip interval.
+    /// Sends the correction in a datagram of its own, at most once per member and gossip interval.
     private mutating func correct(
         _ sender: ReplicaID, with correction: [Rumor], now: Instant, into effects: inout Effects
     ) {
@@ -296,7 +299,7 @@ extension Membership {
         send(.gossip, to: records[at].member.gossip, first: correction, now: now, into: &effects)
     }
 
-    /// Asks an unknown or restarted sender to introduce itself: it answers the announcement with a welcome.
+    /// Announces this node to an unknown or restarted sender, which introduces itself in its welcome.
     private mutating func query(_ message: Message, _ address: Address, now: Instant, into effects: inout Effects) {
         switch message {
         case .announce, .welcome: return  // the sender has introduced itself already
@@ -312,8 +315,8 @@ extension Membership {
         announce(to: address, now: now, into: &effects)
     }
 
-    /// Handles a datagram with this node's own id: its own echo, one of an earlier start, or one from a copied data
-    /// directory.
+    /// Handles a datagram with this node's own id. It has looped back, was sent by an earlier start, or comes from a
+    /// clone.
     private mutating func receiveFromOwnID(
         _ datagram: Datagram, from: Address, now: Instant, into effects: inout Effects
     ) {
@@ -341,7 +344,7 @@ extension Message {
         }
     }
 
-    /// The sequence of the ping that this message answers.
+    /// The sequence number of the ping that this message acknowledges.
     fileprivate var answers: UInt32? {
         switch self {
         case .ack(let sequence, _, _, _): sequence
@@ -349,7 +352,7 @@ extension Message {
         }
     }
 
-    /// Whether the sender waits for an answer of this node's own.
+    /// Whether the message expects a direct response from this node.
     fileprivate var wantsAnswer: Bool {
         switch self {
         case .ping, .announce: true
@@ -357,7 +360,6 @@ extension Message {
         }
     }
 
-    /// The table hash in this message.
     fileprivate var table: UInt32? {
         switch self {
         case .ping(_, _, let table, _), .ack(_, _, let table, _): table

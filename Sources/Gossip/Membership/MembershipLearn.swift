@@ -4,13 +4,13 @@ import CRDT
 extension Membership {
     /// How a claim arrived.
     enum Source: Equatable, Sendable {
-        /// The member said it itself, on a link.
+        /// From the member itself, in a link handshake.
         case handshake
-        /// The member sent it itself in a datagram, or somebody in its name.
+        /// From a datagram whose sender field names the member itself.
         case firsthand
-        /// It arrived as a rumor.
+        /// From a rumor that another member passed on.
         case gossip
-        /// It is part of a member table. Tables may be old: after a partition they list many deaths that are wrong.
+        /// From a peer's member table. Tables can be stale: after a partition, they list many live members as dead.
         case table
     }
 
@@ -28,13 +28,14 @@ extension Membership {
         defer { learnCookie(of: rumor) }
         switch claim.state {
         case .suspect where source == .table, .dead where source == .table && known.isPresent:
-            // If the claim is true, a rumor or this node's own probes will say so. If it is wrong, the member refutes
-            // it, because the peer that believes it announces itself to the member.
+            // Ignore accusations in tables. If one is true, a rumor or this node's own probes will confirm it. If it is
+            // false, the member refutes it when the accusing peer announces itself.
             break
         case .suspect:
             accuse(claim, by: rumor.accuser, now: now, into: &effects)
         case .alive where source == .gossip && known.state >= .left && known.supersedes(claim):
-            // A late datagram can introduce a member to nodes that ignored its end because they did not know it then.
+            // Spread the departure again. A delayed datagram can introduce the member to nodes that ignored its
+            // departure because they did not know it yet.
             rumors.add(known.replica, accuser: records[at].accuser)
         case .alive, .dead, .left, .removed:
             guard claim.supersedes(known) else { break }
@@ -42,7 +43,7 @@ extension Membership {
         }
     }
 
-    /// Of the members that a table brings, so many become rumors at once.
+    /// Members from a peer's table are gossiped only while the rumor queue is shorter than this.
     private static let tableRumors = 256
 
     /// Handles a claim about an unknown member.
@@ -51,7 +52,8 @@ extension Membership {
         claim.since = now
         switch claim.state {
         case .dead, .left, .removed:
-            // A dead member matters only if it can come back with entries that nobody else has.
+            // An unknown dead member enters the table only if it is durable, because it may return with entries that no
+            // other node has.
             guard claim.isDurable, rumor.ageMs < lifetimeMs(of: claim) else { return noteAbsent(claim, into: &effects) }
         case .alive, .suspect:
             break
@@ -69,7 +71,7 @@ extension Membership {
         effects.list.append(.changed(claim, was: nil))
         complain(claim.replica, claim.protocols, at: claim.gossip, now: now, into: &effects)
         if claim.state == .alive {
-            // A long table is known to others, too.
+            // Other nodes already know most members of a large table, so do not gossip all of them.
             if source != .table || rumors.count < Self.tableRumors {
                 rumors.add(claim.replica, accuser: rumor.accuser)
             }
@@ -78,8 +80,8 @@ extension Membership {
         if suspected { accuse(rumor.member, by: rumor.accuser, now: now, into: &effects) }
     }
 
-    /// Takes over what a member expects in datagrams, from somebody who is or was linked to it. So members without a link to
-    /// each other know it, too.
+    /// Adopts a member's cookie from a rumor. This lets members without a direct link authenticate their datagrams to
+    /// each other.
     private mutating func learnCookie(of rumor: Rumor) {
         guard rumor.cookie != 0, let at = index(of: rumor.member.replica), records[at].cookie == 0,
             records[at].member.nonce == rumor.member.nonce
@@ -108,7 +110,7 @@ extension Membership {
                 forgetAt: now.advanced(milliseconds: lifetimeMs(of: member))))
     }
 
-    /// Appends the members of the roster as rumors, this node among them. A durable node stores them for its next start.
+    /// Encodes the roster, including this node, as rumors. A durable node stores the result for its next start.
     package func encodeRemembered(into out: inout [UInt8]) {
         let all = records.map(\.member) + absentMembers + [me]
         for var member in all where member.isOnRoster && (member.isDurable || !isReplaced(member)) {
@@ -157,7 +159,7 @@ extension Membership {
         if claim.state >= .dead { keepGoneBounded(now: now, into: &effects) }
     }
 
-    /// Brings probe ring, suspicions and expiry in line with a member's state.
+    /// Updates the probe ring, the suspicions and the expiry time after a member's state has changed.
     private mutating func applyState(_ replica: ReplicaID, wasPresent: Bool, ageMs: UInt64, now: Instant) {
         guard let at = index(of: replica) else { return }
         let member = records[at].member
@@ -173,8 +175,8 @@ extension Membership {
         }
     }
 
-    /// A member has answered at its address. Members that were there before are gone, because one address holds one
-    /// process. So a node without a disk that restarts under a new id causes no suspicion.
+    /// Marks a member's address as verified, and removes the members that it replaces there. Only one process can
+    /// listen at an address, so an in-memory node that restarts under a new id causes no suspicion.
     mutating func prove(_ replica: ReplicaID, now: Instant, into effects: inout Effects) {
         guard let at = index(of: replica), !records[at].isProven else { return }
         records[at].isProven = true
@@ -205,7 +207,7 @@ extension Membership {
         }
     }
 
-    /// Takes a member off the list. If it lives after all, it refutes that like a rumor of its death.
+    /// Marks a member as removed. If it is in fact alive, it refutes that like any other accusation.
     mutating func remove(_ replica: ReplicaID, now: Instant, into effects: inout Effects) {
         guard let at = index(of: replica), records[at].member.state != .removed else { return }
         var verdict = records[at].member
@@ -220,16 +222,17 @@ extension Membership {
         let epoch = claim.incarnation.epoch
         if epoch > me.incarnation.epoch || epoch == me.incarnation.epoch && claim.nonce != me.nonce {
             let isReported = reportClone(epoch: epoch, nonce: claim.nonce, at: claim.gossip, now: now, into: &effects)
-            // One address holds one process. If two advertise it anyway, the pause between reports limits the epochs.
+            // A different nonce at this node's own address must be a previous process. If two live nodes advertise one
+            // address, the rate limit on clone reports keeps them from racing through epochs.
             let isReplaced = isReported && claim.gossip == me.gossip && claim.nonce != me.nonce
             if claim.state >= .dead || isReplaced, epoch < .max {
-                // The copy is gone. Peers keep its record and its notices until this node has a later epoch.
+                // The clone is gone, but peers keep its record and its notices until this node has a later epoch.
                 counters.refutations += 1
                 return outlive(epoch: epoch, "a copy of this node ran in that epoch", into: &effects)
             }
         }
         if claim.incarnation.epoch < me.incarnation.epoch {
-            // The claim is about an earlier start of this node. Spread the present one.
+            // The claim is about an earlier start of this node. Gossip the current incarnation.
             return spreadMyself()
         }
         // This node can refute only claims about its own epoch.
@@ -248,7 +251,7 @@ extension Membership {
         effects.list.append(.log(.info, "refuting that this node is \(claim.state)"))
     }
 
-    /// Starts the epoch after this one, in which nothing can be said of this node any more.
+    /// Moves this node to the epoch after `epoch`, which supersedes all claims up to that epoch.
     mutating func outlive(epoch: UInt64, _ why: String, into effects: inout Effects) {
         guard phase == .present, epoch >= me.incarnation.epoch, epoch < .max else { return }
         me.incarnation = Incarnation(epoch: epoch + 1)
@@ -258,9 +261,9 @@ extension Membership {
             .log(.info, "this node goes on in epoch \(epoch + 1): \(why)"))
     }
 
-    /// Reports another process under this node's id, again and again until one of the two takes a new id, because a
-    /// visit may fail. Anybody can send such claims, so the caller visits few of the addresses. Returns false if the
-    /// last report is too recent.
+    /// Reports another process with this node's id. The report repeats until one of the two takes a new id, because the
+    /// caller's connection attempt may fail. It is rate-limited, because such claims can be forged. Returns false if
+    /// the previous report is too recent.
     @discardableResult mutating func reportClone(
         epoch: UInt64, nonce: UInt64, at address: Address, now: Instant, into effects: inout Effects
     ) -> Bool {
@@ -272,7 +275,8 @@ extension Membership {
         return true
     }
 
-    /// Handles a successful handshake: the peer is alive, whatever rumors say.
+    /// Handles a successful handshake, which shows that the peer is alive. If the table disagrees, the peer is sent the
+    /// accusation to refute.
     mutating func meet(_ peer: Member, now: Instant, into effects: inout Effects) {
         if peer.replica == me.replica {
             guard peer.nonce != me.nonce, peer.incarnation.epoch >= me.incarnation.epoch else { return }
@@ -282,7 +286,7 @@ extension Membership {
         var claim = peer
         claim.state = .alive
         learn(Rumor(member: claim, accuser: claim.replica), .handshake, now: now, into: &effects)
-        // The table may hold a copy of the peer, at an address where another member is by now.
+        // The table may hold a clone of the peer, whose address may now belong to another member.
         if member(peer.replica)?.nonce == peer.nonce { prove(claim.replica, now: now, into: &effects) }
         if probe?.target == peer.replica { answered(viaLink: true, now: now, into: &effects) }
         guard let at = index(of: peer.replica), records[at].member.state != .alive else { return }
@@ -291,8 +295,8 @@ extension Membership {
 }
 
 extension Member {
-    /// Whether others may say this of a member of which `known` is known. An epoch is the number of a start, so none is much
-    /// higher than the last one, and no forged claim uses up the epochs of a member.
+    /// Whether this claim's epoch is at most 1,000 above the known one. Epochs count restarts, so a larger jump is
+    /// forged. The limit keeps a forged claim from exhausting a member's epochs.
     fileprivate func isCredible(after known: Member) -> Bool {
         incarnation.epoch <= known.incarnation.epoch || incarnation.epoch - known.incarnation.epoch <= 1_000
     }
@@ -301,10 +305,10 @@ extension Member {
 // MARK: - Expiry, and the whole table
 
 extension Membership {
-    /// How long a dead or left member is known, in milliseconds.
+    /// How long a departed member stays in the table.
     func lifetimeMs(of member: Member) -> UInt64 {
         switch member.state {
-        // A durable member may start again and bring entries that nobody else has.
+        // Only in-memory members expire early. A durable one may restart with entries that no other node has.
         case .left where !member.isDurable: scaled(60_000)
         case .alive, .suspect, .dead, .left, .removed:
             member.isDurable ? limits.forgetAfterMs : scaled(limits.forgetVolatileAfterMs)
@@ -356,11 +360,12 @@ extension Membership {
         return Rumor(member: record.member, accuser: accuser ?? record.accuser, ageMs: age, cookie: record.cookie)
     }
 
-    /// Appends rumors about all members for the handshake of a link: this node first, then the others by replica.
+    /// Encodes the member table for a link: this node first, then the others by id, and the absent members last. The
+    /// receiver passes the bytes with `Input.table`.
     ///
-    /// Appends at most `maxBytes`, and the absent members at the very end. If there is more, returns the last replica written, which is `after` for the next
-    /// call. The receiver passes the bytes with `Input.table`. With `onlyAway`, it leaves out the other members that are
-    /// present or not on the roster.
+    /// If the table exceeds `maxBytes`, returns the last id written; pass it as `after` to continue. The absent members
+    /// do not count towards the limit. With `onlyAway`, other members are included only if they are on the roster but
+    /// not present.
     package func encodeTable(
         after: ReplicaID? = nil, maxBytes: Int = 64 * 1_024, onlyAway: Bool = false, now: Instant,
         into out: inout [UInt8]
@@ -387,7 +392,7 @@ extension Membership {
     mutating func learnTable(_ bytes: RawSpan, now: Instant, into effects: inout Effects) {
         var cursor = ByteCursor(bytes)
         do {
-            // The frame size and the limits of the table bound this loop.
+            // The maximum frame size limits this loop.
             while cursor.remaining > 0 {
                 learn(try Rumor(&cursor, bytes), .table, now: now, into: &effects)
             }

@@ -1,16 +1,16 @@
 import CRDT
 
-/// The present probe of one member: first a ping, then pings through other members and over the link.
+/// The probe in progress. It starts with a direct ping, and falls back to indirect probes and the TCP link.
 struct Probe: Sendable {
     let target: ReplicaID
     let sequence: UInt32
-    /// When the probe began. Its answer is not older.
+    /// When the direct ping was sent, for measuring the round-trip time.
     let sentAt: Instant
-    /// When to ask other members; nil after that.
+    /// When indirect probes start; nil once they have.
     var askOthersAt: Instant?
-    /// When a missing answer becomes a suspicion.
+    /// When the target becomes a suspect unless it has responded.
     var endsAt: Instant
-    /// The number of members asked to ping, and those that got no answer either.
+    /// The number of ping requests sent.
     var asked = 0
     var nacks: Set<ReplicaID> = []
 
@@ -22,26 +22,26 @@ struct Probe: Sendable {
     }
 }
 
-/// A ping carried out for another member.
+/// An indirect probe that this node performs for another member.
 struct Relay: Sendable {
-    /// The sequence of the ping sent from here, and the one that the asking member waits for.
+    /// The sequence number of this node's ping. `theirs` is the one in the ping request.
     let sequence: UInt32
     let theirs: UInt32
     let asker: Address
     let target: ReplicaID
-    /// When the asking member is told that there was no answer.
+    /// When to send a nack if the target has not responded.
     var nackAt: Instant
 }
 
-/// A ping that finds out whether a member is at the address that it names. Anybody can write any address into a datagram, but
-/// only who gets datagrams there knows the number of the ping (as with the path validation of RFC 9000, section 8.2).
+/// A ping that verifies a member's advertised address. Anyone can put any address into a datagram, but only a host that
+/// receives datagrams there learns the ping's sequence number. This is the path validation of RFC 9000, section 8.2.
 struct AddressCheck: Sendable {
     let sequence: UInt32
     let replica: ReplicaID
     let sentAt: Instant
-    /// Where the member says that it reaches this node, if it said so.
+    /// This node's address as the member observed it, if it sent one. It is adopted only after the check succeeds.
     let you: Address?
-    /// Whether it wants to know all members.
+    /// Whether to send the member table after the check succeeds.
     let wantsTable: Bool
 }
 
@@ -79,13 +79,14 @@ struct ProbeRing: Sendable {
 }
 
 extension Membership {
-    /// The number of a new ping. Nobody else can guess it, so its answer comes from who got the ping.
+    /// Returns a sequence number for a new ping. It is derived from secret values, so that an off-path sender cannot
+    /// guess it.
     private mutating func drawSequence() -> UInt32 {
         pingCount &+= 1
         return UInt32(truncatingIfNeeded: XXH64.avalanche(cookie &+ pingCount))
     }
 
-    /// Runs one probe per interval, times the local health multiplier: ping, ask others, conclude.
+    /// Advances the current probe, and starts a new one every probe interval times the local health multiplier.
     mutating func advanceProbe(now: Instant, into effects: inout Effects) {
         if var current = probe {
             if let askAt = current.askOthersAt, now >= askAt {
@@ -113,7 +114,7 @@ extension Membership {
             now: now, into: &effects)
     }
 
-    /// Sends the present ping again, to a member that could not read it.
+    /// Resends the current ping, if its target is at this address.
     mutating func repeatPing(to address: Address, now: Instant, into effects: inout Effects) {
         guard let probe, let target = member(probe.target), target.gossip == address else { return }
         send(
@@ -127,7 +128,7 @@ extension Membership {
         let helpers = records.draw(profile.indirectProbes, &dice) { [records] in
             $0 != at && records.beliefs[$0].state == .alive
         }.map { records[$0].member }
-        // A late tick must not shorten the time in which the other members can answer.
+        // A late tick must not shorten the time for the indirect probes.
         let graceMs = (profile.probeIntervalMs - min(profile.probeTimeoutMs, profile.probeIntervalMs))
         current.endsAt = max(current.endsAt, now.advanced(milliseconds: graceMs * localHealth.multiplier))
         current.askOthersAt = nil
@@ -142,20 +143,20 @@ extension Membership {
 
     private mutating func unanswered(_ failed: Probe, now: Instant, into effects: inout Effects) {
         counters.probesFailed += 1
-        // Lifeguard, IV-A: each asked member that did not even send a nack is a sign that the fault is here. If there
-        // was no member to ask, the failed probe counts as one sign.
+        // Lifeguard, IV-A: each helper that did not even send a nack suggests a local problem. Without helpers, the
+        // failed probe itself counts as one symptom.
         localHealth.worsen(by: failed.asked == 0 ? 1 : failed.asked - failed.nacks.count)
         guard let at = index(of: failed.target) else { return }
         accuse(records[at].member, by: me.replica, now: now, into: &effects)
     }
 
-    /// Ends the present probe: the member is alive.
+    /// Ends the current probe successfully.
     mutating func answered(viaLink: Bool, now: Instant, into effects: inout Effects) {
         guard let current = probe else { return }
         probe = nil
         localHealth.improve()
         guard let at = index(of: current.target) else { return }
-        // If the frame came before the ping timed out, it says nothing about datagrams.
+        // A frame that arrived before the ping timed out is no evidence that UDP is blocked.
         guard !viaLink || current.askOthersAt == nil else { return }
         if viaLink, !records[at].isDeafToDatagrams {
             let member = records[at].member
@@ -166,7 +167,7 @@ extension Membership {
         if records[at].isDeafToDatagrams != viaLink { records[at].isDeafToDatagrams = viaLink }
     }
 
-    /// The highest possible age of an answer to the present probe, in milliseconds; nil if it answers another one.
+    /// The time since the current probe began; nil if the ack belongs to another probe.
     func probeAgeMs(sequence: UInt32, of replica: ReplicaID, now: Instant) -> UInt64? {
         isProbe(sequence, of: replica) ? probe.map { now.milliseconds(since: $0.sentAt) } : nil
     }
@@ -201,8 +202,8 @@ extension Membership {
         }
     }
 
-    /// Pings a member that has introduced itself, or that may have taken another one's place, and has not answered at its
-    /// address yet.
+    /// Starts an address check for an unverified member that has introduced itself, or that shares its address with
+    /// another present member.
     mutating func checkAddress(of sender: ReplicaID, _ message: Message, now: Instant, into effects: inout Effects) {
         guard let at = index(of: sender), !records[at].isProven, records[at].member.isPresent else { return }
         checks.removeAll { now.milliseconds(since: $0.sentAt) >= profile.probeTimeoutMs }
@@ -231,11 +232,12 @@ extension Membership {
             return send(
                 .ack(sequence: theirs, of: target, table: tableHash, summary), to: asker, now: now, into: &effects)
         }
-        // Nobody can have this node ping an address of a stranger.
+        // Ping the address in the table, not the one in the request, so that requests cannot direct traffic at third
+        // parties.
         guard relays.count < limits.relays, let known = member(target)?.gossip else { return counters.refused += 1 }
         let sequence = drawSequence()
-        // The nack must arrive before the asking member's interval ends: after 80 % of a timeout, as in HashiCorp's
-        // memberlist.
+        // The nack must arrive before the requester's probe interval ends. Like HashiCorp's memberlist, send it after
+        // 80 % of the probe timeout.
         relays.append(
             Relay(
                 sequence: sequence, theirs: theirs, asker: asker, target: target,

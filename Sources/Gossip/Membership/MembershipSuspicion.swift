@@ -1,10 +1,10 @@
 import CRDT
 
-/// A suspicion that runs, and the members that share it.
+/// An active suspicion of one member, with the members that have independently confirmed it.
 struct Suspicion: Sendable {
     let replica: ReplicaID
     var startedAt: Instant
-    /// The first accuser, then those that have confirmed it. Unused places repeat the first one.
+    /// The original accuser, followed by the confirming members. Unused elements repeat the original accuser.
     private var accusers: InlineArray<4, ReplicaID>
     private(set) var confirmations = 0
 
@@ -12,7 +12,7 @@ struct Suspicion: Sendable {
         (self.replica, startedAt, accusers) = (replica, now, InlineArray(repeating: accuser))
     }
 
-    /// Counts another accuser; false if it is known, or if there are enough.
+    /// Records a confirmation. Returns false if the accuser is already counted or the array is full.
     mutating func confirm(by accuser: ReplicaID) -> Bool {
         guard confirmations + 1 < accusers.count, !accusers.indices.contains(where: { accusers[$0] == accuser }) else {
             return false
@@ -22,30 +22,31 @@ struct Suspicion: Sendable {
         return true
     }
 
-    /// When it ends; `times` by the number of confirmations (`Membership.suspicionTimes`).
+    /// When the suspicion expires. `times` is `Membership.suspicionTimes`.
     func deadline(_ times: [UInt64]) -> Instant { startedAt.advanced(milliseconds: times[confirmations]) }
 }
 
-/// The running suspicions, ordered by replica. There are thousands when a part of a large cluster dies.
+/// The active suspicions, ordered by member id. There can be thousands when part of a large cluster fails, so the
+/// earliest deadline is cached.
 struct Suspicions: RandomAccessCollection, Sendable {
     private var all: [Suspicion] = []
     /// The earliest start for each number of confirmations.
     private var earliest: InlineArray<4, Instant?> = .init(repeating: nil)
-    /// A suspicion that `earliest` stands for has changed.
+    /// Whether `earliest` must be recomputed.
     private var isStale = false
 
     var startIndex: Int { 0 }
     var endIndex: Int { all.count }
     subscript(at: Int) -> Suspicion { all[at] }
 
-    /// Adds a suspicion in place of an earlier one of the same member.
+    /// Adds a suspicion, replacing any earlier one of the same member.
     mutating func begin(_ suspicion: Suspicion) {
         remove(suspicion.replica)
         all.insert(suspicion, at: all.partitionPoint { $0.replica > suspicion.replica })
         note(suspicion)
     }
 
-    /// Counts another accuser of a member; false if that changes nothing.
+    /// Records a confirmation, and returns whether it was counted.
     mutating func confirm(_ replica: ReplicaID, by accuser: ReplicaID) -> Bool {
         guard let at = index(of: replica) else { return false }
         let before = all[at]
@@ -62,7 +63,7 @@ struct Suspicions: RandomAccessCollection, Sendable {
         isStale = true
     }
 
-    /// When the first one ends; nil if there is none.
+    /// The earliest deadline; nil if there are no suspicions.
     mutating func deadline(_ times: [UInt64]) -> Instant? {
         if isStale {
             (earliest, isStale) = (.init(repeating: nil), false)
@@ -105,7 +106,7 @@ extension Membership {
         return UInt64(max(minimum, maximum - (maximum - minimum) * share) + 0.5)
     }
 
-    /// How long suspicions last now, by the number of confirmations.
+    /// The current suspicion timeouts in milliseconds, indexed by the number of confirmations.
     var suspicionTimes: [UInt64] {
         (0...Self.confirmationsWanted(members: .max)).map {
             Self.suspicionMs(members: aliveCount, confirmations: $0, profile)

@@ -6,54 +6,52 @@ import CRDT
 /// SWIM (Das et al., DSN 2002, section 4.2). The epoch comes first, so that a restarted process need not remember what
 /// it refuted before.
 package struct Incarnation: Hashable, Comparable, Sendable, CustomStringConvertible {
-    /// The number of starts of the member's log.
+    /// Increases with every start of the member.
     package var epoch: UInt64
     /// The number of refutations and changed attributes since that start.
     package var counter: UInt32
 
-    /// An incarnation from its parts.
     package init(epoch: UInt64, counter: UInt32 = 0) {
         self.epoch = epoch
         self.counter = counter
     }
 
-    /// By epoch, then by counter.
     package static func < (a: Self, b: Self) -> Bool { (a.epoch, a.counter) < (b.epoch, b.counter) }
 
-    /// `epoch.counter`, for logs.
     package var description: String { "\(epoch).\(counter)" }
 }
 
-/// The state of a member as this node knows it. Within one incarnation, a later case overrides an earlier one.
+/// The failure detector's view of a member.
+///
+/// The cases are ordered. Within one incarnation, a rumor of a later case overrides an earlier one. Only the member
+/// itself can return to ``alive``, by raising its incarnation number (SWIM, section 4.2).
 public enum MemberState: UInt8, Comparable, Sendable, CaseIterable {
-    /// The member answers, or nobody has accused it.
+    /// The member responds to probes, or has not been suspected yet.
     case alive
-    /// The member did not answer a probe. It can refute until its suspicion ends.
+    /// The member failed a probe. It becomes ``dead`` unless it refutes the suspicion in time.
     case suspect
-    /// The member did not refute in time, or another replica took its address.
+    /// The member did not refute a suspicion in time. It becomes ``alive`` again if it turns out to be running.
     case dead
-    /// The member said goodbye.
+    /// The member left the cluster gracefully.
     case left
-    /// An operator removed the dead member, or another process answers at its address. It is on no list any more, and
-    /// known only so that nobody learns of it again.
+    /// Another node has taken over the member's address, or an operator removed it. It no longer appears in member
+    /// lists. Its record is kept for a while, so that old rumors cannot reintroduce it.
     case removed
 
-    /// By the order in which one overrides the other.
+    /// Orders states by precedence, from ``alive`` to ``removed``.
     public static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 }
 
 /// A node of the cluster, as this node knows it.
 package struct Member: Equatable, Sendable {
-    /// The most bytes of a name.
     package static let nameLimit = 64
-    /// The most bytes of an HTTP address.
     package static let httpLimit = 128
-    /// The most bytes of attributes that only newer nodes understand.
+    /// The maximum size of `extra`, in bytes.
     package static let extraLimit = 128
 
     /// The id of the node. It lasts as long as its data directory.
     package var replica: ReplicaID
-    /// A name for people. Several members may have the same.
+    /// A display name, which need not be unique.
     package var name: String
     /// The address for datagrams and links.
     package var gossip: Address
@@ -61,24 +59,23 @@ package struct Member: Equatable, Sendable {
     package var http: String
     /// The incarnation that the other attributes belong to.
     package var incarnation: Incarnation
-    /// The state of the member.
     package var state: MemberState
     /// Whether the member's log is on a disk.
     package var isDurable: Bool
     /// Whether the member is new, and does not vote yet (`Roster`).
     package var isPending = false
-    /// Whether the member cannot write or is far behind. It then coordinates nothing.
+    /// Whether the member cannot write or is far behind. Healthy members are then preferred as coordinators.
     package var isImpaired = false
     /// A random number for each start. Two nonces in one incarnation mean a copied data directory.
     package var nonce: UInt64
     /// When this node learned of `state`, on this node's own monotonic clock.
     package var since: Instant
-    /// The protocol versions that the member speaks.
+    /// The protocol versions that the member supports.
     package var protocols: Versions
     /// Attributes from a newer node, kept and forwarded unchanged.
     package var extra: [UInt8]
 
-    /// A member from its parts. Texts above their limits are cut at a character.
+    /// Creates a member. Strings above their limits are truncated at a character boundary.
     package init(
         replica: ReplicaID, name: String, gossip: Address, http: String = "", incarnation: Incarnation,
         state: MemberState = .alive, isDurable: Bool = false, nonce: UInt64 = 0,
@@ -105,10 +102,10 @@ package struct Member: Equatable, Sendable {
         (other.incarnation, other.state) < (incarnation, state)
     }
 
-    /// Where clients on other machines reach the member; nil if they cannot.
+    /// The URL at which clients on other machines reach the member; nil if there is none.
     ///
-    /// A node that listens on every address is reached at the host of its gossip address. One that serves clients on
-    /// loopback only is reached from its own machine, so it has a URL only if its peers are there, too.
+    /// If the member listens on all interfaces, the URL uses the host of its gossip address. If it listens on loopback
+    /// only, it has a URL only if its gossip address is loopback or unspecific too.
     package var url: String? {
         let scheme = http.hasPrefix("https://") ? "https://" : "http://"
         let place = http.hasPrefix(scheme) ? http.dropFirst(scheme.count) : http[...]
@@ -132,17 +129,17 @@ package struct Member: Equatable, Sendable {
     }
 }
 
-/// The severity of a log line. The shell maps it to its own scale.
+/// The severity of a diagnostic message.
 public enum Severity: Int, Comparable, Sendable, CaseIterable {
-    /// Details for debugging Hypha itself.
+    /// Detail that is only useful for debugging.
     case debug
-    /// A normal event.
+    /// A normal event, such as a member joining.
     case info
-    /// Something is wrong, but the node goes on.
+    /// A problem that the node can work around, such as a dead member.
     case warning
-    /// Something is wrong, and a person must act.
+    /// A problem that an operator must fix, such as a duplicate address.
     case error
 
-    /// By severity.
+    /// Orders severities from ``debug`` to ``error``.
     public static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 }

@@ -1,25 +1,25 @@
 import CRDT
 
-/// Peers of other releases: which version this node uses for each, and what it does if there is none.
+/// Protocol version negotiation for datagrams.
 ///
-/// A member may share no version with this node, while others speak to both. This node then neither pings nor dials it.
-/// Probes and entries go through the other members.
+/// A member may have no version in common with this node, while other members support both. This node then neither
+/// pings nor dials it. Probes and entries travel through the other members.
 extension Membership {
-    /// The version for datagrams to an address: the highest that both speak, or this node's lowest for an unknown peer.
-    /// Nil if they have none in common.
+    /// The version for datagrams to an address: the highest common one, or this node's lowest for an unknown peer. Nil
+    /// if there is no common version.
     func version(for address: Address) -> UInt8? {
         let mine = me.protocols
         if let answering, answering.from == address { return mine.highestCommon(with: answering.protocols) }
-        // All members speak one version, so there is nothing to look up.
+        // Fast path: all members support the same single version.
         guard census.foreign > 0 || mine.count > 1 else { return mine.lowerBound }
         let there = records.all(at: address).map(\.member)
         guard let member = there.first(where: \.isPresent) ?? there.last else { return mine.lowerBound }
         return mine.highestCommon(with: member.protocols)
     }
 
-    /// Answers a datagram in a foreign version. If the two nodes have a version in common, the sender does not know
-    /// this node yet, and this node introduces itself in that version. If they have none, both nodes log it, with the
-    /// same limit on repetitions.
+    /// Handles a datagram in an unsupported version. If there is a common version, the sender does not know this node
+    /// yet, so this node introduces itself in that version. Otherwise it logs a warning and responds once per warning,
+    /// so that the sender logs one too.
     mutating func answerForeign(
         _ sender: ReplicaID, _ theirs: Versions, at address: Address, now: Instant, into effects: inout Effects
     ) {
@@ -27,8 +27,8 @@ extension Membership {
         if me.protocols.overlaps(theirs) {
             introduce(to: address, now: now, into: &effects)
         } else if complain(sender, theirs, at: address, now: now, into: &effects) {
-            // The peer reads none of this node's versions. But it can read the range of versions, which stands at the
-            // same offset in every version.
+            // The peer cannot decode this datagram, but it can read the range of versions, which has the same offset in
+            // every version.
             answering?.protocols = me.protocols
             announce(to: address, now: now, into: &effects)
         }

@@ -11,19 +11,19 @@ import CRDT
 /// | 8          | nonce of that start                                                                        |
 /// | 1          | bits 0–2 state (alive, suspect, dead, left, removed); bit 3 durable; bit 4 with cookie;    |
 /// |            | bit 5 pending; bit 6 impaired                                                              |
-/// | 2          | the lowest and the highest protocol version it speaks                                      |
+/// | 2          | the lowest and the highest protocol version it supports                                    |
 /// | 18         | address for datagrams and links                                                            |
 /// | 1 + ≤ 64   | name                                                                                       |
 /// | 1–2 + ≤128 | HTTP address                                                                               |
 /// | 8          | accuser; unless alive                                                                      |
 /// | varint     | milliseconds since it is dead, left or removed; only then                                  |
-/// | 8          | cookie: what the member expects in datagrams; only with bit 4                              |
-/// | ≤ 128      | whatever a newer peer added: kept, and passed on as it came                                |
+/// | 8          | cookie: the member's `Membership.cookie`; only with bit 4                                  |
+/// | ≤ 128      | fields of a newer version, which are forwarded unchanged                                   |
 ///
 /// The age lets all nodes forget a dead member at about the same time, so that none learns of it again from another.
 struct Rumor: Equatable, Sendable {
     static let sizeLimit = 512
-    /// The bytes of a rumor without any text.
+    /// The encoded size of a rumor with empty strings and no optional fields.
     static let leastSize = 43
 
     var member: Member
@@ -31,7 +31,7 @@ struct Rumor: Equatable, Sendable {
     var accuser: ReplicaID
     /// Milliseconds since the member died or left; zero if it is present.
     var ageMs: UInt64 = 0
-    /// What the member expects in datagrams (`Membership.cookie`); 0 if the sender does not know it, or does not tell.
+    /// The member's `Membership.cookie`; 0 if the sender does not know it or withholds it.
     var cookie: UInt64 = 0
 
     func encode(into out: inout [UInt8]) {

@@ -9,13 +9,13 @@ struct RumorQueue: Sendable {
         let replica: ReplicaID
         /// The accuser that the rumor names. Each confirmation of a suspicion is a new rumor.
         let accuser: ReplicaID
-        /// Counts up, so that the newest rumor comes first among equals.
+        /// The insertion number, which breaks ties in favour of the newest rumor.
         let order: UInt64
     }
 
-    /// The rumors by how often they were sent, the oldest first.
+    /// `levels[n]` holds the rumors that have been sent n times, oldest first.
     private var levels: [[Item]] = []
-    /// The order of the rumor about each member.
+    /// The `Item.order` of each member's queued rumor.
     private var orders: [ReplicaID: UInt64] = [:]
     private var nextOrder: UInt64 = 0
 
@@ -38,8 +38,8 @@ struct RumorQueue: Sendable {
         }
     }
 
-    /// Offers the rumors in order, until so many were refused. A rumor that `take` accepts counts as sent, and is removed after
-    /// `limit` times.
+    /// Offers the rumors to `take` in priority order, until it has rejected `refusals` of them. An accepted rumor
+    /// counts as sent, and is dropped after `limit` transmissions.
     mutating func send(limit: Int, refusals: Int = .max, _ take: (Item) -> Bool) {
         var sent: [(item: Item, level: Int)] = []
         var refused = 0
@@ -65,14 +65,15 @@ struct RumorQueue: Sendable {
 
     private mutating func remove(_ at: Int, level: Int) {
         levels[level].remove(at: at)
-        // A wave of rumors passes through all levels, and must not leave its memory in each.
+        // Release the storage. A burst of rumors passes through every level, and would otherwise leave its capacity
+        // allocated in each.
         if levels[level].isEmpty { levels[level] = [] }
     }
 
     /// How often each rumor is sent in a cluster of `members`: `factor` × log10(n + 1), rounded up. That reaches every
     /// member with high probability (SWIM section 5).
     static func limit(members: Int, factor: Double) -> Int {
-        // Subtracts a little, so that a rounding error above a whole number does not round up.
+        // Subtract an epsilon, so that a rounding error just above an integer does not add a transmission.
         let times = factor * log10(Double(members + 1)) - 1e-9
         return max(1, Int(times) + (times > Double(Int(times)) ? 1 : 0))
     }
@@ -84,8 +85,10 @@ struct RumorQueue: Sendable {
     }
 }
 
-/// The decimal logarithm of a positive, finite number, equal to the last bit on every machine (this module links no
-/// libm). ln m = 2 artanh((m − 1) / (m + 1)) for the significand 1 ≤ m < 2; the series ends below 2⁻⁵³.
+/// The base-10 logarithm of a positive, finite number. It does not use libm, so that results are bit-identical on every
+/// machine.
+///
+/// Uses ln m = 2 artanh((m − 1) / (m + 1)) for the significand 1 ≤ m < 2. The last term of the series is below 2⁻⁵³.
 package func log10(_ x: Double) -> Double {
     precondition(x > 0 && x.isFinite, "no logarithm of \(x)")
     let s = (x.significand - 1) / (x.significand + 1)

@@ -4,7 +4,7 @@ import CRDT
 ///
 /// | field | bytes | |
 /// |---|---|---|
-/// | checksum | 4 | low half of XXH64 over everything behind it |
+/// | checksum | 4 | low half of XXH64 over everything after it  |
 /// | type | 1 | `FrameType`; unknown types are counted and ignored |
 /// | body | the rest | |
 package enum Frame {
@@ -16,12 +16,10 @@ package enum Frame {
     /// | 16…63 | the engine, which declares its own in an extension; `Cluster` passes them on as `Effect.frame` |
     /// | others | later versions; they are counted and ignored |
     package struct FrameType: RawRepresentable, Equatable, Sendable {
-        /// The number on the wire.
         package let rawValue: UInt8
-        /// Wraps a number from the wire.
         package init(rawValue: UInt8) { self.rawValue = rawValue }
 
-        /// The types of the engine.
+        /// The range of types that belong to the engine.
         static let ofNode: ClosedRange<UInt8> = 16...63
 
         /// The first frame of each side: its identity, its protocol versions, and how far it has read (`Hello`).
@@ -30,19 +28,19 @@ package enum Frame {
         package static let table = FrameType(rawValue: 2)
         /// Entries of logs.
         package static let entries = FrameType(rawValue: 3)
-        /// Reports how far the sender has read, and a time: all it sends beyond that vector is stamped later. Names the
-        /// logs that changed since the last report or, with a flag, all logs and their running hashes.
+        /// A report of the sender's version vector, with a stamp floor: all later entries from it have higher stamps.
+        /// It lists the logs that changed since the last report or, with a flag, all logs and their running hashes.
         package static let have = FrameType(rawValue: 4)
-        /// Asks for everything that the sender lacks. Holds a flag that asks for the whole state, the sender's vector,
-        /// and another one of the entries that wait there without a gap.
+        /// Requests a repair. Contains a flag that requests a snapshot, the sender's version vector, and a second
+        /// vector for the contiguous entries in its reorder buffer.
         package static let want = FrameType(rawValue: 5)
-        /// Ends the answer to `want`. Holds the sender's whole vector.
+        /// Ends a repair. Contains the sender's full version vector.
         package static let done = FrameType(rawValue: 6)
-        /// Asks whether the peer is alive, if datagrams get no answer.
+        /// A liveness probe, used when datagrams get no response.
         package static let ping = FrameType(rawValue: 7)
-        /// Answers `ping`.
+        /// The response to `ping`.
         package static let pong = FrameType(rawValue: 8)
-        /// Asks the receiver to report as soon as it has read these entries. Holds a vector.
+        /// Requests a report as soon as the receiver has read the entries in the enclosed version vector.
         package static let confirm = FrameType(rawValue: 10)
         /// A chunk of a snapshot: state that can be merged.
         package static let snapshot = FrameType(rawValue: 11)
@@ -50,24 +48,24 @@ package enum Frame {
         package static let stateHashes = FrameType(rawValue: 12)
         /// Ends a snapshot. Holds its causal context (`Heads`).
         package static let heads = FrameType(rawValue: 14)
-        /// The sender's salt and counter of datagrams, and the cluster keys that it has. Only on sealed links.
+        /// The sender's datagram salt and counter, and its cluster keys. Sent only on encrypted links.
         package static let keys = FrameType(rawValue: 13)
-        /// Names logs of which the receiver need not send new entries (`Replication.relay`).
+        /// Lists logs whose new entries the receiver should stop pushing (Plumtree's PRUNE; `Replication.relay`).
         package static let prune = FrameType(rawValue: 64)
-        /// Answers of members to a survey, on their way to the node that has asked (`Survey`).
+        /// Aggregated responses to a survey, on their way to its initiator (`Survey`).
         package static let answers = FrameType(rawValue: 65)
-        /// Says what the sender wants the link for (`Mesh.Purpose`), and whether it has neighbours: a byte each. Only in large
+        /// Two bytes: the sender's `Mesh.Purpose` for the link, and whether it uses a partial mesh. Only in large
         /// clusters.
         package static let purpose = FrameType(rawValue: 66)
-        /// What a node tells all others about itself (`Notices`).
+        /// Ephemeral state that a node broadcasts about itself (`Notices`).
         package static let notice = FrameType(rawValue: 67)
-        /// How many notices the sender has of each node.
+        /// The sender's position in each series of notices, so that the receiver can send the missing ones.
         package static let noticeCounts = FrameType(rawValue: 68)
     }
 
     /// The protocol versions of this build, on links and in datagrams.
     package static let protocols: Versions = 4...4
-    /// The most bytes of one frame. A longer one closes the link.
+    /// The maximum frame size. A larger frame closes the link.
     package static let maximumBytes = 16 << 20
 
     /// Starts a frame and returns its offset. The caller appends the body next.
@@ -110,15 +108,14 @@ package struct Hello: Sendable {
     /// "HYPH" as a little-endian number.
     static let magic: UInt32 = 0x4850_5948
 
-    /// The name of the sender's cluster.
     package var cluster: String
     /// The sender: replica, versions, addresses, incarnation, nonce, and whether it is durable, pending or impaired.
     package var member: Member
-    /// What the sender expects in datagrams from its peer (`Membership.cookie`).
+    /// The sender's `Membership.cookie`.
     package var cookie: UInt64 = 0
     /// The sender's wall clock, in milliseconds.
     package var clockMs: UInt64 = 0
-    /// The highest packed time that the sender has given out or seen.
+    /// The highest packed time that the sender has issued or seen.
     package var lastTime: UInt64 = 0
     /// Counts the connections of the sender, so that both ends agree which of two is the later one.
     package var serial: UInt64 = 0
@@ -128,7 +125,7 @@ package struct Hello: Sendable {
     /// The number of members that exchange entries with the sender, itself included: the size of its side of a
     /// partition.
     package var members = 0
-    /// The log that the sender writes. Vectors name it only after its first entry.
+    /// The log that the sender writes. Version vectors list it only after its first entry.
     package var ownLog: ReplicaID?
     /// The last number of the sender's own log.
     package var head: UInt64 = 0
@@ -137,13 +134,11 @@ package struct Hello: Sendable {
     /// The running hash of each log in `vector`, in the same order.
     package var hashes: [UInt64] = []
 
-    /// The protocol versions the sender speaks.
     package var protocols: Versions {
         get { member.protocols }
         set { member.protocols = newValue }
     }
 
-    /// Appends the body of a hello frame.
     func encode(into out: inout [UInt8]) {
         out.append(littleEndian: Self.magic)
         out.append(versions: protocols)
@@ -169,7 +164,7 @@ package struct Hello: Sendable {
         for hash in hashes { out.append(littleEndian: hash) }
     }
 
-    /// Reads what `encode` wrote, for a node that speaks the versions `mine`. Throws if the frame is malformed.
+    /// Decodes a hello for a node that supports the versions `mine`. Throws if the frame is malformed.
     init(
         _ cursor: inout ByteCursor, _ bytes: RawSpan, speaking mine: Versions = Frame.protocols
     ) throws(DecodeError) {

@@ -1,52 +1,51 @@
 import CRDT
 
-/// Which peers a node is linked to in a large cluster.
+/// The partial mesh of a large cluster.
 ///
-/// Each node chooses a few members at random, and accepts everybody who has chosen it. Both are its *neighbours*, and
-/// entries spread over these links. One that is lost is replaced by another member at once. Such a graph stays connected when a third of
-/// its nodes die together (Fenner, Frieze: "On the connectivity of random m-orientable graphs and digraphs", 1982).
+/// Each node chooses a few random members, and accepts every member that chooses it. Both kinds are its *neighbours*,
+/// and entries spread over these links. A lost neighbour is replaced immediately. Such a graph stays connected when a
+/// third of its nodes fail together (Fenner, Frieze: "On the connectivity of random m-orientable graphs and digraphs",
+/// 1982).
 ///
-/// This is the active view of HyParView (Leitão, Pereira, Rodrigues, DSN 2007). The rest of that protocol finds members to
-/// choose from, which `Membership` knows here.
+/// This is the active view of HyParView (Leitão, Pereira, Rodrigues, DSN 2007). Its passive view is not needed, because
+/// `Membership` knows all members.
 ///
-/// A node also links up with every member to which the engine has something to say. Each end tells the other what it wants the
-/// link for, and a link that neither wants is closed.
+/// A node also connects on demand to any member for which the engine has frames. Each end declares its purpose for the
+/// link, and a link that neither end needs is closed.
 extension Mesh {
-    /// What one end wants a link for.
+    /// Why one end needs a link. Each case includes the traffic of the previous one.
     package enum Purpose: UInt8, Comparable, Sendable {
-        /// Nothing.
         case nothing
-        /// Frames of the engine, and reports.
+        /// Engine frames and reports.
         case frames
-        /// New entries of all logs, too.
+        /// Also the new entries of all logs. This makes the two ends neighbours.
         case entries
 
-        /// By what the link carries.
         package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
     }
 
-    /// The time between two choices of neighbours, as a share of a dial interval. They may fail at once.
+    /// How often per dial interval neighbours may be chosen. The limit matters when connections fail immediately.
     private static let choicesPerDial: UInt64 = 4
 
-    /// How many neighbours a node chooses in a cluster of so many members: one more than the number has digits.
+    /// The number of neighbours that a node chooses: 1 + ⌈log10(members)⌉, and at least 2.
     static func choices(members: Int) -> Int { 1 + String(max(1, members - 1)).utf8.count }
 
-    /// Links up with all present members from now on, or only with those that are chosen.
+    /// Switches between a full mesh and a partial one.
     mutating func setFull(_ isFull: Bool, now: Instant) {
         guard isFull != self.isFull else { return }
         self.isFull = isFull
-        // The caller names the members again, or chooses some.
+        // The caller repopulates the targets, with all members or with chosen neighbours.
         targets = []
         nextChoice = now
     }
 
-    /// How many neighbours this node lacks of so many; 0 before it may choose again.
+    /// How many more neighbours this node must choose to have `count`; 0 until `nextChoice`.
     func lackingNeighbours(of count: Int, now: Instant) -> Int {
         guard !isFull, !isLeaving, now >= nextChoice else { return 0 }
         return max(0, count - targets.count(where: \.isNeighbour))
     }
 
-    /// Members that need not be chosen: they are, or have chosen this node.
+    /// The members that this node has chosen as neighbours, and those that have chosen it.
     var neighbours: Set<ReplicaID> {
         var found = Set(targets.lazy.filter(\.isNeighbour).map(\.replica))
         for link in links where link.theirs == .entries { if let peer = link.peer { found.insert(peer) } }
@@ -56,7 +55,8 @@ extension Mesh {
     /// The peers with a link, and those that should have one.
     var sought: Set<ReplicaID> { Set(targets.map(\.replica)).union(links.compactMap(\.peer)) }
 
-    /// Links up with a member for a purpose, if there is no link for it yet. Returns the link if the peer must be told.
+    /// Requests a link to a member for a purpose. Returns an existing link whose purpose has changed, so that the
+    /// caller notifies the peer.
     mutating func seek(_ member: Member, for purpose: Purpose, now: Instant) -> LinkID? {
         guard let at = target(member, now: now) else { return nil }
         if purpose == .entries {
@@ -67,7 +67,8 @@ extension Mesh {
         return targets[at].purpose > was ? link(to: member.replica) : nil
     }
 
-    /// Links up with these members until the next call. Returns the links whose peers must be told.
+    /// Keeps temporary links to these members until the next call. Returns the links whose peers must be sent the new
+    /// purpose.
     mutating func borrow(_ members: [Member], now: Instant) -> [LinkID] {
         let before = targets.filter(\.isBorrowed).map(\.replica)
         guard !before.isEmpty || !members.isEmpty else { return [] }
@@ -77,7 +78,8 @@ extension Mesh {
         return (before + members.map(\.replica)).compactMap(link(to:))
     }
 
-    /// The index of a member in `targets`, where it is added if need be; nil if no link to it can be chosen.
+    /// The index of a member in `targets`, which is inserted if necessary; nil in a full mesh or if the member cannot
+    /// be dialled.
     private mutating func target(_ member: Member, now: Instant) -> Int? {
         guard !isFull, !isLeaving, member.isPresent, member.replica != me, protocols.overlaps(member.protocols) else {
             return nil
@@ -94,7 +96,7 @@ extension Mesh {
     /// Whether the engine has had frames for a peer.
     func isNeeded(_ peer: ReplicaID) -> Bool { targets.contains { $0.replica == peer && $0.isNeeded } }
 
-    /// A neighbour that was chosen is not reached. Another one is chosen in its place.
+    /// Drops the matching neighbours that have no link, so that others are chosen in their place.
     mutating func giveUpNeighbours(_ matches: (Target) -> Bool) {
         guard !isFull else { return }
         for i in targets.indices where targets[i].isNeighbour && matches(targets[i]) {
@@ -103,20 +105,20 @@ extension Mesh {
         if targets.contains(where: { $0.purpose == .nothing }) { targets.removeAll { $0.purpose == .nothing } }
     }
 
-    /// What this node wants a link for.
+    /// This node's purpose for a link.
     func purpose(of link: LinkID) -> Purpose {
         guard !isFull, let peer = peer(on: link) else { return .entries }
         return targets.first { $0.replica == peer }?.purpose ?? .nothing
     }
 
-    /// The peer has said what it wants a link for.
+    /// Records the purpose that the peer has declared for a link.
     mutating func told(_ purpose: Purpose, hasNeighbours: Bool, on link: LinkID) {
         guard let at = links.firstIndex(where: { $0.id == link }) else { return }
         links[at].theirs = purpose
         links[at].hasNeighbours = hasNeighbours
     }
 
-    /// Whether this node or a peer is not linked to all members. Near the limit of the mesh, some are and some are not.
+    /// Whether this node or any linked peer uses a partial mesh. Near `meshLimit`, nodes can disagree.
     var isPartialSomewhere: Bool { !isFull || links.contains(where: \.hasNeighbours) }
 
     /// Whether entries of all logs go over a link.

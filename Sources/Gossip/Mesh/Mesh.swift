@@ -1,15 +1,14 @@
 import CRDT
 
-/// The TCP links to peers: a full mesh, or in a large cluster those to some members (`Mesh.Purpose`). Decides when to dial which peer,
-/// and which of two links to one peer stays.
+/// Manages the TCP links to peers: a full mesh, or a partial one in a large cluster (`Mesh.Purpose`). It decides when
+/// to dial each peer, and which of two duplicate links to keep.
 ///
-/// The peer with the lower id dials at once, the one with the higher id only after a dial interval without a link. Ids
-/// are learned in the handshake. Of two new links, the one that the lower id dialled stays; if one end dialled both, the later one. A link that is opened long
-/// after another one replaces it, because the peer must have lost the old one.
+/// The node with the lower id dials immediately, and the other one only after a dial interval without a link. If two
+/// links to one peer open at about the same time, the one that the lower id dialled is kept; if the same end dialled
+/// both, the later one. A link that opens much later replaces the old one, because the peer must have lost that.
 package struct Mesh: Sendable {
-    /// Something the caller has to do. Ranges point into the byte buffer passed along.
+    /// An action for the caller. Ranges point into the output buffer.
     package enum Effect: Sendable {
-        /// Open a TCP connection.
         case dial(Address)
         /// Write one frame to a link.
         case write(LinkID, Range<Int>)
@@ -19,23 +18,22 @@ package struct Mesh: Sendable {
         case up(LinkID, Hello, sent: Hello)
         /// Another process runs under this node's id.
         case clone(Hello)
-        /// This node itself answers at this address.
+        /// A connection to this address led back to this node.
         case own(Address)
         /// A link is closed after its handshake had succeeded.
         case down(LinkID, ReplicaID)
-        /// One line for the log.
+        /// A diagnostic message for operators.
         case log(Severity, String)
     }
 
-    /// What the caller contributes to a hello.
+    /// The fields of a hello that the mesh cannot derive itself.
     package struct Greeting: Sendable {
-        /// This node.
         package var member: Member
-        /// What it expects in datagrams (`Membership.cookie`).
+        /// This node's `Membership.cookie`.
         package var cookie: UInt64 = 0
         /// Its wall clock, in milliseconds.
         package var clockMs: UInt64
-        /// The highest packed time that it has given out or seen.
+        /// The highest packed time that this node has issued or seen.
         package var lastTime: UInt64
         /// When its process started, by its wall clock, in milliseconds.
         package var startedMs: UInt64
@@ -64,7 +62,7 @@ package struct Mesh: Sendable {
         let address: Address
         /// The protocol version on the link.
         let version: UInt8
-        /// The start of the peer, and the serial of the link at the end that dialled it.
+        /// The peer's `Member.nonce`. `serial` is the `Hello.serial` of the end that dialled.
         let nonce: UInt64
         let serial: UInt64
     }
@@ -76,9 +74,9 @@ package struct Mesh: Sendable {
         let openedAt: Instant
         let sent: Hello
         var handshake = Handshake.awaitingHello
-        /// What the peer wants the link for; nil if it has not said so, as in a full mesh.
+        /// The peer's purpose for the link; nil if it has declared none, as in a full mesh.
         var theirs: Purpose?
-        /// Whether the peer has neighbours, and no links to all members.
+        /// Whether the peer uses a partial mesh.
         var hasNeighbours = false
 
         var established: Peer? { if case .established(let peer) = handshake { peer } else { nil } }
@@ -92,27 +90,27 @@ package struct Mesh: Sendable {
         var nextDial: Instant
         /// The address that is being dialled or connected; nil once the link is up or closed.
         var dialled: Address?
-        /// Whether the peer has answered at its address. The address of others may belong to a stranger.
+        /// Whether the peer's address is verified. Unverified addresses may be forged, so they are dialled less often.
         var isProven = false
-        /// Why there should be a link in a large cluster: the peer was chosen as a neighbour, or the engine has frames for it.
+        /// In a partial mesh, a target is a chosen neighbour, or is needed because the engine has frames for it.
         var isNeighbour = false
         var isNeeded = false
-        /// Or the link is temporary (`borrow`).
+        /// Whether the link is temporary (`borrow`).
         var isBorrowed = false
 
         var purpose: Purpose { isNeighbour ? .entries : isNeeded || isBorrowed ? .frames : .nothing }
     }
 
-    /// An address that is dialled once, and why.
+    /// A single connection attempt to an address that is not a target.
     private struct Visit: Sendable {
         let address: Address
         let isSeed: Bool
         let at: Instant
     }
 
-    /// A connection without a hello is closed after so many dial intervals.
+    /// The handshake timeout, in dial intervals.
     private static let helloPatience: UInt64 = 3
-    /// The most connections without a hello.
+    /// The maximum number of connections that are waiting for a hello.
     private static let maximumStrangers = 256
 
     let me: ReplicaID
@@ -126,7 +124,7 @@ package struct Mesh: Sendable {
     package internal(set) var isFull = true
     /// When the next neighbours may be chosen.
     var nextChoice = Instant(microseconds: 0)
-    /// When `tick` is due; nil after links or targets changed. Every input needs it, and they rarely change.
+    /// Caches `wake`, which every input reads. Reset when links or targets change.
     private var due: Due?
 
     private struct Due: Sendable { var at: Instant? }
@@ -145,7 +143,6 @@ package struct Mesh: Sendable {
     /// The most addresses visited in one `Profile.visitIntervalMs`.
     private static let maximumVisits = 256
 
-    /// A mesh without links.
     package init(
         me: ReplicaID, protocols: Versions = Frame.protocols, cluster: String, profile: Profile, dice: Dice
     ) {
@@ -190,13 +187,13 @@ package struct Mesh: Sendable {
         return Due(at: due)
     }
 
-    /// A member's state or address has changed. `isProven` says whether it has answered at its address.
+    /// Updates the targets after a member's state or address has changed.
     package mutating func changed(
         _ member: Member, isProven: Bool = true, now: Instant, into effects: inout [Effect]
     ) {
         guard member.replica != me, !isLeaving else { return }
         let at = targets.firstIndex { $0.replica == member.replica }
-        // The peer would refuse the link. Its entries arrive through other members.
+        // An incompatible peer would refuse the link. Its entries arrive through other members.
         guard member.isPresent, protocols.overlaps(member.protocols) else {
             if let at { targets.remove(at: at) }
             // A member that left closes its links itself, when its peers have read its last entries.
@@ -206,7 +203,7 @@ package struct Mesh: Sendable {
         if let at {
             targets[at].address = member.gossip
         } else if isFull {
-            // A visit on its way is the first attempt.
+            // A recent visit counts as the first dial.
             let isVisited = visits.contains { $0.address == member.gossip }
             let delay = me < member.replica && !isVisited ? 0 : profile.dialIntervalMs
             targets.append(
@@ -217,8 +214,9 @@ package struct Mesh: Sendable {
         }
     }
 
-    /// Dials an address once, to find out why a seed does not answer, or who speaks from there. An address that said no hello
-    /// is dialled again only after `Profile.visitIntervalMs`, or after a dial interval if it `isExpected`.
+    /// Dials an address once, to diagnose an unresponsive seed or to identify the sender of a datagram. After a visit
+    /// without a hello, the address is not visited again for `Profile.visitIntervalMs`, or for one dial interval if
+    /// `isExpected`.
     package mutating func visit(
         _ address: Address, isSeed: Bool, isExpected: Bool = false, now: Instant, into effects: inout [Effect]
     ) {
@@ -226,7 +224,8 @@ package struct Mesh: Sendable {
             now.milliseconds(since: $0.at)
                 >= (isExpected && $0.address == address ? profile.dialIntervalMs : profile.visitIntervalMs)
         }
-        // A seed that was looked for in vain may have started since.
+        // Visits are tracked separately for seeds, because a seed that was down at its last visit may have started
+        // since.
         guard !isLeaving, visits.count < Self.maximumVisits,
             !visits.contains(where: { $0.address == address && $0.isSeed == isSeed }),
             !links.contains(where: { $0.dialled == address || $0.established?.address == address }),
@@ -236,21 +235,21 @@ package struct Mesh: Sendable {
         effects.append(.dial(address))
     }
 
-    /// A seed cannot be joined. Says so once in a while.
+    /// Logs why a seed cannot be joined. Repetitions are logged at debug level.
     private mutating func complain(_ seed: Address, _ why: String, now: Instant, into effects: inout [Effect]) {
         guard visits.contains(where: { $0.address == seed && $0.isSeed }) else { return }
         let isNews = seedComplaints.isDue(seed, now: now)
         effects.append(.log(isNews ? .warning : .debug, "cannot join at \(seed), and keeps trying: \(why)"))
     }
 
-    /// A peer has answered at its address.
+    /// Marks a peer's address as verified, which brings its next dial forward.
     package mutating func prove(_ replica: ReplicaID, now: Instant) {
         guard let at = targets.firstIndex(where: { $0.replica == replica }), !targets[at].isProven else { return }
         targets[at].isProven = true
         targets[at].nextDial = min(targets[at].nextDial, now.advanced(milliseconds: delay(of: targets[at])))
     }
 
-    /// This node leaves: it opens no new links.
+    /// Stops opening and accepting links, because this node is leaving.
     package mutating func leave() {
         isLeaving = true
         targets = []
@@ -308,8 +307,8 @@ package struct Mesh: Sendable {
         backOff(now: now, isMeant)
     }
 
-    /// Postpones the next dial of some peers. The peer with the lower id dials first again, and both wait a little, so
-    /// that a peer that refuses links is not flooded.
+    /// Schedules the next dial of the matching targets. The delay protects a peer that refuses links from a flood, and
+    /// again lets the lower id dial first.
     private mutating func backOff(now: Instant, _ matches: (Target) -> Bool) {
         for i in targets.indices where matches(targets[i]) {
             targets[i].dialled = nil
@@ -362,7 +361,7 @@ package struct Mesh: Sendable {
         if let old, let known = old.established {
             let isFresh = now.milliseconds(since: old.openedAt) < profile.dialIntervalMs * 2
             let oldDialler = old.dialled != nil ? me : peer
-            // Both ends must choose alike, although the links may come up in another order there.
+            // Both ends must keep the same link, although they may see the handshakes in different orders.
             let staysOld =
                 dialler == oldDialler
                 ? known.nonce == other.nonce && known.serial > other.serial : oldDialler == min(me, peer)

@@ -7,20 +7,17 @@ import CRDT
 /// | 0 | then 8 of replica and a varint: the next entry is this one of that log |
 /// | 1 | then a varint of length and the entry; the one after it has the next number |
 ///
-/// A frame never ends inside a request, because the receiver takes the entries that it finds together in one frame for
-/// the whole request.
+/// A frame never ends inside a request, because the receiver treats the part of a request that is in one frame as
+/// complete.
 package struct EntryWriter {
     private var replica: ReplicaID?
     private var next: UInt64 = 0
 
-    /// A writer for a new frame.
     package init() {}
 
-    /// Whether nothing was written.
     var isEmpty: Bool { replica == nil }
 
-    /// Appends an entry that the log holds, and all entries behind it that belong to the same request. Returns the
-    /// number of the last one.
+    /// Appends a held entry and the following entries of the same request. Returns the last sequence number written.
     mutating func append(
         requestAt first: UInt64, slot: Int, of log: borrowing ReplicatedLog, into out: inout [UInt8]
     ) -> UInt64 {
@@ -62,7 +59,6 @@ package struct EntryReader {
     private var replica: ReplicaID?
     private var next: UInt64 = 0
 
-    /// A reader at the start of a frame.
     package init() {}
 
     /// Returns the next entry and its range; nil at the end.

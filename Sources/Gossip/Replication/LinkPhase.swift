@@ -1,7 +1,7 @@
 import CRDT
 
-/// What this node sends to the peer of a replication link. The handshake comes before it (`Mesh.Handshake`), and the
-/// opposite direction is independent of it (`IncomingRepair`).
+/// The sending side of a replication link. The handshake comes before it (`Mesh.Handshake`), and the opposite direction
+/// is independent of it (`IncomingRepair`).
 ///
 ///                    want
 ///     streaming ─────────────► repairing ───── all sent (done) ─────► streaming
@@ -14,14 +14,14 @@ import CRDT
 ///         ▼
 ///     snapshotting ───── last chunk sent (heads) ─────► streaming
 ///
-/// Another `want` restarts a repair, and is ignored in the two snapshot phases. New entries are sent in every phase except
-/// `repairing`, where the repair includes them. So `Link.pushed` belongs to no single phase.
+/// Another `want` restarts a repair, and is ignored in the two snapshot phases. New entries are sent in every phase
+/// except `repairing`, where the repair includes them. So `Link.pushed` belongs to no single phase.
 enum LinkPhase: Sendable {
     case streaming
     /// `next` is the next sequence number to send of the log in each slot.
     case repairing(next: [UInt64])
-    /// This node is merging a state, or sends the maximum number of snapshots. `base` is the peer's vector at the time of
-    /// its request, with all retired logs.
+    /// The snapshot cannot start yet, because this node is merging or is already sending the maximum number. `base` is
+    /// the peer's vector at the time of its request, including retired logs.
     case awaitingSnapshot(base: VersionVector)
     /// `nextChunk` is the earliest time for the next chunk.
     case snapshotting(base: VersionVector, nextChunk: Instant)

@@ -1,29 +1,26 @@
 /// Entries that arrived before the entries they depend on. Limited in bytes: entries beyond the limit are dropped and
 /// requested again.
 struct ReorderBuffer: Sendable {
-    /// The limit in bytes, for entries and overhead.
     let limitBytes: Int
     /// The memory that one entry takes besides its bytes, roughly.
     private static let overheadBytes = 128
 
     private var entries: [Int: [UInt64: [UInt8]]] = [:]
-    /// Per slot, the end of the run of waiting entries right after the log's head, as last found.
+    /// Per slot, the cached result of `contiguous`.
     private var runs: [Int: UInt64] = [:]
     /// Bytes of the waiting entries, with overhead.
     private(set) var heldBytes = 0
     /// Entries dropped because of the limit.
     private(set) var dropped = 0
 
-    /// An empty buffer with this limit.
     init(limitBytes: Int) { self.limitBytes = limitBytes }
 
-    /// Whether no entry waits.
     var isEmpty: Bool { entries.isEmpty }
 
     /// The slots with waiting entries, in order.
     var slots: [Int] { entries.keys.sorted() }
 
-    /// Keeps the entries of one request, which lie in `frame`. If there is no room for all of them, keeps none.
+    /// Buffers all entries of one request from `frame`, or none if they would exceed the limit.
     mutating func keep(slot: Int, _ request: [ReceivedEntry], of frame: RawSpan) {
         let missing = request.filter { entries[slot]?[$0.sequence] == nil }
         let bytes = missing.reduce(0) { $0 + $1.range.count + Self.overheadBytes }
@@ -40,8 +37,8 @@ struct ReorderBuffer: Sendable {
     /// The waiting entry with this number.
     func entry(slot: Int, sequence: UInt64) -> [UInt8]? { entries[slot]?[sequence] }
 
-    /// The numbers of the waiting entries that make up the request right behind `head`. Empty if its first entry does
-    /// not wait here.
+    /// The sequence numbers of the buffered request that directly follows `head`; empty if its first entry is not
+    /// buffered.
     func request(slot: Int, after head: UInt64) -> Range<UInt64> {
         guard let waiting = entries[slot], waiting[head + 1] != nil else { return head + 1..<head + 1 }
         var end = head + 2

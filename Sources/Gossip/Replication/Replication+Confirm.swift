@@ -1,24 +1,23 @@
 import CRDT
 
-/// Reports at once when a peer has read certain entries, for writes that are acknowledged only then
-/// (docs/internals/replication.md, "Push").
+/// Immediate reports, for writes that are acknowledged only once peers have them (docs/internals/replication.md,
+/// "Push").
 ///
-/// Without this, peers report how far they have read once per probe interval. A node that waits for entries names them
-/// in a `confirm` frame. The peer then sends a report (`have`) in each input in which it reads on in one of these logs,
-/// until it has read the entries named.
+/// Normally, peers report their version vectors once per probe interval. A node that waits for copies lists the entries
+/// in a `confirm` frame. The peer then sends a report (`have`) whenever one of these logs advances, until it has read
+/// the listed entries.
 ///
-/// Only reports over a link count. A durable node sends its frames after its disk has synced, so its report covers its
-/// disk. Causal delivery makes the report cover everything that the entry depends on.
+/// Only reports over a link count. A durable node sends frames only after syncing its disk, so its report implies
+/// durability. Because of causal delivery, a report also covers all dependencies of the entry.
 extension Replication {
     /// A peer that has reported an entry as read.
     package struct Reader: Equatable, Sendable {
-        /// The id of the peer.
         package let peer: ReplicaID
         /// Whether the peer has the entry on its disk.
         package let isDurable: Bool
     }
 
-    /// The entries that this node waits for. Peers that link up later are asked, too.
+    /// The entries for which this node awaits confirmation. They are also requested over links that open later.
     struct Awaited: Sendable {
         /// Entries that any peer may confirm.
         var byAll = VersionVector()
@@ -26,13 +25,14 @@ extension Replication {
         var byDurable = VersionVector()
     }
 
-    /// The most logs for which one peer gets reports at once. For further logs it gets them once per probe interval.
+    /// The maximum number of logs for which one peer gets immediate reports. Other logs are reported once per probe
+    /// interval.
     static let maximumAsked = 1_024
 
-    // MARK: - Asking for reports
+    // MARK: - Requesting reports
 
-    /// Asks linked peers to report as soon as they have read these entries: all peers, or only durable ones. Skips
-    /// peers that have reported them already.
+    /// Requests a report from linked peers as soon as they have read these entries. Skips peers that have already
+    /// reported them.
     package mutating func ask(
         for wanted: VersionVector, durableOnly: Bool, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -42,10 +42,10 @@ extension Replication {
         }
     }
 
-    /// Ends all requests made with `ask`.
+    /// Cancels all requests made with `requestConfirmation`.
     package mutating func stopAsking() { awaited = Awaited() }
 
-    /// Asks a newly linked peer for everything that this node waits for.
+    /// Sends all outstanding confirmation requests to a newly linked peer.
     mutating func askAgain(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
         var wanted = awaited.byAll
         if links[i].hello.member.isDurable { wanted.merge(awaited.byDurable) }
@@ -65,9 +65,9 @@ extension Replication {
         finish(start, i, into: &effects, &out)
     }
 
-    // MARK: - Answering with reports
+    // MARK: - Sending requested reports
 
-    /// A peer asks for a report as soon as this node has read certain entries.
+    /// Records a peer's request for an immediate report.
     mutating func receiveConfirm(_ cursor: inout ByteCursor, _ bytes: RawSpan, of i: Int) throws(DecodeError) {
         for entry in try VersionVector(&cursor, bytes).entries
         where links[i].asked.entries.count < Self.maximumAsked || links[i].asked[entry.replica] > 0 {
@@ -76,7 +76,7 @@ extension Replication {
         }
     }
 
-    /// Sends reports to the peers that asked for them, if this node has read on in the logs they named.
+    /// Reports to each peer that requested confirmation, if one of the requested logs has advanced.
     mutating func reportToAskers(_ clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard hasAskers else { return }
         hasAskers = false

@@ -1,7 +1,7 @@
 import CRDT
 
 extension ReplicatedLog {
-    /// Appends the running hash of each log in a vector, in its order.
+    /// Appends the running hash at each entry of a vector, in the vector's order.
     func encodeHashes(of vector: VersionVector, into out: inout [UInt8]) {
         for entry in vector.entries {
             let known = knownSlot(of: entry.replica).flatMap { hash(of: $0, at: entry.sequence) }
@@ -14,7 +14,7 @@ extension ReplicatedLog {
         logs.contains { $0.hash == RunningHash.unknown } || ended.values.contains { $0.hash == RunningHash.unknown }
     }
 
-    /// Marks a log as forked. Its stamps no longer tell which writes a node has applied, so joins keep all of them.
+    /// Marks a log as forked. Its stamps no longer show which writes a node has applied, so joins keep all of them.
     mutating func markForked(_ slot: Int) {
         (logs[slot].hash, logs[slot].time) = (RunningHash.forked, 0)
         updateVector(slot)
@@ -45,8 +45,9 @@ extension Replication {
         }
     }
 
-    /// Asks for a peer's state once if a hole here may hide a retirement: the peer's whole vector omits a log that this
-    /// node names. No repair brings that entry, and the digests would differ for ever.
+    /// Requests a peer's state, once per link, if a local hole may hide a retirement. The sign is that the peer's full
+    /// vector omits a log that this node lists. No repair can deliver that entry, so the digests would otherwise differ
+    /// forever.
     mutating func checkHoles(_ vector: VersionVector, of i: Int, now: Instant) {
         guard !links[i].wasAskedForHoles, log.hasHoles, log.hasRead(vector),
             log.vector.entries.contains(where: { $0.replica != log.me && vector[$0.replica] == 0 })

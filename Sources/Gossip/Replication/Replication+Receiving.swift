@@ -8,11 +8,11 @@ struct ReceivedEntry: Sendable {
     let header: LogEntry
 }
 
-/// Applies entries of peers, each request as a whole, and keeps entries that arrive too early.
+/// Applies entries from peers in causal order, and buffers those that arrive early.
 ///
-/// The entries of a request lie in one frame, and bit 7 of their first bytes marks them. A node applies all of them, or
-/// lets all of them wait. So the vector of every node ends between two requests, and a repair begins with a whole one.
-/// A faulty peer may still cut a request in two. Then each part counts as a request, because the rest may never arrive.
+/// Requests are atomic. Their entries arrive in one frame, marked by `LogEntry.joinsPrevious`, and a node applies or
+/// buffers all of them together. So every version vector ends at a request boundary, and a repair starts at one. If a
+/// faulty peer splits a request, each part counts as a request of its own, because the rest may never arrive.
 extension Replication {
     mutating func receiveEntries(
         _ cursor: inout ByteCursor, _ bytes: RawSpan, on i: Int, now: Instant, into effects: inout [Effect]
@@ -45,7 +45,8 @@ extension Replication {
                 entry = next
             }
             if isRelaying { links[i].vector.advance(entry.replica, to: entry.sequence) }
-            // The sender's state may include the effects of a lost entry, so only a snapshot brings its placeholder.
+            // Accept placeholders only from snapshots, because the sender's state may include the effects of the lost
+            // entry.
             guard let first = request.first, first.header.kind != .lost else { continue }
             let slot = try slot(ofPeers: entry.replica)
             // Only a clone of this process can have written more of its log.
@@ -67,8 +68,8 @@ extension Replication {
         }
     }
 
-    /// The slot of a log that a peer names. Throws if there are more logs than a vector can name. Retired logs do
-    /// not count.
+    /// Returns the slot for a log from a peer, allocating one if needed. Throws if there would be more unretired logs
+    /// than a version vector can list.
     mutating func slot(ofPeers replica: ReplicaID) throws(DecodeError) -> Int {
         if let slot = log.knownSlot(of: replica) { return slot }
         guard log.logCount < VersionVector.maximumEntries + log.retirements.logCount - log.ended.count else {
@@ -130,7 +131,7 @@ extension Replication {
         return true
     }
 
-    /// Applies all waiting requests that can be applied by now.
+    /// Applies all buffered requests whose dependencies are now satisfied.
     mutating func drainReorderBuffer() {
         var moved = !reorderBuffer.isEmpty && !isMerging
         while moved {
@@ -141,7 +142,7 @@ extension Replication {
         }
     }
 
-    /// Applies the next request of a log if all of it waits here and can be applied. Returns whether it did.
+    /// Applies the next request of a log if it is buffered and its dependencies are satisfied. Returns whether it did.
     private mutating func applyWaitingRequest(_ slot: Int) -> Bool {
         guard log.replica(in: slot).rawValue != 0 else {
             // The log was retired and has lost its slot. If the entries are still missing, a repair brings them again.

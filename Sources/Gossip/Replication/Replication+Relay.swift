@@ -1,18 +1,18 @@
 import CRDT
 
-/// Passes entries on from node to node in a large cluster, where no node is linked to all others.
+/// Relays entries between neighbours in a large cluster, which has no full mesh.
 ///
-/// This is Plumtree (Leitão, Pereira, Rodrigues: "Epidemic Broadcast Trees", SRDS 2007), with a tree for each log:
+/// This is Plumtree (Leitão, Pereira, Rodrigues: "Epidemic Broadcast Trees", SRDS 2007), with one tree per log:
 ///
-/// - **Eager push.** A new entry goes to every neighbour that may lack it.
-/// - **Prune.** Whoever gets an entry a second time says so, and that link carries no more entries of this log. What stays is
-///   a tree, in which each node gets an entry once, by the way that was fastest.
-/// - **Lazy push.** Over all links, nodes report how far they have read (`have`), as they do in small clusters.
-/// - **Graft.** A node that lacks what a peer has reported asks for it after a while (`want`). From then on the link
-///   carries entries of these logs again.
+/// - **Eager push.** A new entry is sent to every neighbour that may lack it.
+/// - **Prune.** A node that receives a duplicate notifies the sender, and that link stops carrying the log. The
+///   remaining links form a tree of the fastest paths.
+/// - **Lazy push.** Nodes report their version vectors (`have`) over all links, as in a small cluster.
+/// - **Graft.** A node that lacks reported entries requests them after a delay (`want`). The link then carries these
+///   logs again.
 ///
-/// Entries are named by log and number, so a report of a few bytes for each log that has changed takes the place of the
-/// paper's list of message ids.
+/// Entries are identified by log and sequence number, so a few bytes per changed log replace the paper's list of
+/// message ids.
 extension Replication {
     /// Sends a neighbour the entries that it may lack, in the order in which this node applied them.
     mutating func relay(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
@@ -26,7 +26,7 @@ extension Replication {
                     position += 1
                     continue
                 }
-                // The entries of a request lie behind each other.
+                // The entries of a request have consecutive positions.
                 repeat {
                     writer.append(position, of: log, into: &out)
                     position += 1
@@ -37,7 +37,7 @@ extension Replication {
         links[i].relayed = position
     }
 
-    /// Whether a neighbour gets the entry at a position from this node.
+    /// Whether to push the entry at a position to a neighbour.
     private func mayLack(_ i: Int, _ position: Int) -> Bool {
         let record = log.record(at: position)
         let slot = Int(record.slot)
@@ -45,22 +45,22 @@ extension Replication {
             && links[i].vector[log.replica(in: slot)] < record.sequence
     }
 
-    /// Passes on what was applied since the last call.
+    /// Relays the entries that were applied since the last call.
     mutating func relayNews(into effects: inout [Effect], _ out: inout [UInt8]) {
         guard isRelaying, relayed < log.end else { return }
         relayed = log.end
         for i in links.indices { relay(i, into: &effects, &out) }
     }
 
-    /// A neighbour has sent an entry that this node had already. From now on it only reports what it has of that log.
+    /// Prunes a link from a log's tree, because it delivered a duplicate.
     mutating func noteDuplicate(_ slot: Int, from i: Int) {
-        // A repair brings entries that are on their way, too.
+        // Duplicates are expected during a repair, which also delivers entries that are in flight.
         guard isRelaying, links[i].isNeighbour, !isRepairing, links[i].lazy.insert(slot) else { return }
         counters.pruned += 1
         pruned.append(log.replica(in: slot))
     }
 
-    /// Tells a neighbour from which logs it need not send entries.
+    /// Sends the pending prune requests to a neighbour.
     mutating func sendPruned(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard !pruned.isEmpty else { return }
         let start = Frame.begin(.prune, into: &out)
@@ -71,24 +71,24 @@ extension Replication {
 
     mutating func receivePruned(_ cursor: inout ByteCursor, _ bytes: RawSpan, of i: Int) throws(DecodeError) {
         while cursor.remaining > 0 {
-            // Who sends its own entries only sends them to everybody.
+            // In a full mesh, a node must push its entries to every peer, so it ignores prunes.
             if let slot = log.knownSlot(of: try cursor.replica(bytes)), isRelaying { links[i].lazy.insert(slot) }
         }
     }
 
-    /// Passes entries on from now on, or only sends its own again.
+    /// Switches between relaying all logs and pushing only this node's own.
     mutating func setRelaying(_ isRelaying: Bool) {
         guard isRelaying != self.isRelaying else { return }
         self.isRelaying = isRelaying
         relayed = log.end
         for i in links.indices {
-            // What is on its way to whom then, repairs find out.
+            // Entries that the switch leaves unsent are recovered by repairs.
             (links[i].relayed, links[i].pushed) = (log.end, log.head(of: log.mine))
             links[i].lazy = SlotSet()
         }
     }
 
-    /// Both ends of a link say whether it is one between neighbours.
+    /// Sets whether a link connects neighbours, which is the case if either end declares it.
     mutating func setNeighbour(_ id: LinkID, _ isNeighbour: Bool) {
         guard let i = index(of: id), links[i].isNeighbour != isNeighbour else { return }
         links[i].isNeighbour = isNeighbour

@@ -1,11 +1,11 @@
 import CRDT
 
-/// Finds out which entries are missing, and gets them from any peer.
+/// Anti-entropy: detects missing entries and fetches them from any peer that has them.
 extension Replication {
-    /// Whether a vector names entries that this node neither has read nor keeps in the reorder buffer without a gap.
-    /// Asking for waiting entries would only bring them again.
+    /// Whether a vector lists entries that need a repair. Contiguous entries in the reorder buffer do not, unless one
+    /// of their dependencies is missing.
     mutating func lacks(_ vector: VersionVector) -> Bool {
-        // In most cases this is all.
+        // Fast path.
         if log.vector.covers(vector) { return false }
         var isWaiting = false
         for entry in vector.entries where !log.hasRead(entry.replica, entry.sequence) {
@@ -15,14 +15,14 @@ extension Replication {
         return isWaiting && lacksCause()
     }
 
-    /// Whether all entries of a log from its head up to this one wait here.
+    /// Whether all entries of a log from its head through `sequence` are in the reorder buffer.
     private mutating func hasWaiting(_ replica: ReplicaID, through sequence: UInt64) -> Bool {
         guard !reorderBuffer.isEmpty, let slot = log.knownSlot(of: replica) else { return false }
         return reorderBuffer.contiguous(slot: slot, after: log.head(of: slot)) >= sequence
     }
 
-    /// Whether a waiting entry depends on one that does not wait here. That one may be in a retired log, which no
-    /// vector names.
+    /// Whether a buffered entry has a dependency that is neither applied nor buffered. That dependency may be in a
+    /// retired log, which no vector lists.
     private mutating func lacksCause() -> Bool {
         for slot in reorderBuffer.slots {
             for cause in missingCauses(slot) where !hasWaiting(cause.replica, through: cause.sequence) { return true }
@@ -30,7 +30,7 @@ extension Replication {
         return false
     }
 
-    /// The entries that the next waiting request of a log depends on and that this node has not read.
+    /// The unmet dependencies of a log's next buffered request.
     private func missingCauses(_ slot: Int) -> [VersionVector.Entry] {
         var missing: [VersionVector.Entry] = []
         for number in reorderBuffer.request(slot: slot, after: log.head(of: slot)) {
@@ -42,9 +42,8 @@ extension Replication {
         return missing
     }
 
-    /// Drops waiting entries of logs whose writers are gone, if no linked peer has read on in the log. The entries they
-    /// depend on are lost. If a peer has them after all, they are requested
-    /// again.
+    /// Drops buffered entries that can never be applied, because their writer is gone and no linked peer has their
+    /// predecessors or dependencies. If a peer has them after all, a repair fetches them again.
     mutating func forgetOrphans(known: [ReplicaID], now: Instant) {
         guard !reorderBuffer.isEmpty else { return orphanedSince.removeAll() }
         var orphaned: [Int: Instant] = [:]
@@ -67,13 +66,14 @@ extension Replication {
         links.contains { log.head(of: replica, in: $0.vector) >= sequence }
     }
 
-    /// Whether the next entry of a log depends on one that no linked peer has. Nil if it does not wait here.
+    /// Whether the next entry of a log has a dependency that no linked peer has; nil if that entry is not buffered.
     private func waitsForNothing(_ slot: Int) -> Bool? {
         guard reorderBuffer.entry(slot: slot, sequence: log.head(of: slot) + 1) != nil else { return nil }
         return missingCauses(slot).contains { !isAnywhere($0.replica, $0.sequence) }
     }
 
-    /// Notes what a peer has read and this node has not. Entries on their way have one repair delay to arrive.
+    /// Records that a peer is ahead of this node. Entries in flight then have one repair delay to arrive before a
+    /// repair starts.
     mutating func noteAhead(_ i: Int, now: Instant) {
         if let ahead = links[i].ahead, lacks(ahead.vector) { return }
         guard lacks(links[i].vector) else { return links[i].ahead = nil }
@@ -88,19 +88,20 @@ extension Replication {
         counters.repairs += 1
         incoming = .entries(links[i].id, progress: now)
         links[i].ahead = nil
-        // From now on, it sends new entries of these logs.
+        // Plumtree's GRAFT: the link carries the missing logs again.
         if isRelaying {
             for entry in links[i].vector.entries where !log.hasRead(entry.replica, entry.sequence) {
                 if let slot = log.knownSlot(of: entry.replica) { links[i].lazy.remove(slot) }
             }
         }
-        // Apart from what was read: a retirement that waits does not say that the retired log was read.
+        // Send buffered entries as a separate vector. In the main vector, a buffered retirement would imply that the
+        // retired log was read.
         var waiting = VersionVector()
         for slot in reorderBuffer.slots {
             waiting.advance(log.replica(in: slot), to: reorderBuffer.contiguous(slot: slot, after: log.head(of: slot)))
         }
         let wantsState = links[i].stateDue.map { $0 <= now } ?? false
-        // If the state does not come, this node asks again.
+        // Schedule a retry in case the snapshot does not arrive.
         if wantsState { links[i].stateDue = now.advanced(milliseconds: profile.repairDelayMs * Self.snapshotPatience) }
         let start = Frame.begin(.want, into: &out)
         out.append(wantsState ? 1 : 0)
@@ -127,7 +128,7 @@ extension Replication {
     /// Sends the entries that the peer lacks, in the order in which this node applied them. The peer lacks a suffix of
     /// each log, so the next entry to send is the first missing one with the lowest position.
     mutating func continueRepair(_ i: Int, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
-        // While a request is open, nothing is sent: its entries must leave together.
+        // Send nothing while a request is open, because its entries must share a frame.
         guard openRequests == 0, case .repairing(var next) = links[i].phase else { return }
         while next.count < log.slotCount { next.append(log.floor(of: next.count)) }
         while links[i].unsentBytes < Self.unsentLimitBytes {

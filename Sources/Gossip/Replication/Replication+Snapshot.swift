@@ -4,12 +4,12 @@ import CRDT
 enum OutgoingSnapshot {
     /// The next chunk waits while the transport holds more unsent bytes than this.
     static let unsentLimitBytes = 1 << 20
-    /// Snapshots sent at once. Further peers wait, or ask another node.
+    /// The maximum number of concurrent snapshots. Further peers wait or try another node.
     static let maximum = 2
 }
 
-/// Sends a snapshot to a peer that lacks entries which the logs have dropped: the state and the entries still held
-/// in chunks, then the heads of the logs. New entries are pushed meanwhile, and wait at the peer.
+/// Sends a snapshot to a peer that needs entries which retention has dropped. The state and the held entries go first,
+/// in chunks, followed by the causal context. New entries are still pushed meanwhile, and the peer buffers them.
 extension Replication {
     mutating func beginSnapshot(
         _ i: Int, for theirs: VersionVector, now: Instant, into effects: inout [Effect]
@@ -32,7 +32,7 @@ extension Replication {
         effects.append(.snapshotBegins(links[i].id))
     }
 
-    /// Asks for the next chunk if the link and the pace allow it.
+    /// Emits `chunkDue` if backpressure and the rate limit allow another chunk.
     mutating func advanceSnapshot(_ i: Int, now: Instant, into effects: inout [Effect]) {
         guard case .snapshotting(_, let next) = links[i].phase, next <= now,
             links[i].unsentBytes < OutgoingSnapshot.unsentLimitBytes

@@ -25,16 +25,17 @@ extension Replication {
         interpret(kind, body.span.bytes, at: position)
     }
 
-    /// Lets this node write a new log from now on.
+    /// Switches this node to a new log.
     mutating func beginLog(_ replica: ReplicaID) {
         log.beginLog(replica)
         for i in links.indices { links[i].pushed = 0 }
     }
 
-    /// Begins a request, or a part of one that is open.
+    /// Begins a request, which may be nested in another.
     mutating func beginRequest() { openRequests += 1 }
 
-    /// Ends a request. Sends its entries if it is the outermost one. Returns whether anything came of it.
+    /// Ends a request, and sends its entries if it is the outermost one. Returns whether the caller must flush effects
+    /// and reschedule.
     mutating func endRequest(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) -> Bool {
         guard openRequests > 0 else { return false }
         openRequests -= 1
@@ -76,7 +77,7 @@ extension Replication {
             links[i].pushed < head, links[i].unsentBytes < Self.unsentLimitBytes
         else { return }
         if links[i].pushed + 1 < log.floor(of: log.mine) {
-            // The log has dropped the next entries for this slow peer. It will ask for them, and get a snapshot.
+            // Retention has dropped the next entries for this slow peer. It will request them and receive a snapshot.
             links[i].pushed = head
             return
         }

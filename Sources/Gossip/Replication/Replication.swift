@@ -1,23 +1,22 @@
 import CRDT
 
-/// Moves the logs over the links, and knows what each peer has read.
+/// Replicates the logs over the links, and tracks how far each peer has read.
 ///
-/// - **Push.** Each entry of this node is sent to every linked peer at once. In a large cluster, neighbours pass it on
+/// - **Push.** Each local entry is sent to every linked peer immediately. In a large cluster, neighbours relay it
 ///   (`relay`).
-/// - **Repair.** Two nodes compare their vectors when a link opens, when one reports more than the other has, and when
-///   probes carry different digests. A node asks one peer at a time for what it lacks, and gets it in that peer's order
-///   of application.
-/// - **Causal delivery.** A node applies an entry after everything that the writer had read. Until then the entry waits
-///   in the reorder buffer.
-/// - **Snapshot.** If a peer lacks entries that were dropped here, it gets a frozen copy of the state with its causal
-///   context, and joins that with its own state.
-/// - **Stability.** Data that every known member has read may be collected.
+/// - **Repair.** Two nodes compare version vectors when a link opens, when one reports entries that the other lacks,
+///   and when probes carry different digests. A node requests missing entries from one peer at a time, and receives
+///   them in the order in which that peer applied them.
+/// - **Causal delivery.** An entry is applied only after everything that its writer had read. Until then it waits in
+///   the reorder buffer.
+/// - **Snapshot.** A peer that needs entries which retention has dropped receives a frozen copy of the state with its
+///   causal context, and joins that with its own state.
+/// - **Stability.** Data that every known member has read can be garbage-collected.
 ///
-/// After each call, the caller reads new entries from `log`, from the previous `log.end` on. docs/internals/replication.md has
-/// diagrams, and docs/reference/limits.md has all bounds.
+/// After each call, the caller reads the new entries from `log`, starting at the previous `log.end`. See
+/// docs/internals/replication.md for diagrams and docs/reference/limits.md for the limits.
 package struct Replication: Sendable {
-    /// Something the caller has to do. Ranges point into the byte buffer passed along, unless they are said to point
-    /// into the input's bytes.
+    /// An action for the caller. Ranges point into the output buffer.
     package enum Effect: Sendable {
         /// Write one frame to a link.
         case write(LinkID, Range<Int>)
@@ -27,22 +26,22 @@ package struct Replication: Sendable {
         case snapshotBegins(LinkID)
         /// The link can take another chunk.
         case chunkDue(LinkID)
-        /// The snapshot for this link has ended or was given up.
+        /// The snapshot on this link has completed or was aborted.
         case snapshotEnded(LinkID)
         /// The heads that end a peer's snapshot have arrived. Entries wait until the caller has merged it and calls
         /// `endMerge`.
         indirect case snapshotArrived(LinkID, Heads)
-        /// A repair over this link made no progress for too long. Another peer may be asked.
+        /// A repair over this link timed out. Another peer may be tried.
         case gaveUp(LinkID)
         /// This peer's logs equal the logs here, so its state should, too. Compare them.
         case compare(LinkID)
-        /// Write a survey that says this, for these members.
+        /// Write a survey with this result, and expect responses from these members.
         case survey(Survey.Result, [ReplicaID])
-        /// Write an entry that says that this log has ended at this number.
+        /// Write a retirement for this log at this sequence number.
         case retire(ReplicaID, last: UInt64)
         /// This log was found to be forked. If it is this node's own, the node must begin another one.
         case forked(ReplicaID)
-        /// One line for the log.
+        /// A diagnostic message for operators.
         case log(Severity, String)
     }
 
@@ -50,9 +49,9 @@ package struct Replication: Sendable {
     package struct Counters: Sendable {
         /// Entries of peers applied.
         package var applied = 0
-        /// Entries that arrived again.
+        /// Entries received more than once.
         package var duplicates = 0
-        /// Entries that had to wait for others.
+        /// Entries that arrived before their dependencies.
         package var waited = 0
         /// Repairs requested.
         package var repairs = 0
@@ -68,11 +67,11 @@ package struct Replication: Sendable {
         package var lost = 0
         /// Logs retired.
         package var retirements = 0
-        /// Malformed retirements.
+        /// Malformed bodies of retirement, writer and survey entries.
         package var malformed = 0
-        /// Frames of entries ignored because the disk took none.
+        /// Frames of entries that were ignored because the disk was not accepting writes.
         package var unread = 0
-        /// Times that a neighbour was told to send no more of a log.
+        /// Prune requests sent, counted per log.
         package var pruned = 0
     }
 
@@ -85,8 +84,8 @@ package struct Replication: Sendable {
         var vector: VersionVector
         /// The last own entry that was sent, or that a repair will send.
         var pushed: UInt64
-        /// Whether new entries of all logs go over this link (`relay`), up to which position they have, and the logs of which
-        /// none do.
+        /// The state for relaying: whether the peer is a neighbour, the log position relayed so far, and the logs that
+        /// are pruned from this link.
         var isNeighbour = false
         var relayed = 0
         var lazy = SlotSet()
@@ -95,20 +94,20 @@ package struct Replication: Sendable {
         /// Bytes that the transport has not sent yet.
         var unsentBytes = 0
         var phase = LinkPhase.streaming
-        /// What the peer had read and this node had not, and since when.
+        /// The entries that the peer has reported and this node lacks, and when that was first noticed.
         var ahead: (vector: VersionVector, since: Instant)?
         /// Since when the peer's probes carry another digest.
         var differsSince: Instant?
         /// The digest for which the two states were last compared.
         var compared: UInt64 = 0
-        /// Entries for which the peer wants a report at once.
+        /// Entries for which the peer has requested an immediate report.
         var asked = VersionVector()
-        /// When the unanswered poll was sent, and when the last answered one was (`poll`).
+        /// When the outstanding poll was sent. `answeredPoll` is when the last completed one was sent.
         var openPoll: Instant?
         var answeredPoll: Instant?
         /// This node has merged a state since the last comparison.
         var mustCompare = false
-        /// When to ask the peer for its whole state; nil if entries are enough.
+        /// When to request the peer's snapshot; nil if entries are sufficient.
         var stateDue: Instant?
         var wasAskedForHoles = false
         let hello: Hello
@@ -129,57 +128,53 @@ package struct Replication: Sendable {
             guard case .none = ahead, !phase.needsSnapshot else { return false }
             return stateDue == nil
         }
-        /// Whether the peer wants reports at once.
         var isAsked: Bool { !asked.entries.isEmpty }
     }
 
     /// Entries are sent while the transport holds fewer unsent bytes than this.
     static let unsentLimitBytes = 4 << 20
-    /// The size of a frame of entries, about. Small frames let new entries through during a repair.
+    /// The target size of a frame of entries. Small frames let other traffic through during a repair.
     static let repairFrameBytes = 128 << 10
-    /// Chores are done once in a probe interval, and one interval later for each so many members.
+    /// Maintenance runs every probe interval, plus one more interval for each this many members.
     private static let membersPerPause = 256
-    /// A repair is given up after so many repair delays without progress, and another peer is asked.
+    /// The number of repair delays without progress after which a repair is aborted and another peer is tried.
     static let repairPatience: UInt64 = 5
-    /// The same once a snapshot has begun to arrive, because giving it up wastes all of it.
+    /// The same timeout for a snapshot. It is longer, because aborting discards everything received so far.
     static let snapshotPatience: UInt64 = 30
 
     /// This node's id as a member. Its log has the same id in its first start only.
     var node: ReplicaID
-    /// The logs of all nodes.
     package internal(set) var log: ReplicatedLog
-    /// Counts since the start.
     package internal(set) var counters = Counters()
     let profile: Profile
     let settings: Settings
     var links: [Link] = []
     var reorderBuffer: ReorderBuffer
     var stability: Stability
-    /// Whether entries of peers are read. Not while the disk takes none; they are requested again later.
+    /// False while the disk is not accepting writes. Entries from peers are then ignored, and repaired later.
     package var isReading = true
     /// Whether the caller is merging a state. Entries and snapshots for peers wait meanwhile.
     package internal(set) var isMerging = false
     /// Per slot, since when its waiting entries depend on entries that no known node has.
     var orphanedSince: [Int: Instant] = [:]
-    /// Waiting entries are dropped after so many repair delays. Before that, the missing ones may still turn up in a
-    /// retired log, which no vector names.
+    /// The number of repair delays after which orphaned entries are dropped. Until then, their dependencies may still
+    /// turn up in a retired log, which no vector lists.
     static let orphanDelays: UInt64 = 10
     var incoming = IncomingRepair.idle
-    /// Whether this node passes on entries of others, and up to which position it has.
+    /// Whether this node relays other nodes' entries. `relayed` is the log position reached.
     package internal(set) var isRelaying = false
     var relayed = 0
-    /// Logs of which the sender of the frame at hand need not send entries.
+    /// The logs to prune from the link whose frame is being handled.
     var pruned: [ReplicaID] = []
-    /// How far everybody has read, in a large cluster.
+    /// Tracks stability in a large cluster.
     var survey = Survey()
-    /// Whether some node depends on surveys to learn that.
+    /// Whether this node or a peer uses a partial mesh, and therefore depends on surveys.
     var needsSurveys = false
     private var nextReport: Instant
     private var nextChore: Instant
     var isReportDue = false
-    /// Whether some peer wants reports at once.
+    /// Whether any peer has an outstanding confirmation request.
     var hasAskers = false
-    /// The entries that this node waits for.
     var awaited = Awaited()
     /// The last reports of durable peers without a link.
     var lastReported: [ReplicaID: VersionVector] = [:]
@@ -193,16 +188,14 @@ package struct Replication: Sendable {
     var hasWrittenInRequest = false
     /// Set while own entries wait for the end of a burst.
     var burst: Burst?
-    /// The entries of the request that is being received. Empty between calls, and kept for its memory.
+    /// A scratch buffer for the request that is being received. Empty between calls.
     var received: [ReceivedEntry] = []
-    /// The first peer of this start, and how far it had read.
+    /// The first peer linked since the start, and its version vector at that time.
     private var firstPeer: (id: ReplicaID, vector: VersionVector)?
     /// Per log, since when its writer is not a known member.
     var goneSince: [ReplicaID: Instant] = [:]
 
-    /// What replication needs to start.
     package struct Settings: Sendable {
-        /// Bounds for the entries that are kept.
         package var retention: ReplicatedLog.Retention
         /// How far a stamp may be ahead of this node's clock before this node takes a lead, in milliseconds.
         package var maxSkewMs: UInt64
@@ -210,15 +203,13 @@ package struct Replication: Sendable {
         package var operationsMs: UInt64
         /// The time for which tombstones are kept, in milliseconds.
         package var tombstonesMs: UInt64
-        /// Of more tombstones than this, those go that are as old as the operations that are folded.
+        /// Above this number, tombstones are collected after `operationsMs` instead of `tombstonesMs`.
         package var maximumTombstones = 10_000
         /// The limit of the reorder buffer, in bytes.
         package var waitingBytes = 32 << 20
         /// The highest rate of a snapshot, in bytes per millisecond, so that it does not slow down other traffic.
         package var snapshotBytesPerMs = 32 << 10
 
-        /// Settings from their parts. The defaults are a skew of 2 s, 10 minutes for operations and 24 hours for
-        /// tombstones.
         package init(
             retention: ReplicatedLog.Retention = .init(), maxSkewMs: UInt64 = 2_000, operationsMs: UInt64 = 600_000,
             tombstonesMs: UInt64 = 24 * 3_600_000
@@ -230,7 +221,6 @@ package struct Replication: Sendable {
         }
     }
 
-    /// Replication of existing logs, by the node that writes `log.me`.
     package init(log: ReplicatedLog, settings: Settings, profile: Profile, now: Instant) {
         (self.log, node) = (log, log.me)
         self.log.stableTime = 0
@@ -257,15 +247,15 @@ package struct Replication: Sendable {
     /// Whether this node has met a peer, and has not yet read as far as that peer had then.
     package var isJoining: Bool { firstPeer.map { !log.hasRead($0.vector) } ?? false }
 
-    /// Whether this node gets a repair.
+    /// Whether this node is receiving a repair or a snapshot.
     package var isRepairing: Bool { incoming.link != nil }
     /// The number of retired logs.
     package var retiredCount: Int { log.retirements.logCount }
     /// How far a linked peer has read, by its reports; nil without a link.
     package func vector(of peer: ReplicaID) -> VersionVector? { links.first { $0.peer == peer }?.vector }
 
-    /// The logs that these members may have written to: each one's first log, those in the vector, and the log that a
-    /// linked member has announced.
+    /// The logs that these members may have written: each member's first log, its logs in the version vector, and the
+    /// log in its hello.
     package func logs(of members: [Member]) -> [ReplicaID] {
         let nodes = Set(members.map(\.replica))
         return members.map(\.replica) + log.vector.entries.map(\.replica).filter { nodes.contains(log.node(of: $0)) }
@@ -305,7 +295,7 @@ package struct Replication: Sendable {
         guard let i = index(of: id) else { return }
         // This node may have begun another log since its hello, which has the head of the old one.
         if sent.ownLog != log.me { links[i].pushed = 0 }
-        // A peer without entries may be just as new.
+        // A first peer without entries may be a new node too, so prefer a later peer.
         if firstPeer == nil || firstPeer?.vector.entries.isEmpty == true && log.end == 0 {
             firstPeer = (links[i].peer, hello.vector)
         }
@@ -319,7 +309,7 @@ package struct Replication: Sendable {
         noteAhead(i, now: now)
     }
 
-    /// Whether this node can ask a peer for a repair now.
+    /// Whether this node can request a repair now.
     var canAsk: Bool { !isRepairing && isReading && !isMerging }
 
     /// Whether all linked peers have read all entries of this node.
@@ -331,7 +321,7 @@ package struct Replication: Sendable {
         return links.allSatisfy { log.covers($0.vector, own) }
     }
 
-    /// Asks every linked peer how far it has read.
+    /// Sends a full report to every linked peer, which responds with its own report.
     package mutating func askAll(clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
         for i in links.indices { sendReport(i, whole: true, clock, into: &effects, &out) }
     }
@@ -360,7 +350,8 @@ package struct Replication: Sendable {
         }
     }
 
-    /// A probe has brought the digest and the wall clock of a peer.
+    /// Handles the digest and wall clock from a peer's probe. Equal digests count as a report. Digests that keep
+    /// differing trigger an exchange of version vectors.
     package mutating func receiveDigest(
         digest: UInt64, clockMs theirs: UInt64, of peer: ReplicaID, clock: StampFloor, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
@@ -382,7 +373,7 @@ package struct Replication: Sendable {
         links[i].differsSince = since
         guard now.milliseconds(since: since) >= profile.repairDelayMs else { return }
         links[i].differsSince = nil
-        // The peer compares this report with its own logs, asks for what it lacks, and reports what it has.
+        // The peer compares this report with its own logs, requests any missing entries, and reports back.
         sendReport(i, whole: true, clock, into: &effects, &out)
     }
 
@@ -443,7 +434,7 @@ package struct Replication: Sendable {
         drainReorderBuffer()
         relayNews(into: &effects, &out)
         reportToAskers(clock, into: &effects, &out)
-        // Entries that were read at once do not show that the peer has more.
+        // Entries that were applied immediately are no sign that the peer is ahead.
         guard let i = index(of: id), type != .entries || !reorderBuffer.isEmpty || links[i].ahead != nil else { return }
         noteAhead(i, now: now)
     }
@@ -458,7 +449,7 @@ package struct Replication: Sendable {
         incoming = incoming.isSnapshot ? .snapshot(id, progress: now) : .entries(id, progress: now)
     }
 
-    /// The other members, in groups.
+    /// The other members, classified for stability and retirement.
     package struct Others: Sendable {
         /// Members whose entries may still arrive, from any peer. Includes for a while those that left.
         package let known: [ReplicaID]
@@ -469,7 +460,6 @@ package struct Replication: Sendable {
         /// Whether the roster has members that are not in `known`, or this node has yet to learn the roster.
         package var hasAbsent = false
 
-        /// The groups.
         package init(known: [ReplicaID], writing: [ReplicaID], present: [ReplicaID]) {
             self.known = known
             self.writing = writing
@@ -477,11 +467,12 @@ package struct Replication: Sendable {
         }
     }
 
-    /// Whether `tick` needs the other members. It collects data and retires logs once per probe interval.
+    /// Whether the next `tick` will run maintenance (garbage collection and log retirement), for which it needs
+    /// `Others`.
     package func isChoreDue(_ now: Instant) -> Bool { log.end > 0 && now >= nextChore }
 
-    /// Does what is due. Pass `others` if `isChoreDue`; building them for each tick would be expensive in a large
-    /// cluster.
+    /// Runs the timers that are due. Pass `others` only if `isMaintenanceDue`, because building it is expensive in a
+    /// large cluster.
     package mutating func tick(
         clock: StampFloor, _ others: Others?, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -490,7 +481,8 @@ package struct Replication: Sendable {
             effects.append(.gaveUp(link))
         }
         startWaitingSnapshots(now: now, into: &effects)
-        // The peer that has been ahead for longest is asked, so that one which cannot answer is not asked for ever.
+        // Repair from the peer that has been ahead for longest. This rotates past a peer that cannot supply the
+        // entries.
         var longest: (link: Int, since: Instant)?
         for i in links.indices where !links[i].isQuiet {
             advanceSnapshot(i, now: now, into: &effects)
@@ -513,7 +505,7 @@ package struct Replication: Sendable {
             passAnswers(into: &effects, &out)
         }
         if let others, isChoreDue(now) {
-            // Naming thousands of members takes its time.
+            // Listing thousands of members is expensive, so run less often in large clusters.
             let pause = profile.probeIntervalMs * UInt64(1 + others.known.count / Self.membersPerPause)
             nextChore = now.advanced(milliseconds: pause)
             if stability.note(hasAbsent: others.hasAbsent) {
@@ -570,7 +562,8 @@ package struct Replication: Sendable {
         return isCurrent
     }
 
-    /// Whether an idle node reports, too. Probes carry the wall clock, which tells little about stamps with a lead.
+    /// Whether to send reports even when idle. Probes carry the wall clock, which is a poor stamp floor when stamps
+    /// have a lead.
     private var reportsTime: Bool { log.leadMs > 0 && !isRelaying }
 
     /// Reports to a peer how far this node has read: the changes since the last report, or with `whole` everything. The

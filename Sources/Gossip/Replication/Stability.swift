@@ -1,13 +1,15 @@
 import CRDT
 
-/// Finds out which entries every member has read, so that data kept for members that lag behind can be collected.
+/// Tracks which entries every member has read, so that tombstones and old operations can be garbage-collected.
 ///
-/// Each peer reports its vector and a time: all it sends beyond that vector is stamped later. When this node has read
-/// that vector, nothing stamped up to that time can arrive from the peer any more. The lowest such time over all known
-/// members, this node included, is how far this node is *complete*. A *cut* is that time with this node's vector. When
-/// every known member has read the vector of a cut, every member has everything stamped up to its time: the cut is
-/// *stable*. This is causal stability (Baquero, Almeida, Shoker: "Making Operation-Based CRDTs Operation-Based", DAIS
-/// 2014, section 5) in terms of stamps.
+/// Each peer reports its version vector and a *stamp floor*: everything that it sends beyond that vector has a higher
+/// stamp. Once this node has read that vector, no entry at or below the floor can still arrive from the peer. This node
+/// is *complete* up to the lowest floor of all known members, including itself. A *cut* is that time together with this
+/// node's vector. A cut is *stable* once every known member has read its vector, because every member then has all
+/// entries up to its time.
+///
+/// This is causal stability (Baquero, Almeida, Shoker: "Making Operation-Based CRDTs Operation-Based", DAIS 2014,
+/// section 5), expressed in stamps.
 struct Stability: Sendable {
     /// A time, and a vector that includes everything stamped up to it.
     struct Cut: Equatable, Sendable {
@@ -46,7 +48,7 @@ struct Stability: Sendable {
         var time = UInt64.max
     }
 
-    /// Cuts kept for each purpose, so that one of the right age is always there.
+    /// The number of cuts per window. More cuts let data be collected closer to its minimum age.
     private static let cutsPerWindow: UInt64 = 16
     private static let maximumCuts = 24
 
@@ -88,15 +90,15 @@ struct Stability: Sendable {
         peers[peer] = state
     }
 
-    /// A new member must read the stable cuts that were not used yet, too. Otherwise this node would collect what was stable while
-    /// it was alone, and the member's older entries would come too late.
+    /// Marks the unused cuts as unstable again when a new member appears. Otherwise this node would collect data that
+    /// was stable only while it was alone, before the member's older entries arrive.
     mutating func meet(_ peer: ReplicaID) {
         guard !known.contains(peer) else { return }
         for i in rings.indices { rings[i].stable = 0 }
     }
 
-    /// Notes whether a member of the roster is not among the known ones. When the last one returns, the cuts that left
-    /// it out are void, because its entries may be older. Returns true then.
+    /// Records whether some roster member is missing from the known members. When the last such member returns, all
+    /// cuts are discarded, because its entries may be older than they are. Returns true in that case.
     mutating func note(hasAbsent: Bool) -> Bool {
         guard exchange(&self.hasAbsent, with: hasAbsent), !hasAbsent else { return false }
         rings = rings.map { Ring(windowMs: $0.windowMs) }
@@ -157,7 +159,8 @@ struct Stability: Sendable {
         rings[i].cuts.append(Cut(time: complete, vector: log.vector))
     }
 
-    /// If some member has not read for long, keeps every other cut, so that data is only collected a little later.
+    /// Drops every second cut when the ring is full, which happens if a member lags for long. This only delays
+    /// collection.
     private mutating func makeRoom(_ i: Int) {
         guard rings[i].cuts.count == Self.maximumCuts else { return }
         let stable = rings[i].cuts[..<rings[i].stable].enumerated().filter { $0.offset % 2 == 1 }.map(\.element)
@@ -172,7 +175,7 @@ struct Stability: Sendable {
             rings[i].cuts.removeSubrange(rings[i].stable...)
             makeRoom(i)
             rings[i].cuts.append(cut)
-            // The newest one always stays: it may be the last for long.
+            // Always keep the newest cut, because there may be no other for a long time.
             let last = rings[i].cuts.count - 1
             if last >= 2, cut.time <= rings[i].cuts[last - 2].time + spacing(i) { rings[i].cuts.remove(at: last - 1) }
             rings[i].stable = rings[i].cuts.count
@@ -205,7 +208,7 @@ struct Stability: Sendable {
 }
 
 extension Replication {
-    /// What can be collected when every member has read it.
+    /// The kinds of data that are garbage-collected once they are stable.
     package enum Purpose: Int, CaseIterable, Sendable {
         /// Operations on signals, which fold into a checkpoint.
         case operations
@@ -213,12 +216,13 @@ extension Replication {
         case tombstones
     }
 
-    /// Notes how far a peer has read. In a large cluster, surveys find that out.
+    /// Records a peer's report. Large clusters use surveys instead.
     mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64) {
         if !isRelaying { stability.claim(peer, vector, time: time, log: log) }
     }
 
-    /// Returns a packed time when it rises; every known member has read everything stamped up to it.
+    /// Returns a packed time up to which this kind of data can be collected; nil if it has not advanced since the last
+    /// call.
     mutating func collectable(_ purpose: Purpose, clockMs: UInt64) -> UInt64? {
         guard let cut = stability.collectable(purpose, clockMs: clockMs) else { return nil }
         return cut.time

@@ -1,34 +1,34 @@
 import CRDT
 
-/// Finds out in a large cluster up to when every known member has read everything. In small ones, `Stability` does.
+/// Computes causal stability in a large cluster, where a node receives no reports from most members. Small clusters use
+/// `Stability` directly.
 ///
-/// The member with the lowest id writes a *survey* into its log. Every member that reads it answers with how far its own
-/// logs go. Answers take the way back that the survey came, and are passed on together, so one costs about 17 bytes for each node on
-/// its way. From them follow two things:
+/// The member with the lowest id, the *initiator*, writes a *survey* entry to its log. Every member that reads it
+/// responds with the heads of its own logs. Responses travel back along the survey's path and are aggregated on the
+/// way, at about 17 bytes per member. Stability takes two rounds:
 ///
-/// 1. What a member writes after it has read a survey is stamped later. So once the asking node has read all logs as far
-///    as the answers say, it has everything that is stamped up to that survey. Its next survey *covers* that: by causal
-///    delivery, whoever reads the next one has read all of it.
-/// 2. Once all members have answered the next one, everything up to that time is *settled*. The survey after it tells
-///    them.
+/// 1. Everything that a member writes after reading a survey has a higher stamp. So once the initiator has read all
+///    logs up to the reported heads, it has every entry stamped up to that survey. Its next survey *covers* that time:
+///    by causal delivery, a node that reads it has all of these entries too.
+/// 2. Once all members have responded to the second survey, that time is *settled*. A third survey announces it.
 ///
-/// So every member collects the same, and names it by a single entry, that survey. Members that are dead but known hold this up, as
-/// they do in small clusters. While nobody writes, there are no surveys.
+/// All members therefore collect the same data, identified by a single entry. As in small clusters, a dead member
+/// blocks progress until it is forgotten. An idle cluster runs no surveys.
 package struct Survey: Sendable {
-    /// One that this node has written.
+    /// A survey that this node has initiated.
     struct Round: Sendable {
         let sequence: UInt64
-        /// When it was written, and up to when it covers everything, as packed times.
+        /// The survey's own packed time. `covers` is the packed time up to which its dependencies include every entry.
         let time: UInt64
         let covers: UInt64
     }
 
-    /// What a survey says: everything stamped up to `time`, packed, was read by every member that has read the writer's entry
-    /// `sequence`, and all have.
+    /// The body of a survey. It announces that all members have read the initiator's entry `sequence`, and therefore
+    /// every entry up to the packed `time`.
     package struct Result: Equatable, Sendable {
         var time: UInt64 = 0
         var sequence: UInt64 = 0
-        /// The writer has left out a member of the roster, because it has been away for long.
+        /// Whether the initiator left out a roster member that has been absent for a long time.
         var isPartial = false
 
         init(time: UInt64 = 0, sequence: UInt64 = 0) { (self.time, self.sequence) = (time, sequence) }
@@ -48,42 +48,42 @@ package struct Survey: Sendable {
         }
     }
 
-    /// The most rounds remembered, and the most surveys of which the way is known.
+    /// The maximum length of `rounds` and of `returnLinks`.
     private static let maximumRounds = 16
-    /// The pause between two surveys doubles so often at most; less often if everybody could answer.
+    /// The maximum number of times that the interval doubles. The lower limit applies while all members are present.
     private static let mostDoublings = 6
     private static let doublingsAmongPresent = 3
 
     /// The surveys of this node, the oldest first.
     private var rounds: [Round] = []
-    /// For each member and each of its logs, the last survey that it has answered, and how far the log went then.
+    /// For each member and each of its logs: the last survey that it responded to, and the log's head at that time.
     private var answers: [ReplicaID: (sequence: UInt64, head: UInt64)] = [:]
     private var lastAsked = Instant(microseconds: 0)
-    /// Who was to answer the last one.
+    /// The members that were expected to respond to the last survey.
     private var lastKnown: [ReplicaID] = []
 
-    /// The last survey that this node has read, and the link over which it came.
+    /// The last survey that this node has read. Responses go back over `returnLink`, on which it arrived.
     private(set) var last: VersionVector.Entry?
     private(set) var way: LinkID?
-    /// The links over which the last surveys have come, some of which may have to wait.
+    /// The links on which recent surveys arrived. Some of these surveys may still be in the reorder buffer.
     private var ways: [(survey: VersionVector.Entry, link: LinkID)] = []
-    /// Answers to it that are to be passed on: for each member, one more than the last number of its log.
+    /// The responses to forward: for each log, its head plus one.
     private(set) var passing = VersionVector()
 
     /// A packed time: every known member has read everything that is stamped up to it.
     private(set) var settled: UInt64 = 0
-    /// The same for the whole roster. The asking node may have forgotten a member that this node still knows.
+    /// Like `settled`, but for the whole roster. The initiator may have forgotten a member that this node still knows.
     private(set) var settledForRoster: UInt64 = 0
-    /// The last stamp of an entry that is no survey.
+    /// The highest packed time of any entry other than a survey.
     var lastWrite: UInt64 = 0
 
-    // MARK: - Asking
+    // MARK: - Initiating
 
-    /// Returns what the next survey says, if one is due.
+    /// Returns the body of the next survey, if one is due.
     mutating func ask(_ known: [ReplicaID], areAllPresent: Bool = false, spacingMs: UInt64, now: Instant) -> Result? {
         guard settled < lastWrite else { return nil }
         let all = answeredByAll(known)
-        // While somebody does not answer, the pauses double, but for new members.
+        // Back off exponentially while responses are missing, unless the membership has changed.
         let unanswered = known == lastKnown ? rounds.count { $0.sequence > all?.sequence ?? 0 } : 0
         let doublings = min(unanswered, areAllPresent ? Self.doublingsAmongPresent : Self.mostDoublings)
         guard now.milliseconds(since: lastAsked) >= spacingMs << UInt64(doublings) else { return nil }
@@ -91,14 +91,14 @@ package struct Survey: Sendable {
         return all.map { Result(time: $0.covers, sequence: $0.sequence) } ?? Result()
     }
 
-    /// The last round that all these members have answered.
+    /// The last round to which all these members have responded.
     private func answeredByAll(_ known: [ReplicaID]) -> Round? {
         var least = UInt64.max
         for member in known { least = min(least, answers[member]?.sequence ?? 0) }
         return rounds.last { $0.sequence <= least }
     }
 
-    /// This node has written a survey.
+    /// Records a survey that this node has written.
     mutating func asked(_ sequence: UInt64, time: UInt64, _ known: [ReplicaID], log: borrowing ReplicatedLog) {
         var covers = rounds.last?.covers ?? 0
         if let all = answeredByAll(known) {
@@ -111,37 +111,38 @@ package struct Survey: Sendable {
         if rounds.count > Self.maximumRounds { rounds.removeFirst() }
     }
 
-    /// Forgets the rounds so far: another member asks from now on, or they left out a member that has returned.
+    /// Discards all rounds, because another member is now the initiator or because they left out a member that has
+    /// returned.
     mutating func stopAsking() { if !rounds.isEmpty { (rounds, answers) = ([], [:]) } }
 
-    /// Notes answers to a survey of this node.
+    /// Records responses to one of this node's surveys.
     mutating func answered(_ sequence: UInt64, _ heads: VersionVector) {
         for entry in heads.entries where answers[entry.replica]?.sequence ?? 0 < sequence {
             answers[entry.replica] = (sequence, entry.sequence - 1)
         }
     }
 
-    // MARK: - Answering
+    // MARK: - Responding
 
-    /// A survey has come, for the first time.
+    /// Records the link on which a survey first arrived.
     mutating func arrived(_ survey: VersionVector.Entry, over link: LinkID) {
         guard !ways.contains(where: { $0.survey == survey }) else { return }
         ways.append((survey, link))
         if ways.count > Self.maximumRounds { ways.removeFirst() }
     }
 
-    /// This node has read a survey. `heads` names its own logs, among them the one that has the node's id.
+    /// Starts the response to a survey. `heads` lists this node's own logs, including the one with the node's id.
     mutating func read(_ survey: VersionVector.Entry, heads: [ReplicaID: UInt64]) {
         (last, passing) = (survey, VersionVector(heads.mapValues { $0 + 1 }))
         way = ways.first { $0.survey == survey }?.link
     }
 
-    /// Answers of others to the same survey have come.
+    /// Adds other members' responses to those that will be forwarded.
     mutating func pass(_ heads: VersionVector) {
         if passing.entries.count + heads.entries.count <= VersionVector.maximumEntries { passing.merge(heads) }
     }
 
-    /// The answers have left.
+    /// Clears the responses after they were forwarded.
     mutating func passed() { passing = VersionVector() }
 
     mutating func settle(_ result: Result) {
@@ -151,11 +152,11 @@ package struct Survey: Sendable {
 }
 
 extension Replication {
-    /// The time between two surveys, in probe intervals. Answers need about one for each link of their way; if they need more time, the
-    /// pause doubles.
+    /// The interval between surveys, in probe intervals. Responses need about one probe interval per hop. If they take
+    /// longer, the interval doubles.
     private static let surveyIntervals: UInt64 = 3
 
-    /// Writes the next survey if it is due and this node is the one that asks.
+    /// Requests the next survey if one is due and this node is the initiator.
     mutating func advanceSurvey(_ others: Others, now: Instant, into effects: inout [Effect]) {
         guard others.present.allSatisfy({ node < $0 }) else { return survey.stopAsking() }
         let spacingMs = profile.probeIntervalMs * Self.surveyIntervals
@@ -179,13 +180,13 @@ extension Replication {
         self.survey.settle(result)
         // Nodes forget an absent member at different times. One that still waits for it must not compact without it.
         guard !result.isPartial || stability.hasAbsent else { return }
-        // Whoever has read that survey has read everything that it depends on.
+        // A node that has read that survey has also read all of its dependencies.
         var vector = VersionVector()
         vector.advance(survey.replica, to: result.sequence)
         stability.settle(Stability.Cut(time: result.time, vector: vector))
     }
 
-    /// Sends answers on their way to the node that has asked.
+    /// Forwards the pending responses towards the initiator.
     mutating func passAnswers(into effects: inout [Effect], _ out: inout [UInt8]) {
         guard let last = survey.last, !survey.passing.entries.isEmpty, let i = survey.way.flatMap({ index(of: $0) })
         else { return }

@@ -3,10 +3,10 @@ import Testing
 
 @testable import Gossip
 
-/// Frames as a peer may send them that is broken, newer, or means harm: whole, checksum and all.
+/// Frames with valid checksums from a peer that is buggy, newer or malicious.
 @Suite("A hostile link")
 struct HostileLinkTests {
-    /// What two peers say to each other in a busy minute: frames of every type.
+    /// Sample frames of every type, recorded from a running cluster.
     private static func samples() -> [[UInt8]] {
         var world = LinkWorld(3)
         world.linkAll()
@@ -55,7 +55,7 @@ struct HostileLinkTests {
         return bytes
     }
 
-    /// Gives the mutilated frame a checksum that fits, as its sender would.
+    /// Recomputes the checksum of a mutated frame.
     private static func resealed(_ frame: [UInt8]) -> [UInt8] {
         guard frame.count >= 4 else { return frame }
         var bytes = frame
@@ -63,7 +63,7 @@ struct HostileLinkTests {
         return bytes
     }
 
-    /// A node with one link up, and the means to get another when that one is closed.
+    /// A node with one link, which is reopened whenever the node closes it.
     private struct Victim {
         var cluster = Victim.fresh()
         private var link: UInt64 = 0
@@ -103,7 +103,7 @@ struct HostileLinkTests {
             cluster.checkInvariants()
         }
 
-        /// Hears a frame; counts a link that this closes, and has another one afterwards.
+        /// Delivers a frame. If that closes the link, counts it and opens another.
         mutating func receive(_ frame: [UInt8]) {
             _ = cluster.acceptSnapshot(on: LinkID(link), now: Instant(milliseconds: 1_000_500))
             give(.linkFrame(LinkID(link)), frame)
@@ -111,7 +111,7 @@ struct HostileLinkTests {
             goOn()
         }
 
-        /// The connection is up, but nobody has said hello on it.
+        /// Delivers a frame as the first one on a new connection, before any hello.
         mutating func receiveFirst(_ frame: [UInt8]) {
             stranger += 1
             give(.linkOpened(LinkID(stranger), dialled: nil), [])
@@ -197,7 +197,7 @@ struct HostileLinkTests {
                 case 2: frame.insert(values[Int(dice.below(5))], at: at)
                 case 3: if frame.count > 8 { frame.remove(at: at) }
                 case 4:
-                    // A run of high bytes: a varint near its end.
+                    // A run of 0xff bytes makes a varint that is close to its maximum.
                     for i in at..<min(at + 9, frame.count) { frame[i] = 0xff }
                 default: frame += samples[Int(dice.below(UInt64(samples.count)))].suffix(Int(dice.below(40)))
                 }
@@ -212,7 +212,7 @@ struct HostileLinkTests {
     func extremes() {
         let samples = Self.samples()
         var victim = Self.victim(samples)
-        // A vector and a floor that name the node's own log, its peer's, one that nobody has, and the id of free slots.
+        // Try the node's own log, its peer's log, an unknown log, and the id of free slots.
         for replica in [50, 1, 2, 3, 99, 0] as [UInt64] {
             for sequence in [0, 1, 1 << 31, (1 << 62) - 1, 1 << 62, 1 << 63, .max - 1, .max] as [UInt64] {
                 var vector: [UInt8] = [1]

@@ -71,7 +71,7 @@ struct RestartTests {
     func oldBackup() {
         var world = LinkWorld(2, profile: .fast)
         world.write(0, "in the backup")
-        // A second process with the node's id and log stands for the node after the backup was taken.
+        // A second process with the same id and log simulates the node's writes after the backup.
         world.add(ReplicaID(1))
         for text in ["in the backup", "after the backup"] { world.write(2, text) }
         world.connect(1, 2)

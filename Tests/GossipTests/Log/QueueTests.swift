@@ -19,7 +19,7 @@ struct ChunkedQueueTests {
                 model.append(element)
             }
             if dice.below(3) == 0 {
-                // Also before the start, and past the end.
+                // The new floor can also be before the start or past the end.
                 let floor = first - 5 + Int(dice.below(UInt64(model.count + 10)))
                 queue.drop(before: floor)
                 let gone = min(max(0, floor - first), model.count)
@@ -55,7 +55,7 @@ private let limitBytes = 32 << 20
 private func bytes(_ some: [UInt8]) -> [UInt8] { some }
 
 extension ReorderBuffer {
-    /// Keeps a request of one entry, whatever its bytes.
+    /// Buffers a request of one entry with arbitrary bytes.
     mutating func keep(slot: Int, sequence: UInt64, entry: RawSpan) {
         keep(slot: slot, [.sample(sequence, 0..<entry.byteCount)], of: entry)
     }
@@ -72,7 +72,7 @@ extension ReceivedEntry {
 
 @Suite("The reorder buffer")
 struct ReorderBufferTests {
-    /// What keeping an entry of so many bytes weighs.
+    /// The memory that the buffer accounts for an entry of this size.
     private static func weight(_ bytes: Int) -> Int {
         var buffer = ReorderBuffer(limitBytes: limitBytes)
         buffer.keep(slot: 0, sequence: 1, entry: Array(repeating: UInt8(0), count: bytes).span.bytes)
@@ -127,7 +127,7 @@ struct ReorderBufferTests {
                 buffer.keep(slot: 3, sequence: sequence, entry: bytes([1]).span.bytes)
                 waiting.insert(sequence)
             case 5, 6:
-                // The next one is applied, from here or from elsewhere.
+                // Apply the next entry, whether or not it is buffered.
                 head += 1
                 buffer.remove(slot: 3, sequence: head)
                 waiting.remove(head)

@@ -20,7 +20,7 @@ extension ReplicatedLog {
         return other.read(position) { append(slot: slot, time: record.time, entry: $0) }
     }
 
-    /// What an entry's origin had read, as far as the entry says.
+    /// The dependencies recorded in an entry.
     fileprivate func dependencies(at position: Int) -> [VersionVector.Entry] {
         read(position) { entry in
             guard let header = try? LogEntry(entry) else { return [] }
@@ -120,7 +120,8 @@ struct ReplicatedLogTests {
             case 0..<4: _ = log.write("mine")
             case 4..<9:
                 let position = others[other].write("\(i)")
-                // Only what is next may be adopted; after a skip there is nothing until the log has caught up.
+                // Only the next entry in sequence can be appended, so after a skip nothing is appended until the source
+                // catches up.
                 let slot = log.slot(of: others[other].me)
                 if log.head(of: slot) == UInt64(position) { _ = log.adopt(position, from: others[other]) }
             default:

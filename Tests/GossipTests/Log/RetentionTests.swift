@@ -5,7 +5,7 @@ import Testing
 
 private let (ada, bob, cyd) = (ReplicaID(1), ReplicaID(2), ReplicaID(3))
 
-/// An entry of a log, as its writer would write it.
+/// An encoded entry without dependencies.
 private func entry(_ text: String, time: UInt64) -> [UInt8] {
     var bytes: [UInt8] = []
     LogEntry.encodeHeader(kind: .event, time: time, dependencies: [], into: &bytes)
@@ -70,11 +70,11 @@ struct RetentionTests {
             log.write(ms: now)
             log.trim(clockMs: now)
             let oldest = log.heldMs[0]
-            // A slab spans an eighth of the age, and goes with its youngest entry.
+            // A slab spans an eighth of the maximum age, and expires with its newest entry.
             #expect(oldest + 8_000 + 1_100 >= now)
             #expect(oldest <= max(1_000_000, now - 8_000))
         }
-        // Nobody writes any more: all but the newest slab goes.
+        // Without further writes, all slabs except the newest expire.
         log.trim(clockMs: 2_000_000)
         #expect(log.heldEntries <= 11 && log.heldEntries > 0)
         #expect(log.heldMs.last == 1_000_000 + 39_900)
@@ -151,7 +151,7 @@ struct RetentionTests {
             #expect(log.position(slot: slot, sequence: sequence) == nil)
         }
         #expect(log.heldEntries == 0 && log.heldBytes == 0)
-        // They do not count as dropped, go with what lies around them, and leave the hash of the log alone.
+        // These records do not count as dropped, expire with their neighbours, and do not affect the running hash.
         for i in 1...200 as ClosedRange<UInt64> {
             log.adopt(bob, ms: 1_000_000 + i)
             if i == 100 { _ = log.remember(slot: slot, sequence: 5, time: 1_000_100 << 16) }
@@ -219,7 +219,7 @@ struct RetentionTests {
         for i in 1...20 as ClosedRange<UInt64> { b.adopt(bob, ms: i) }
         #expect(a.dropped > 20 && b.dropped == 0)
         #expect(a.digest == b.digest)
-        // The same number of entries, of which one says something else.
+        // Two logs of equal length that differ in one entry.
         var forked = b
         b.adopt(bob, ms: 21, "one")
         forked.adopt(bob, ms: 21, "another")
@@ -236,7 +236,7 @@ struct RetentionTests {
         for sequence in stride(from: UInt64(0), through: 20_000, by: 37) {
             let time = log.time(of: ada, at: sequence) >> 16
             #expect(time <= (sequence + 1) * 10)
-            // Marks thin out as the log grows: an eighth of it is close enough.
+            // The timeline gets sparser as the log grows, so allow an error of an eighth of its span.
             #expect(time + 25_000 >= sequence * 10)
         }
         #expect(log.time(of: ada, at: 20_000) >> 16 == 200_000, "exact while it is held")

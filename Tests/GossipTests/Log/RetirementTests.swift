@@ -62,7 +62,7 @@ struct RetirementTests {
         log.retire(bob, last: 3, by: at(cyd, 2))
         #expect(log.vector == vector(at(cyd, 2)))
         #expect(log.hasRead(bob, 3) && log.head(of: bob) == 3)
-        // A vector that names no bob: has its owner read the retirement?
+        // A vector that omits bob covers his log only if it covers the retirement.
         #expect(log.head(of: bob, in: vector(at(cyd, 2))) == 3)
         #expect(log.head(of: bob, in: vector(at(cyd, 1))) == 0)
         #expect(log.head(of: bob, in: vector(at(bob, 2), at(cyd, 2))) == 3, "the retirement depends on the log")
@@ -160,7 +160,7 @@ struct RetirementTests {
             mostLogs = max(mostLogs, log.logCount)
             mostNamed = max(mostNamed, log.vector.entries.count)
         }
-        // Ten minutes of memory are ten lives; what is held beyond that is a slab or two.
+        // Records are remembered for ten minutes, which is ten logs here. A slab or two hold a few more.
         #expect(mostSlots <= 24 && mostLogs <= 24)
         #expect(mostNamed == 1)
         #expect(log.heads.logs.count == 1_001 && log.hasRead(ReplicaID(1_000), 5))

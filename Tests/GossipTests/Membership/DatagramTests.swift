@@ -45,7 +45,7 @@ struct DatagramTests {
         try Datagram.read(bytes.span.bytes, cluster: cluster)
     }
 
-    /// The bytes with a checksum that fits them, so that what lies behind it is reached.
+    /// Recomputes the checksum, so that decoding proceeds past it.
     private func resealed(_ bytes: [UInt8]) -> [UInt8] {
         var copy = bytes
         if copy.count >= 4 { Datagram.seal(from: 0, &copy) }
@@ -80,7 +80,7 @@ struct DatagramTests {
             for count in 0..<whole.count {
                 let cut = Array(whole[..<count])
                 #expect(throws: DecodeError.self) { try read(cut) }
-                // With a checksum made to fit: either refused, or the cut fell between two rumors.
+                // With a valid checksum, the datagram is accepted only if the cut fell between two rumors.
                 if case .datagram(let datagram) = try? read(resealed(cut)) {
                     #expect(datagram.rumors.count < rumors.count)
                 }
@@ -144,8 +144,8 @@ struct DatagramTests {
             bad[base.count + 1] = UInt8(truncatingIfNeeded: length >> 8)
             #expect(throws: DecodeError.self) { try read(resealed(bad)) }
         }
-        // The name's length stands behind 8 + 6 + 5 + 8 + 1 + 2 + 18 bytes of ids, incarnation, nonce, flags, versions
-        // and address.
+        // The name's length follows the id (8 bytes), incarnation (6 + 5), nonce (8), flags (1), versions (2) and
+        // address (18).
         let nameAt = base.count + 2 + 8 + 6 + 5 + 8 + 1 + 2 + 18
         #expect(Int(good[nameAt]) == peer(1).name.utf8.count)
         for length in [65, 127] as [UInt8] {
@@ -194,7 +194,8 @@ struct DatagramTests {
         var accepted = 0
         for round in 0..<100_000 {
             if round % 1_000 == 0 {
-                // Whatever the mutations made of it, their sender is known again: of a stranger less is believed.
+                // Revive the sender, which mutated rumors may have removed. Datagrams from unknown senders reach less
+                // of the code.
                 var sender = peer(5)
                 sender.incarnation.counter = UInt32(round) + 1
                 one.learn(sender)

@@ -17,7 +17,7 @@ struct MembershipBridgeTests {
         #expect(suspicions.count > 25, "there is something to refute")
     }
 
-    /// A node that knows `count` members, of which nothing is news any more.
+    /// A node that knows `count` members and has an empty rumor queue.
     private func informed(_ count: UInt64) -> OneNode {
         var one = OneNode()
         for i in 1...count { one.learn(peer(i)) }
@@ -127,12 +127,12 @@ struct MembershipBridgeTests {
 }
 
 extension OneNode {
-    /// Lets everything that is news be told as often as it is told, without time passing for anybody on trial.
+    /// Drains the rumor queue without advancing time, so that no suspicion expires.
     mutating func settleNews() {
         while !swim.rumors.isEmpty { _ = answer(to: peer(999)) }
     }
 
-    /// What it tells a member that pings it.
+    /// Sends the node a ping from this member, and returns the rumors on its ack.
     mutating func answer(to asker: Member) -> [Rumor] {
         receive(.ping(sequence: 1, target: swim.me.replica, table: swim.tableHash, .init()), from: asker)
         let acks = sent.filter { if case .ack = $0.datagram.message { $0.to == asker.gossip } else { false } }

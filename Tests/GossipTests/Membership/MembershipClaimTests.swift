@@ -87,7 +87,7 @@ struct MembershipClaimTests {
         #expect(!one.effects.list.contains(report))
         other.incarnation.epoch = 1
         other.nonce = 78
-        // From elsewhere it would be the original of which this node is a copy.
+        // From another address, this would be reported as a clone.
         other.gossip = one.swim.me.gossip
         one.receive(.gossip, from: other)
         #expect(one.effects.list.allSatisfy { if case .cloned = $0 { false } else { true } })

@@ -39,7 +39,7 @@ struct MembershipClusterTests {
                     survivors.allSatisfy { world.state(of: victim, at: $0) == .dead }
                 }, "not noticed with seed \(seed)")
             #expect(ms >= 4_000, "an accused has at least the minimum to refute")
-            // A probe by somebody within about three seconds, the suspicion, and the way of the news.
+            // About three seconds until the first probe, plus the suspicion timeout, plus gossip.
             #expect(ms <= 15_000, "noticed after \(ms) ms with seed \(seed)")
             #expect(world.changes.allSatisfy { $0.now == .alive || $0.subject == world.id(victim) })
             world.run(milliseconds: 30_000)
@@ -218,7 +218,7 @@ struct MembershipClusterTests {
     func unspecificAddress() throws {
         var world = MembershipWorld()
         let any = Address(ipv4: 0, port: 7946)
-        world.add(seeds: [MembershipWorld.address(0)], advertise: any)  // a seed that is told to join itself
+        world.add(seeds: [MembershipWorld.address(0)], advertise: any)  // this seed lists itself as a seed
         for _ in 1..<4 { world.add(seeds: [MembershipWorld.address(0)], advertise: any) }
         _ = try #require(world.run(until: 5_000) { $0.isUnanimous })
         for i in 0..<4 { #expect(world.nodes[i].membership.me.gossip == world.nodes[i].address) }

@@ -193,7 +193,7 @@ struct MembershipLifeTests {
 }
 
 extension OneNode {
-    /// Lets time pass until it begins a probe, which is returned.
+    /// Advances time until the node starts a probe, and returns that probe.
     fileprivate mutating func untilProbe() -> Probe {
         while true {
             if let probe = swim.probe { return probe }

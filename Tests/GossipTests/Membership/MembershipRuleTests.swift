@@ -8,7 +8,7 @@ struct MembershipRuleTests {
     @Test(
         "Suspicion lasts 4 s × max(1, log10 n) to 6 times that, and shrinks with each confirmation",
         arguments: [
-            (1, 0, 4_000), (2, 0, 4_000),  // nobody can confirm: the minimum
+            (1, 0, 4_000), (2, 0, 4_000),  // no member can confirm, so the minimum applies
             (3, 0, 24_000), (3, 1, 4_000), (3, 9, 4_000),  // k = 1
             (4, 0, 24_000), (4, 1, 11_381), (4, 2, 4_000),  // k = 2
             (5, 0, 24_000), (5, 1, 14_000), (5, 2, 8_150), (5, 3, 4_000),  // k = 3
@@ -155,7 +155,7 @@ struct MembershipRuleTests {
     }
 }
 
-/// A member at an address of its own.
+/// A member with an id and address derived from `i`.
 func peer(_ i: UInt64, durable: Bool = false) -> Member {
     Member(
         replica: ReplicaID(i), name: "peer \(i)",
@@ -163,7 +163,7 @@ func peer(_ i: UInt64, durable: Bool = false) -> Member {
         http: "10.1.0.\(i):5000", incarnation: Incarnation(epoch: 1), isDurable: durable, nonce: i)
 }
 
-/// One node alone with its inputs, and everything it answered.
+/// A single `Membership`, with the effects of its last input.
 struct OneNode {
     var swim: Membership
     var now = Instant(milliseconds: 1_000)
@@ -172,7 +172,7 @@ struct OneNode {
     init(id: UInt64 = 100, epoch: UInt64 = 1, seeds: [Address] = [], limits: Membership.Limits = .init()) {
         var me = peer(id)
         me.incarnation.epoch = epoch
-        // Members speak here that have never answered.
+        // These tests use unverified senders, so relax the amplification limit.
         var limits = limits
         limits.answerFactor = 100
         swim = Membership(
@@ -185,7 +185,7 @@ struct OneNode {
         swim.checkInvariants()
     }
 
-    /// Ticks whenever asked to, until `ms` have passed.
+    /// Advances time by `ms`, with a tick at each requested wake time.
     mutating func pass(milliseconds ms: UInt64) -> [Membership.Effect] {
         var seen: [Membership.Effect] = []
         let end = now.advanced(milliseconds: ms)
@@ -199,7 +199,7 @@ struct OneNode {
         return seen
     }
 
-    /// A datagram of the member arrives, with these rumors.
+    /// Delivers a datagram from `sender` with these rumors.
     mutating func receive(_ message: Message, from sender: Member, rumors: [Rumor] = [], cluster: String = "test") {
         var bytes: [UInt8] = []
         Datagram.open(
@@ -209,7 +209,7 @@ struct OneNode {
         give(.datagram(from: sender.gossip), bytes)
     }
 
-    /// The member answers the ping with which this node finds out whether it is at its address.
+    /// Acknowledges the node's address check on behalf of the member.
     mutating func answerCheck(of member: Member) {
         let asked = sent.compactMap { post -> UInt32? in
             guard case .ping(let sequence, member.replica, _, _) = post.datagram.message else { return nil }
@@ -224,7 +224,7 @@ struct OneNode {
         receive(.gossip, from: peer(60), rumors: [Rumor(member: member, accuser: accuser)])
     }
 
-    /// What the last input made it send, and to whom.
+    /// The datagrams that the last input produced, with their destinations.
     var sent: [(to: Address, datagram: Datagram)] {
         effects.list.compactMap { effect in
             guard case .datagram(let to, let range) = effect else { return nil }

@@ -58,7 +58,7 @@ struct MembershipSmallTests {
         #expect(deadline.milliseconds(since: began) == expectedMs)
         one.now = deadline.advanced(milliseconds: 0)
         var early = one
-        // In steps, so that nobody takes the wait for a stall; nobody else is on trial yet at the start of one.
+        // Clear the wake time, so that the node does not treat the jump in time as a stall.
         early.swim.asked = nil
         early.now = Instant(microseconds: deadline.microseconds - 1)
         early.give(.tick)

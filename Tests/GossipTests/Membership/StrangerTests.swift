@@ -3,7 +3,7 @@ import Testing
 
 @testable import Gossip
 
-/// Whoever can send a datagram to a node can write anything into it: any sender, any rumor, any clock.
+/// An attacker who can send datagrams to a node can forge any sender, rumor or clock in them.
 @Suite("A stranger on the network")
 struct StrangerTests {
     @Test(
@@ -87,7 +87,7 @@ struct StrangerTests {
     }
 }
 
-/// For how long one node believed another one gone, although all were there all the time.
+/// Measures how long nodes wrongly regard a running member as gone.
 private struct Absences {
     private(set) var since: [[Int]: Instant] = [:]
     private(set) var longestMs: UInt64 = 0
@@ -107,7 +107,7 @@ private struct Absences {
     }
 }
 
-/// Makes datagrams that pass every check of their form.
+/// Generates well-formed forged datagrams.
 private struct Forger {
     var dice: Dice
 
@@ -115,7 +115,7 @@ private struct Forger {
         choices[Int(dice.below(UInt64(choices.count)))]
     }
 
-    /// One datagram that says something false about these members, and where it seems to come from.
+    /// A datagram with false claims about these members, and its forged source address.
     mutating func datagram(about members: [Member]) -> (from: Address, bytes: [UInt8]) {
         let stranger = Member(
             replica: ReplicaID(dice.below(50) + 1_000), name: "stranger", gossip: MembershipWorld.address(90),

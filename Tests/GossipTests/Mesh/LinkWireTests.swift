@@ -3,7 +3,7 @@ import Testing
 
 @testable import Gossip
 
-/// A hello with something in every field.
+/// A hello with every field set.
 private func sampleHello() -> Hello {
     var log = ReplicatedLog(me: ReplicaID(3), retention: .init(bytes: 1 << 20))
     for text in ["one", "two"] { _ = log.write(.event, time: 5, body: Array(text.utf8).span.bytes) }
@@ -31,7 +31,7 @@ private func frame(_ type: Frame.FrameType, _ body: [UInt8]) -> [UInt8] {
     return bytes
 }
 
-/// Everything the body of an entries frame holds, as "replica/sequence:entry".
+/// Decodes the body of an `entries` frame into "replica/sequence:entry" strings.
 private func entries(_ body: [UInt8]) throws(DecodeError) -> [String] {
     var cursor = ByteCursor(body.span.bytes)
     var reader = EntryReader()
@@ -127,7 +127,8 @@ struct LinkWireTests {
         #expect(!writer.isEmpty)
         #expect(try entries(body) == expected)
 
-        // A cut between two items is a shorter frame, which no checksum lets through; elsewhere it is refused.
+        // A cut between two items decodes as a shorter frame, which the checksum would reject. Any other cut fails to
+        // decode.
         for cut in 0..<body.count {
             let read = try? entries(Array(body[..<cut]))
             #expect(read.map { expected.starts(with: $0) } ?? true)

@@ -3,7 +3,7 @@ import Testing
 
 @testable import Gossip
 
-/// One node's mesh, and what it wants done.
+/// One node's mesh and its effects.
 private struct Side {
     var mesh: Mesh
     let member: Member
@@ -43,7 +43,7 @@ private struct Side {
         mesh.checkInvariants()
     }
 
-    /// Ticks, and says whom it dials.
+    /// Ticks, and returns the dialled addresses.
     mutating func dials(at now: Instant) -> [Address] {
         effects.removeAll()
         mesh.tick(now: now, into: &effects)
@@ -171,7 +171,7 @@ struct MeshTests {
         high.greeted(1, by: Side(9).hello, at: at(2))
         #expect(high.mesh.linkedPeers == [low.member.replica])
         #expect(high.ups == [1])
-        // The cluster, which sees the frame, hangs up.
+        // `Cluster` sees the second hello and closes the link.
         var world = LinkWorld(2)
         let link = world.connect(0, 1)
         let hello = world.frames(0, 1)[0]

@@ -7,7 +7,7 @@ import Testing
 struct NeighbourTests {
     static let size = 12
 
-    /// Nodes that have found each other.
+    /// A cluster that has formed a partial mesh.
     private static func world(operationsMs: UInt64 = 600_000) -> LinkWorld {
         var world = LinkWorld(0)
         (world.hasNetwork, world.meshLimit) = (true, 4)
@@ -96,7 +96,7 @@ struct NeighbourTests {
         var (teller, listener, late) = (Notices(), Notices(), Notices())
         let first = teller.add(Self.key, [[1]], isWhole: false, of: Self.member())
         let second = teller.add(Self.key, [[2]], isWhole: false, of: Self.member())
-        // Before the first one, the second one says nothing; and each counts once.
+        // The second notice is rejected before the first, and each is accepted only once.
         let taken = [second, first, second, second].map { listener.take($0) }
         #expect(taken == [false, true, true, false])
         #expect(listener.notices(of: Self.key.origin).map(\.bodies) == [[[1]], [[2]]])
@@ -104,7 +104,7 @@ struct NeighbourTests {
         let isTaken = [late.take(whole), listener.take(whole)]
         #expect(isTaken == [true, true])
         #expect(late.notices(of: Self.key.origin).map(\.bodies) == [[[3], [4]]])
-        // Another start of the node begins anew.
+        // A restart of the node begins a new series.
         var again = Notices()
         let fresh = again.add(Self.key, [[5]], isWhole: false, of: Self.member(epoch: 2))
         let isFresh = [listener.take(fresh), listener.take(whole)]

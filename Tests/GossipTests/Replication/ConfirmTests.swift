@@ -22,7 +22,7 @@ extension LinkWorld {
         clusters[i].replication.readers(of: wanted).map(\.peer.rawValue)
     }
 
-    /// Durable nodes, linked each to each, that have read an entry of each.
+    /// Fully linked nodes that have each written an entry and read all others.
     fileprivate static func settled(_ count: Int, durable: Set<Int> = []) -> LinkWorld {
         var world = LinkWorld(0)
         for i in 0..<count { world.add(ReplicaID(UInt64(i + 1)), isDurable: durable.contains(i)) }
@@ -53,7 +53,7 @@ struct ConfirmTests {
             world.clusters[0].replication.heads(of: ReplicaID(1)).map { "\($0.reader.peer.rawValue):\($0.head)" }
                 .sorted()
                 == ["2:2", "3:1"])
-        // What has been said is not said again, and the next entry is not confirmed unless that is asked for, too.
+        // An entry that was already reported needs no request, and the next entry is not confirmed without a new one.
         world.ask(0, for: vector((1, 2)), durableOnly: false)
         #expect(world.frames(0, 1).isEmpty)
         world.settle()
@@ -107,7 +107,7 @@ struct ConfirmTests {
         world.settle()
         let readers = world.clusters[0].replication.readers(of: vector((1, 2)))
         #expect(readers == [Replication.Reader(peer: ReplicaID(2), isDurable: true)])
-        // Nobody waits any more: the next link is not asked.
+        // After cancellation, a new link receives no request.
         world.stopAsking(0)
         world.disconnect(0, 1)
         world.write(0, "two")
@@ -128,7 +128,7 @@ struct ConfirmTests {
         world.settle()
         #expect(world.clusters[0].replication.lastReported.isEmpty)
         #expect(world.readers(0, of: vector((1, 1))) == [2])
-        // Another process has its address: its disk is gone, or comes back elsewhere and rejoins.
+        // Another node replaces the peer at its address, so the peer's report no longer counts.
         world.disconnect(0, 1)
         world.restart(1, as: ReplicaID(20), isDurable: true)
         world.connect(0, 1)
@@ -147,7 +147,7 @@ struct ConfirmTests {
         many.encode(into: &body)
         for _ in 0..<2 { world.give(.linkFrame(link), confirm(body), to: 1) }
         #expect(world.clusters[1].replication.links.map { $0.asked.entries.count } == [Replication.maximumAsked])
-        // A log that is remembered may be asked for further on.
+        // A request for a log that is already tracked can still be raised.
         body = []
         vector((1_000, 7)).encode(into: &body)
         world.give(.linkFrame(link), confirm(body), to: 1)

@@ -106,7 +106,7 @@ struct ForkTests {
         world.hasNetwork = true
         for id in 1...2 as ClosedRange<UInt64> { world.add(ReplicaID(id)) }
         world.run(milliseconds: 1_000)
-        // One entry under one number that says something else to each: a writer that breaks every rule.
+        // A faulty writer sends each reader a different entry under the same sequence number.
         for (reader, text) in [(0, "one"), (1, "another")] {
             let link = world.linkID(0, 1)!
             world.give(.linkFrame(link), Self.frame(of: ReplicaID(99), 1, text), to: reader)

@@ -3,7 +3,7 @@ import Testing
 
 @testable import Gossip
 
-/// What a frame says: its type, and nothing else of it.
+/// The type of a frame.
 private func type(_ frame: [UInt8]) -> Frame.FrameType? { try? Frame.open(frame.span.bytes).0 }
 
 @Suite("Replication")
@@ -30,7 +30,7 @@ struct ReplicationTests {
     func causalOrderOfTwo() {
         var world = LinkWorld(3)
         world.linkAll()
-        // A dialogue: each line answers the one before, so there is one order in which it makes sense.
+        // Each entry depends on the previous one, so there is only one causal order.
         for round in 1...3 {
             world.write(0, "question \(round)")
             #expect(world.deliver(0, 1) == true)
@@ -52,7 +52,7 @@ struct ReplicationTests {
     func causalOrderOfThree() {
         var world = LinkWorld(4)
         world.linkAll()
-        // Two of each: a cause read by one, an effect read by the next, and one that nobody waits for.
+        // Each node writes one entry that the next node reads, and one on which nothing depends.
         for (writer, readers) in [(0, [1]), (1, [2]), (2, [0]), (0, []), (1, []), (2, [])] as [(Int, [Int])] {
             world.write(writer, "\(writer)")
             for reader in readers { while world.deliver(writer, reader) {} }
@@ -153,7 +153,7 @@ struct ReplicationTests {
         let floor = world.clusters[0].log.floor(of: 0)
         #expect(floor > 1 && world.texts(1).count == Int(9 - (floor - 1)))
         #expect(world.states[1] == world.states[0] && world.states[1].count == 9)
-        // From there it is handed on, with a hash that proves the same history.
+        // The receiver can serve the log to a third node, with the same running hashes.
         world.connect(1, 2)
         world.run(milliseconds: 1_000)
         #expect(world.agrees)

@@ -27,7 +27,7 @@ private func frame(
     return frame
 }
 
-/// How many frames of entries these are.
+/// Counts the `entries` frames.
 private func entryFrames(_ frames: [[UInt8]]) -> Int {
     frames.count { (try? Frame.open($0.span.bytes).0) == .entries }
 }
@@ -115,7 +115,7 @@ struct RequestTests {
             let i = Int(dice.below(3))
             switch dice.below(12) {
             case 0..<6:
-                // Some are larger than what else goes in one frame.
+                // Some requests exceed the target size of a frame.
                 let size = dice.below(8) == 0 ? 30_000 : 10
                 world.beginRequest(i)
                 for part in 0..<dice.below(12) {
@@ -207,7 +207,7 @@ struct RequestTests {
 
     // MARK: - Faulty peers
 
-    /// Frames of the log 99, what they bring, and what is to be seen after each.
+    /// Frames of log 99 that split a request, and the number of entries that must be visible after each.
     struct Cut: Sendable, CustomTestStringConvertible {
         let testDescription: String
         let frames: [[UInt8]]
@@ -265,7 +265,7 @@ struct RequestTests {
         }
         #expect(world.clusters[0].replication.waitingBytes == 0)
         #expect(world.isLinked(0, 1))
-        // Whoever asks for it gets all of it.
+        // A repair delivers all of the entries.
         world.run(milliseconds: 30_000)
         #expect(world.agrees)
         #expect(world.texts(2).count == cut.seen.last)
@@ -276,7 +276,7 @@ struct RequestTests {
         var world = LinkWorld(2)
         world.linkAll()
         var frame = frame(of: Self.faulty, from: 1, [("a", false), ("b", true)])
-        // The last entry ends within its fixed part.
+        // Truncate the last entry inside its header.
         frame.removeLast(6)
         let length = frame.lastIndex(of: 11)!
         frame[length] -= 6

@@ -4,7 +4,7 @@ import Testing
 @testable import Gossip
 
 extension Replication.Settings {
-    /// Logs of a few entries.
+    /// Settings that retain only a few entries.
     fileprivate static func short(_ entries: Int = 40, bytesPerMs: Int = 32 << 10) -> Self {
         var settings = Replication.Settings(retention: .init(entries: entries))
         settings.snapshotBytesPerMs = bytesPerMs
@@ -63,10 +63,10 @@ struct SnapshotTests {
         world.connect(writer, sender)
         world.settle()
         world.disconnect(writer, sender)
-        // Only this entry names the cause.
+        // Only this entry records the dependency.
         world.write(writer, "effect 0")
 
-        // The reader asks the sender for a repair, and that request is slow.
+        // The reader requests a repair from the sender, and that request is delayed.
         world.connect(reader, sender)
         for _ in 0..<100 where !world.clusters[reader].replication.isRepairing {
             if !world.deliver(sender, reader) { world.deliver(reader, sender) }

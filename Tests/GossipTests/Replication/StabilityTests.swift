@@ -5,7 +5,7 @@ import Testing
 
 private let (ada, bob, cyd) = (ReplicaID(1), ReplicaID(2), ReplicaID(3))
 
-/// What ada knows of bob and cyd; entries are numbered by milliseconds, so that stamps and numbers are easily compared.
+/// Ada's view of bob and cyd. Times are in milliseconds.
 private struct Bench {
     var log = ReplicatedLog(me: ada, retention: .init())
     /// A cut per second, operations wait for 16 s and tombstones for 64.
@@ -23,7 +23,7 @@ private struct Bench {
         _ = log.append(slot: log.slot(of: replica), time: ms << 16, entry: bytes.span.bytes)
     }
 
-    /// A member says how far it has read, and from when on it writes.
+    /// Records a member's report: its version vector and its stamp floor.
     mutating func claim(_ replica: ReplicaID, _ entries: [(ReplicaID, UInt64)]? = nil, ms: UInt64) {
         stability.claim(replica, entries.map { vector($0) } ?? log.vector, time: ms << 16, log: log)
     }
@@ -32,7 +32,7 @@ private struct Bench {
         stability.advance(known: known, ownFloor: ms << 16, clockMs: ms, log: log)
     }
 
-    /// Up to when something can be collected, in milliseconds.
+    /// The time up to which data can be collected, in milliseconds.
     mutating func collectable(_ purpose: Replication.Purpose = .operations, ms: UInt64) -> UInt64? {
         stability.collectable(purpose, clockMs: ms).map { $0.time >> 16 }
     }
@@ -116,7 +116,7 @@ struct StabilityTests {
 
     @Test("uses a claim only after the entries that precede it have been read")
     mutating func unread() {
-        // Bob says he has written two entries, of which one is still on its way.
+        // Bob reports two entries, of which one is still in flight.
         bench.adopt(bob, ms: 90_000)
         bench.claim(bob, [(bob, 2)], ms: 100_000)
         bench.claim(cyd, [(bob, 2)], ms: 100_000)
@@ -132,7 +132,7 @@ struct StabilityTests {
         bench.adopt(bob, ms: 90_000)
         bench.claim(cyd, ms: 200_000)
         for i in 0..<50 as Range<UInt64> {
-            // Bob is always one entry ahead of what has come.
+            // Bob's report is always one entry ahead of the entries received.
             bench.claim(bob, [(bob, 2 + i)], ms: 100_000 + i * 1_000)
             bench.adopt(bob, ms: 100_000 + i * 1_000)
             bench.advance(ms: 200_000)
@@ -204,7 +204,7 @@ struct StabilityTests {
         bench.claim(cyd, ms: 2_000_000)
         bench.advance(ms: 2_000_000)
         let reported = bench.collectable(ms: 2_000_000) ?? 0
-        // Every other cut was kept, again and again: the older they are, the wider apart.
+        // The ring was thinned repeatedly, so older cuts are further apart.
         #expect(reported >= 1_000_000 && reported <= 2_000_000 - 16_000)
     }
 
@@ -222,7 +222,7 @@ struct StabilityTests {
     }
 }
 
-/// Three peers of which the third goes away, one second of waiting for operations and two for tombstones.
+/// Three peers, of which the third will stop. Operations are kept for one second, and tombstones for two.
 private struct Trio {
     var world = LinkWorld(0, profile: .fast)
     let settings = Replication.Settings(operationsMs: 1_000, tombstonesMs: 2_000)
@@ -239,13 +239,14 @@ private struct Trio {
         world.run(milliseconds: 3_000)
     }
 
-    /// The third peer's process ends; the others go on.
+    /// Stops the third peer.
     mutating func end() {
         world.isDown = [2]
         for other in 0..<2 { world.disconnect(other, 2) }
     }
 
-    /// Writes and time go on; returns up to when the first peer can collect tombstones, in milliseconds since it began.
+    /// Writes once a second. Returns the time up to which the first peer can collect tombstones, in milliseconds since
+    /// the start.
     mutating func goOn(seconds: Int) -> UInt64? {
         var reported: UInt64?
         for second in 0..<seconds {
@@ -287,7 +288,7 @@ struct ClusterStabilityTests {
         var trio = Trio(isDurable: false, forgetAfterMs: 3_600_000)
         trio.end()
         let died = trio.elapsedMs
-        // Five minutes, which the profile makes thirty seconds.
+        // The fast profile scales the five minutes down to thirty seconds.
         let after = trio.goOn(seconds: 50)
         #expect(try #require(after) > died + 30_000)
     }

@@ -3,14 +3,14 @@ import Testing
 
 @testable import Gossip
 
-/// Kinds as the node above would declare them.
+/// Entry kinds that the engine would normally declare.
 extension EntryKind {
     static let event = EntryKind(rawValue: 1)
     static let other = EntryKind(rawValue: 2)
 }
 
-/// A few whole `Cluster` values on a network that loses nothing: each frame waits until the test delivers it, so that
-/// every order of delivery can be walked. A value, so that a story can be told to different ends from the same point.
+/// Several `Cluster` values on a lossless network. Each frame is queued until the test delivers it, so a test can
+/// enumerate all delivery orders. It is a value type, so a test can copy it to try different continuations.
 struct LinkWorld {
     private struct Parcel {
         let link: LinkID
@@ -25,33 +25,33 @@ struct LinkWorld {
     }
 
     private(set) var clusters: [Cluster] = []
-    /// What each node's owner holds: everything that was ever applied, or came in a snapshot.
+    /// Each node's application state: all entries that it has applied or received in a snapshot.
     private(set) var states: [Set<String>] = []
     /// The logs that each node has found to be forked.
     private(set) var forks: [[ReplicaID]] = []
     /// The nodes that have taken a new id, because an older process had theirs.
     private(set) var renamed: [Int] = []
-    /// How often each node was asked to compare its state with a peer's.
+    /// How often each node emitted `Effect.compare`.
     private(set) var comparisons: [Int] = []
-    /// What each node logged.
+    /// Each node's log messages.
     private(set) var lines: [[(severity: Severity, text: String)]] = []
-    /// Dials are carried out, and datagrams arrive.
+    /// Whether dials succeed and datagrams are delivered.
     var hasNetwork = false
-    /// With more nodes than this, those that are added have neighbours.
+    /// The `meshLimit` for nodes that are added later.
     var meshLimit = 128
-    /// The keys of the nodes that are added. All links are made under the one for sealing.
+    /// The keys for nodes that are added later. All links use the sealing key.
     var secrets: Cluster.Secrets?
-    /// Nodes between which and the others nothing passes.
+    /// One side of the current partition.
     private var cutOff: Set<Int> = []
-    /// Processes that have ended: nothing reaches them, and they do nothing.
+    /// Stopped nodes, which receive no input.
     var isDown: Set<Int> = []
-    /// What is written to a link stays in the transport until `drain`.
+    /// If set, links report `linkDrained` only when the test calls `drain`.
     var holdsDrains = false
     /// Frames from the first to the second node of each pair wait until the test delivers them.
     var stalled: Set<[Int]> = []
     /// Whether `tornRequests` is counted.
     var watchesRequests = false
-    /// Inputs after which a node held a part of a request in its logs.
+    /// The number of inputs after which a node's logs held only part of a request.
     private(set) var tornRequests = 0
     private(set) var now = Instant(milliseconds: Self.startedAtMs)
     private var wallMs: [UInt64] = []
@@ -73,13 +73,13 @@ struct LinkWorld {
     private typealias Part = [UInt8]
     private enum PartKind: UInt8 { case begin, state, entries }
 
-    /// Nodes with the replica ids 1, 2, 3…, of which none is linked yet.
+    /// Creates unlinked nodes with the ids 1, 2, 3 and so on.
     init(_ size: Int, profile: Profile = .lan, replication: Replication.Settings = .init()) {
         self.profile = profile
         for i in 0..<size { add(ReplicaID(UInt64(i + 1)), replication: replication) }
     }
 
-    /// One more node; its wall clock is `aheadMs` ahead of the others'.
+    /// Adds a node whose wall clock is `aheadMs` ahead of true time.
     mutating func add(
         _ replica: ReplicaID, aheadMs: UInt64 = 0, isDurable: Bool = false, replication: Replication.Settings = .init(),
         limits: Membership.Limits = .init(), protocols: Versions = Frame.protocols
@@ -97,7 +97,7 @@ struct LinkWorld {
         outgoing.append([:])
     }
 
-    /// The process ends, and another one without anything takes its place and address.
+    /// Replaces a node by an empty one at the same address.
     mutating func restart(
         _ i: Int, as replica: ReplicaID, isDurable: Bool = false, replication: Replication.Settings = .init()
     ) {
@@ -150,7 +150,7 @@ struct LinkWorld {
             wallMs: wallMs ?? self.wallMs[i], now: now, dice: Dice(seed: replica.rawValue))
     }
 
-    /// Milliseconds since the Unix epoch on an exact clock, when a test begins.
+    /// The true time at the start of a test, in milliseconds since the Unix epoch.
     static let startMs: UInt64 = 1_740_000_000_000
     private static let startedAtMs: UInt64 = 1_000_000
 
@@ -158,7 +158,7 @@ struct LinkWorld {
 
     // MARK: - Links and time
 
-    /// Links every pair, and lets everything arrive.
+    /// Links every pair of nodes, and delivers all frames.
     mutating func linkAll() {
         for a in clusters.indices { for b in clusters.indices where a < b { connect(a, b) } }
         settle()
@@ -174,12 +174,12 @@ struct LinkWorld {
         return id
     }
 
-    /// The cable is pulled: what was on its way is lost.
+    /// Closes the links between two nodes, and loses the frames in flight.
     mutating func disconnect(_ a: Int, _ b: Int) {
         for link in links where link.ends.contains(a) && link.ends.contains(b) { close(link.id, noticedBy: [a, b]) }
     }
 
-    /// Cuts everything between these nodes and the others; what was cut before is whole again.
+    /// Partitions these nodes from the others, replacing any earlier partition.
     mutating func partition(_ side: Set<Int>) {
         cutOff = side
         for a in side { for b in clusters.indices where !side.contains(b) { disconnect(a, b) } }
@@ -196,7 +196,7 @@ struct LinkWorld {
         for i in nodes { give(.linkClosed(id), to: i) }
     }
 
-    /// Lets everything arrive, and all that this causes.
+    /// Delivers inputs and frames until none is left, except on stalled links.
     mutating func settle() {
         while true {
             if !inputs.isEmpty {
@@ -210,7 +210,7 @@ struct LinkWorld {
         }
     }
 
-    /// Time passes; whatever is sent arrives at once.
+    /// Advances time, with instant delivery.
     mutating func run(milliseconds: UInt64) {
         let end = now.advanced(milliseconds: milliseconds)
         settle()
@@ -239,18 +239,18 @@ struct LinkWorld {
         parcels.filter { $0.from == from && $0.to == to }.map(\.bytes)
     }
 
-    /// What this node wrote to its links has left.
+    /// Reports all of a node's links as drained.
     mutating func drain(_ i: Int) {
         for link in links where link.ends.contains(i) { give(.linkDrained(link.id), to: i) }
     }
 
-    // MARK: - Doing
+    // MARK: - Actions
 
-    /// The node writes an entry that says this.
+    /// Writes an event with this text at a node.
     @discardableResult
     mutating func write(_ i: Int, _ text: String, by: String = "") -> Int { write(i, Array(text.utf8), by: by) }
 
-    /// The node writes entries that say this, all in one request.
+    /// Writes one event per text, all in one request.
     mutating func request(_ i: Int, _ texts: [String]) {
         beginRequest(i)
         for text in texts { write(i, text) }
@@ -276,19 +276,19 @@ struct LinkWorld {
         return position
     }
 
-    /// What is everywhere may go: returns up to which packed time, where that is news.
+    /// Returns the packed time up to which a node can collect garbage, if it has advanced.
     mutating func collect(_ i: Int, _ purpose: Replication.Purpose) -> UInt64? {
         clusters[i].collectable(purpose, now: now)
     }
 
-    /// The node waits for what is at its peers.
+    /// Makes a node request confirmation of these entries from its peers.
     mutating func ask(_ i: Int, for wanted: VersionVector, durableOnly: Bool) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
         clusters[i].ask(for: wanted, durableOnly: durableOnly, copies: 2, now: now, into: &effects, &out)
         carryOut(effects, out, from: i)
     }
 
-    /// The operator gives the node a new key.
+    /// Rotates the cluster key at a node.
     mutating func rotate(_ i: Int, to key: ClusterKey, evicting member: ReplicaID? = nil) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
         clusters[i].rotate(to: key, evicting: member, now: now, into: &effects, &out)
@@ -453,14 +453,14 @@ struct LinkWorld {
 
     private static let chunkLines = 16
 
-    // MARK: - Looking
+    // MARK: - Inspection
 
-    /// What a node applied and still holds, in its order.
+    /// The texts of the events that a node holds, in the order in which it applied them.
     func texts(_ i: Int) -> [String] {
         (clusters[i].log.start..<clusters[i].log.end).compactMap { text(i, $0) }
     }
 
-    /// What an event says; nil for what is none, or is not held.
+    /// The first 40 bytes of an event; nil if the entry is not an event or is not held.
     private func text(_ i: Int, _ position: Int) -> String? {
         guard clusters[i].log.holds(position) else { return nil }
         return clusters[i].log.read(position) { entry in
@@ -469,7 +469,7 @@ struct LinkWorld {
         }
     }
 
-    /// Everything that a node applied before what its origin had read, in words.
+    /// Describes each entry that a node applied before a dependency or out of sequence.
     func effectsBeforeCauses(_ i: Int) -> [String] {
         let log = clusters[i].log
         var read = log.ended.mapValues(\.sequence)
@@ -498,7 +498,7 @@ struct LinkWorld {
         return found
     }
 
-    /// Whether a node has read, or still holds, a part of a request that another one or itself wrote.
+    /// Whether a node's head or floor in any log is in the middle of a request.
     private func hasPartOfRequest(_ i: Int) -> Bool {
         let log = clusters[i].log
         return clusters.contains { writer in
@@ -509,8 +509,8 @@ struct LinkWorld {
         }
     }
 
-    /// Delivers what is on its way from these nodes to one in every order, `step` after each frame and `end` after the
-    /// last. Returns how many orders there are.
+    /// Delivers the frames in flight from `senders` to `reader` in every possible order. Calls `step` after each frame
+    /// and `end` after the last one. Returns the number of orders.
     func everyInterleaving(
         of senders: [Int], to reader: Int, step: (LinkWorld) -> Void, end: (LinkWorld) -> Void
     ) -> Int {
@@ -541,6 +541,6 @@ struct LinkWorld {
 }
 
 extension Replication.Counters {
-    /// What must stay zero among honest peers.
+    /// The sum of the counters that must stay zero among honest peers.
     var faults: Int { badFrames + malformed + forks }
 }

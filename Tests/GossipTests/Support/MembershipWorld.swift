@@ -2,24 +2,24 @@ import CRDT
 
 @testable import Gossip
 
-/// A cluster on a virtual network and a virtual clock: the same seed gives the same story.
+/// `Membership` values on a virtual network and clock. Runs with the same seed are identical.
 struct MembershipWorld {
     struct Node {
         var membership: Membership
         let address: Address
         var isUp = true
         var wakeAt: UInt64 = 0
-        /// The event loop stands still until then; what arrives waits.
+        /// The node's event loop is stalled until this time, and incoming datagrams are queued.
         var stalledUntil: UInt64 = 0
         var hasLeft = false
         var forgotten: [ReplicaID] = []
         var clones = 0
         var lines: [String] = []
-        /// In which versions it wrote to whom, each change once.
+        /// The protocol versions of the datagrams sent to each node, without consecutive repeats.
         var spoken: [Int: [UInt8]] = [:]
     }
 
-    /// One node changed its mind about another.
+    /// A change in one node's view of another.
     struct Change {
         let ms: UInt64
         let observer: Int
@@ -34,7 +34,7 @@ struct MembershipWorld {
         let from: Address
         let to: Int
         let bytes: [UInt8]
-        /// Set: not a datagram but a frame over the link of this peer.
+        /// If set, this is a frame over that peer's link instead of a datagram.
         var linkedPeer: ReplicaID?
     }
 
@@ -44,9 +44,9 @@ struct MembershipWorld {
     var lossRate = 0.0
     /// (from, to) pairs between which no datagram passes.
     var cutDatagrams: Set<[Int]> = []
-    /// Pairs between which no link stands.
+    /// Pairs of nodes whose link is cut.
     var cutLinks: Set<[Int]> = []
-    /// Whether the nodes have TCP links, so that `askLink` is answered.
+    /// Whether the nodes have TCP links, so that `pingOverLink` gets a response.
     var hasLinks = false
     private(set) var nowUs: UInt64 = 1_000_000
     private var parcels: [Parcel] = []  // a heap, earliest first
@@ -60,7 +60,7 @@ struct MembershipWorld {
         self.profile = profile
     }
 
-    /// `size` nodes that all join through the first, and have had time to.
+    /// Starts `size` nodes that join through the first one, and runs them for `settleMs`.
     init(size: Int, seed: UInt64 = 1, profile: Profile = .lan, settleMs: UInt64 = 5_000) {
         self.init(seed: seed, profile: profile)
         for _ in 0..<size { add(seeds: nodes.isEmpty ? [] : [nodes[0].address]) }
@@ -72,7 +72,7 @@ struct MembershipWorld {
 
     static func address(_ i: Int) -> Address { Address(ipv4: 0x0a00_0001 + UInt32(i), port: 7946) }
 
-    /// Starts a node; its replica id is random, so that ids and places are not in the same order.
+    /// Starts a node. Its id is random by default, so that ids and indices are ordered differently.
     @discardableResult
     mutating func add(
         seeds: [Address], at address: Address? = nil, advertise: Address? = nil, durable: Bool = false,
@@ -96,7 +96,7 @@ struct MembershipWorld {
         nodes[observer].membership.member(id(subject))?.state
     }
 
-    /// Every running node believes every running node (and nobody else) to be alive.
+    /// Whether every running node regards exactly the running nodes as alive.
     var isUnanimous: Bool {
         let up = nodes.indices.filter { nodes[$0].isUp && !nodes[$0].hasLeft }
         return up.allSatisfy { i in
@@ -105,7 +105,7 @@ struct MembershipWorld {
         }
     }
 
-    /// Runs until `condition` holds; nil if it does not within `limitMs`, else how long it took.
+    /// Runs until `condition` holds, and returns the milliseconds that took; nil if it does not hold within `limitMs`.
     mutating func run(until limitMs: UInt64, _ condition: (Self) -> Bool) -> UInt64? {
         let start = nowMs
         while nowMs - start <= limitMs {
@@ -154,7 +154,7 @@ struct MembershipWorld {
         nowUs = end
     }
 
-    /// Hands one input to a node and carries out what it asks for.
+    /// Passes one input to a node, and performs its effects.
     mutating func give(_ input: Membership.Input, _ bytes: [UInt8], to i: Int) {
         effects.removeAll()
         let own = Membership.Summary(digest: UInt64(i), clockMs: nowMs)
