@@ -175,7 +175,7 @@ final class CostWorld {
         // Documents and their snapshots belong to the node core; here are none.
         case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .snapshotArrived, .gaveUp, .linkLost, .compare,
             .resumed,
-            .linked, .unlinked, .told, .frame, .keys, .seek, .left:
+            .linked, .unlinked, .notice, .frame, .keys, .seek, .left:
             break
         }
     }

@@ -123,7 +123,7 @@ public struct SWIM: Sendable {
                 nextTick = nil
                 effects.append(.left)
             // These concern TCP links, the roster and the logs, which only `Cluster` has.
-            case .askLink, .roll, .forgotten, .rosterChanged, .proven, .seek, .visit, .meet, .summary: break
+            case .pingOverLink, .roll, .forgotten, .rosterChanged, .verified, .seek, .visit, .meet, .summary: break
             }
         }
         return effects

@@ -23,7 +23,7 @@ extension [UInt8] {
 }
 
 extension ByteCursor {
-    /// Reads what `append(versions:)` wrote. Throws if the range is malformed.
+    /// Decodes the output of `append(versions:)`. Throws if the range is malformed.
     mutating func versions(_ bytes: RawSpan) throws(DecodeError) -> Versions {
         let (lowest, highest) = (try u8(bytes), try u8(bytes))
         guard lowest <= highest else { throw .badValue(field: "protocol range") }
@@ -32,7 +32,7 @@ extension ByteCursor {
 }
 
 /// Rate-limits log messages about a persistent problem, separately for each peer or address.
-struct Complaints<Subject: Equatable & Sendable>: Sendable {
+struct LogThrottle<Subject: Equatable & Sendable>: Sendable {
     /// The minimum interval between two messages about the same subject.
     let intervalMs: UInt64 = 300_000
     /// The maximum number of tracked subjects. The oldest is evicted first.

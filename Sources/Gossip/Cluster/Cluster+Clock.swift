@@ -80,5 +80,5 @@ package struct StampFloor: Sendable {
 
 extension Replication {
     /// Limits a peer's stamp floor to this node's own clock.
-    func believable(_ time: UInt64, clockMs: UInt64) -> UInt64 { min(time, clockMs << 16) }
+    func clampedFloor(_ time: UInt64, clockMs: UInt64) -> UInt64 { min(time, clockMs << 16) }
 }

@@ -35,7 +35,7 @@ extension Cluster {
         if !mesh.isFull, !mesh.isNeeded(peer), let member = membership.member(peer),
             mesh.seek(member, for: .frames, now: now) != nil
         {
-            tellPurpose(link, into: &effects, &out)
+            sendPurpose(link, into: &effects, &out)
         }
         sentBytes[link, default: 0] += range.count
         effects.append(.write(link, range))
@@ -85,12 +85,12 @@ extension Cluster {
     /// Requests a report from linked peers as soon as they have read these entries. The results appear in
     /// `replication.readers` and `replication.heads`, and `replication.reportCount` signals changes. `copies` is the
     /// number of nodes to wait for, including this one. In a large cluster, enough links are opened to reach it.
-    package mutating func ask(
+    package mutating func requestConfirmation(
         for wanted: VersionVector, durableOnly: Bool, copies: Int, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
         if !mesh.isFull { linkReaders(copies - 1, durableOnly: durableOnly, now: now, into: &effects, &out) }
-        replication.ask(for: wanted, durableOnly: durableOnly, into: &replicationEffects, &out)
+        replication.requestConfirmation(for: wanted, durableOnly: durableOnly, into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
     }
 
@@ -105,7 +105,7 @@ extension Cluster {
     }
 
     /// Cancels all requests made with `requestConfirmation`.
-    package mutating func stopAsking() { replication.stopAsking() }
+    package mutating func cancelConfirmations() { replication.cancelConfirmations() }
 
     /// Whether `collectable` ignores a roster member that has been absent for a long time. If so, collect only to stay
     /// within memory limits.

@@ -2,11 +2,11 @@
 extension Cluster {
     /// The progress of leaving.
     ///
-    ///     running ── Input.leave ──► sayingGoodbye ── goodbyes sent ──► draining ── Effect.left ──► left
+    ///     running ── Input.leave ──► announcingLeave ── messages sent ──► draining ── Effect.left ──► left
     enum Phase: Equatable, Sendable {
         case running
         /// Membership is sending its leave messages. From here on, the node writes no surveys and no retirements.
-        case sayingGoodbye(since: Instant)
+        case announcingLeave(since: Instant)
         /// The node waits for its peers to read its last entries.
         case draining(until: Instant)
         case left
@@ -18,18 +18,18 @@ extension Cluster {
     /// Handles `Input.leave`. Repeating it restarts the grace period only while the leave messages are being sent.
     mutating func beginLeaving(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         switch phase {
-        case .running, .sayingGoodbye: phase = .sayingGoodbye(since: now)
+        case .running, .announcingLeave: phase = .announcingLeave(since: now)
         case .draining, .left: break
         }
         mesh.leave()
-        replication.askAll(clock: stampFloor(now), into: &replicationEffects, &out)
-        tellMembership(.leave, RawSpan(), now: now, into: &effects, &out)
+        replication.exchangeReports(clock: stampFloor(now), into: &replicationEffects, &out)
+        forwardToMembership(.leave, RawSpan(), now: now, into: &effects, &out)
     }
 
     /// Called when membership has sent its last leave message.
     mutating func beginDraining(now: Instant) {
         membershipWake = nil
-        let since = if case .sayingGoodbye(let since) = phase { since } else { now }
+        let since = if case .announcingLeave(let since) = phase { since } else { now }
         phase = .draining(until: since.advanced(milliseconds: Self.leaveGraceMs))
     }
 

@@ -54,19 +54,19 @@ extension Cluster {
             .log(
                 .info,
                 isFull
-                    ? "\(count) members: this node links up with all of them"
-                    : "more than \(meshLimit) members: entries spread from neighbour to neighbour"))
+                    ? "\(count) members: switching to a full mesh"
+                    : "more than \(meshLimit) members: switching to a partial mesh, in which neighbours relay entries"))
         for member in membership.members where member.isPresent && member.replica != membership.me.replica {
             let isLinked = mesh.link(to: member.replica) != nil
             if isFull {
-                mesh.changed(member, isProven: membership.isProven(member.replica), now: now, into: &meshEffects)
+                mesh.changed(member, isVerified: membership.isVerified(member.replica), now: now, into: &meshEffects)
                 if !isLinked { effects.append(.unlinked(member.replica)) }
             } else if !isLinked {
                 reach(member, into: &effects)
             }
         }
         for link in mesh.linkIDs where mesh.peer(on: link) != nil {
-            tellPurpose(link, into: &effects, &out)
+            sendPurpose(link, into: &effects, &out)
         }
     }
 
@@ -78,14 +78,14 @@ extension Cluster {
         var lacking = mesh.lackingNeighbours(of: wanted, now: now)
         guard lacking > 0 else { return }
         var taken = mesh.neighbours
-        while lacking > 0, let member = membership.drawPresent(besides: taken) {
+        while lacking > 0, let member = membership.randomPresentMember(besides: taken) {
             taken.insert(member.replica)
             lacking -= 1
-            if let link = mesh.seek(member, for: .entries, now: now) { tellPurpose(link, into: &effects, &out) }
+            if let link = mesh.seek(member, for: .entries, now: now) { sendPurpose(link, into: &effects, &out) }
         }
     }
 
-    mutating func tellPurpose(_ link: LinkID, into effects: inout [Effect], _ out: inout [UInt8]) {
+    mutating func sendPurpose(_ link: LinkID, into effects: inout [Effect], _ out: inout [UInt8]) {
         let start = Frame.begin(.purpose, into: &out)
         out.append(mesh.purpose(of: link).rawValue)
         out.append(mesh.isFull ? 0 : 1)
@@ -97,7 +97,7 @@ extension Cluster {
         var cursor = cursor
         guard let purpose = Mesh.Purpose(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "purpose") }
         // Older nodes leave the second byte out.
-        mesh.told(purpose, hasNeighbours: (try? cursor.u8(bytes)) != 0, on: link)
+        mesh.setPeerPurpose(purpose, hasNeighbours: (try? cursor.u8(bytes)) != 0, on: link)
         replication.setNeighbour(link, mesh.isBetweenNeighbours(link))
     }
 
@@ -106,13 +106,13 @@ extension Cluster {
     mutating func reach(_ member: Member, into effects: inout [Effect]) {
         effects.append(.linked(member.replica, nonce: member.nonce))
         for notice in notices.notices(of: member.replica) where notice.nonce == member.nonce {
-            tell(notice, into: &effects)
+            deliver(notice, into: &effects)
         }
     }
 
-    private func tell(_ notice: Notices.Notice, into effects: inout [Effect]) {
+    private func deliver(_ notice: Notices.Notice, into effects: inout [Effect]) {
         let type = Frame.FrameType(rawValue: notice.key.type)
-        for body in notice.bodies { effects.append(.told(notice.key.origin, type, body)) }
+        for body in notice.bodies { effects.append(.notice(notice.key.origin, type, body)) }
     }
 
     /// In a large cluster, notifies the engine that a member has joined, is gone, or may have restarted without being
@@ -138,7 +138,7 @@ extension Cluster {
             return effects.append(.linked(peer.replica, nonce: peer.nonce))
         }
         reach(peer, into: &effects)
-        tellPurpose(link, into: &effects, &out)
+        sendPurpose(link, into: &effects, &out)
         let start = Frame.begin(.noticeCounts, into: &out)
         notices.encodeCounts(into: &out)
         effects.append(.write(link, Frame.end(start, into: &out)))
@@ -179,25 +179,25 @@ extension Cluster {
         _ count: Int, durableOnly: Bool, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         var lacking = count
-        func canAnswer(_ member: Member) -> Bool { member.isPresent && (!durableOnly || member.isDurable) }
+        func canConfirm(_ member: Member) -> Bool { member.isPresent && (!durableOnly || member.isDurable) }
         // Prefer members that already have a link, and mark it as needed so that it stays open.
         var taken = mesh.sought
-        var chosen = taken.sorted().compactMap { membership.member($0) }.filter(canAnswer).prefix(count)
+        var chosen = taken.sorted().compactMap { membership.member($0) }.filter(canConfirm).prefix(count)
         lacking -= chosen.count
-        while lacking > 0, let member = membership.drawPresent(besides: taken) {
+        while lacking > 0, let member = membership.randomPresentMember(besides: taken) {
             taken.insert(member.replica)
-            guard canAnswer(member) else { continue }
+            guard canConfirm(member) else { continue }
             lacking -= 1
             chosen.append(member)
         }
         for member in chosen {
-            if let link = mesh.seek(member, for: .frames, now: now) { tellPurpose(link, into: &effects, &out) }
+            if let link = mesh.seek(member, for: .frames, now: now) { sendPurpose(link, into: &effects, &out) }
         }
     }
 
     /// Opens temporary links to these members, in place of the earlier ones.
     mutating func borrowLinks(to members: [Member], now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
-        for link in mesh.borrow(members, now: now) { tellPurpose(link, into: &effects, &out) }
+        for link in mesh.borrow(members, now: now) { sendPurpose(link, into: &effects, &out) }
     }
 
     /// The number of neighbours; 0 in a full mesh.
@@ -264,7 +264,7 @@ extension Cluster {
         guard origin != membership.me.replica, notices.take(notice, isPresent: isPresent) else { return }
         // A notice from an absent member, or from another start of it, is delivered only once that start is present
         // (`reach`).
-        if mesh.isFull || isPresent { tell(notice, into: &effects) }
+        if mesh.isFull || isPresent { deliver(notice, into: &effects) }
         guard !mesh.isFull else { return }
         let others = mesh.linkIDs.filter { $0 != link && mesh.isBetweenNeighbours($0) }
         send(notice, on: others, into: &effects, &out)

@@ -39,11 +39,11 @@ extension Cluster {
         let header = try LogEntry(entry)
         // Even history must wait for its dependencies, because a vector that covers a retirement implies that the
         // retired log was read.
-        let needsCauses = !replication.hasCauses(header, entry)
-        if needsCauses || !log.hasRead(replica, sequence - 1) {
+        let lacksDependencies = !replication.hasDependencies(header, entry)
+        if lacksDependencies || !log.hasRead(replica, sequence - 1) {
             guard gaps == .close else { return .blocked }
             try replication.closeGap(in: replica, through: sequence - 1)
-            for cause in needsCauses ? header.dependencies(in: entry) : [] where cause.replica != replica {
+            for cause in lacksDependencies ? header.dependencies(in: entry) : [] where cause.replica != replica {
                 try replication.closeGap(in: cause.replica, through: cause.sequence)
             }
         }
@@ -59,7 +59,7 @@ extension Cluster {
     }
 
     /// Applies the retention. Call it only when all appended entries were read.
-    package mutating func makeRoom() { replication.log.makeRoom() }
+    package mutating func applyRetention() { replication.log.applyRetention() }
 
     /// Marks a log as forked, because an earlier start detected the fork.
     package mutating func restoreFork(of replica: ReplicaID) {

@@ -70,7 +70,7 @@ package struct Cluster: Sendable {
         /// Frames can no longer be sent to this peer.
         case unlinked(ReplicaID)
         /// A notice that a peer has broadcast about itself (`announce`).
-        case told(ReplicaID, Frame.FrameType, [UInt8])
+        case notice(ReplicaID, Frame.FrameType, [UInt8])
         /// A frame for the engine has arrived from this peer. The range is its body in the input's bytes.
         case frame(ReplicaID, Frame.FrameType, Range<Int>)
         /// This peer's logs equal the logs here, so its state should, too. Compare them.
@@ -128,7 +128,7 @@ package struct Cluster: Sendable {
 
     package internal(set) var membership: Membership
     package internal(set) var mesh: Mesh
-    /// The logs, and what each peer has read of them.
+    /// The logs, and how far each peer has read them.
     package internal(set) var replication: Replication
     /// The cluster's keys; nil without.
     package internal(set) var secrets: Secrets?
@@ -187,7 +187,7 @@ package struct Cluster: Sendable {
     let maxSkewMs: UInt64
     /// Whether the next entry must be preceded by an `EntryKind.writer` entry.
     var owesWriterEntry = false
-    private var skewComplaints = Complaints<ReplicaID>()
+    private var skewLogThrottle = LogThrottle<ReplicaID>()
 
     /// Creates a starting node, which knows only its seeds and the remembered members.
     package init(_ settings: Settings, wallMs: UInt64, now: Instant, dice: Dice) {
@@ -234,7 +234,7 @@ package struct Cluster: Sendable {
         _ kind: EntryKind, time: UInt64, body: RawSpan, by: String = "", now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) -> Int {
-        if !replication.postponesRetention { replication.log.makeRoom() }
+        if !replication.postponesRetention { replication.log.applyRetention() }
         let position = replication.write(kind, time: time, body: body, by: by, into: &replicationEffects, &out)
         // Inside a request, `endRequest` flushes once for all entries.
         if replication.openRequests == 0 {
@@ -265,7 +265,7 @@ package struct Cluster: Sendable {
     /// Begins a burst: several requests whose entries share frames. Each request remains atomic by itself. Applies
     /// retention first, so the oldest entries may be dropped.
     package mutating func beginBurst() {
-        replication.log.makeRoom()
+        replication.log.applyRetention()
         replication.beginBurst()
     }
 
@@ -284,7 +284,7 @@ package struct Cluster: Sendable {
         if let lastInput, now.milliseconds(since: lastInput) > Self.longPauseMs { effects.append(.resumed) }
         lastInput = now
         // The caller may close a link before it has read the entries that came with the last input.
-        if case .linkClosed = input {} else { replication.log.makeRoom() }
+        if case .linkClosed = input {} else { replication.log.applyRetention() }
         switch input {
         case .tick:
             // The process was stalled. It may have been cloned meanwhile, and two processes must not share a salt.
@@ -292,11 +292,11 @@ package struct Cluster: Sendable {
                 renewSalt(now: now, into: &effects, &out)
             }
             lastWake = nil
-            tellMembership(.tick, bytes, now: now, into: &effects, &out)
+            forwardToMembership(.tick, bytes, now: now, into: &effects, &out)
             keepNeighbours(now: now, into: &effects, &out)
             callRoll(now: now, into: &effects, &out)
             mesh.tick(now: now, into: &meshEffects)
-            let others = replication.isChoreDue(now) ? self.others : nil
+            let others = replication.isMaintenanceDue(now) ? self.others : nil
             if others != nil {
                 (replication.needsSurveys, replication.log.expiresByAge) = (mesh.isPartialSomewhere, trustsClock)
             }
@@ -305,7 +305,7 @@ package struct Cluster: Sendable {
             dropOldKeys(now: now, into: &effects, &out)
         case .datagram(let from): receiveDatagram(bytes, from: from, now: now, into: &effects, &out)
         case .reached(let address):
-            tellMembership(.reached(at: address), bytes, now: now, into: &effects, &out)
+            forwardToMembership(.reached(at: address), bytes, now: now, into: &effects, &out)
         case .linkOpened(let link, let dialled, let key) where isDropped(key):
             // A durable node notifies its transport of a dropped key only after the next commit.
             if let dialled { mesh.dialFailed(dialled, now: now, into: &meshEffects) }
@@ -327,12 +327,12 @@ package struct Cluster: Sendable {
             sentBytes[link] = nil
             mesh.closed(link, now: now, into: &meshEffects)
         case .seeds(let addresses):
-            tellMembership(.seeds(addresses), bytes, now: now, into: &effects, &out)
+            forwardToMembership(.seeds(addresses), bytes, now: now, into: &effects, &out)
         case .remove(let replica):
-            tellMembership(.remove(replica), bytes, now: now, into: &effects, &out)
+            forwardToMembership(.remove(replica), bytes, now: now, into: &effects, &out)
         case .declare(let isPending, let isImpaired):
             if !isPending, membership.me.isPending { endRollCall(now: now, into: &effects, &out) }
-            tellMembership(
+            forwardToMembership(
                 .declare(isPending: isPending, isImpaired: isImpaired), bytes, now: now, into: &effects, &out)
         case .leave: beginLeaving(now: now, into: &effects, &out)
         }
@@ -370,12 +370,12 @@ package struct Cluster: Sendable {
                 mesh.greeted(link, hello, now: now, into: &meshEffects)
                 return
             }
-            tellMembership(.frame(from: peer), bytes, now: now, into: &effects, &out)
+            forwardToMembership(.frame(from: peer), bytes, now: now, into: &effects, &out)
             switch type {
             case .hello: throw .badValue(field: "second hello")
             case .table:
                 let away = membership.awayCount
-                tellMembership(
+                forwardToMembership(
                     .table, bytes.extracting(cursor.offset..<cursor.end), now: now, into: &effects, &out)
                 // Long-absent members no longer appear in rumors, so forward newly learned ones over the links.
                 if !mesh.isFull, membership.awayCount > away {
@@ -417,7 +417,7 @@ package struct Cluster: Sendable {
 
     // MARK: - Wiring
 
-    mutating func tellMembership(
+    mutating func forwardToMembership(
         _ input: Membership.Input, _ bytes: RawSpan, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         let summary = Membership.Summary(
@@ -425,14 +425,14 @@ package struct Cluster: Sendable {
         membership.handle(input, bytes, summary: summary, now: now, into: &memberEffects)
         guard !memberEffects.list.isEmpty else { return }
         var hasNewMembers = false
-        var roll: (peer: ReplicaID, roster: UInt64, isAnswer: Bool)?
+        var roll: (peer: ReplicaID, roster: UInt64, isResponse: Bool)?
         for effect in memberEffects.list {
             switch effect {
             case .datagram(let to, let range):
                 let (datagram, start) = (Array(memberEffects.bytes[range]), out.count)
                 append(datagram: datagram.span.bytes, to: to, now: now, into: &out)
                 effects.append(.datagram(to: to, start..<out.count))
-            case .askLink(let peer):
+            case .pingOverLink(let peer):
                 guard let link = mesh.link(to: peer) else { break }
                 effects.append(.write(link, Self.emptyFrame(.ping, into: &out)))
             case .changed(let member, let was):
@@ -440,10 +440,10 @@ package struct Cluster: Sendable {
                 hasNewMembers = true
                 if member.replica == membership.me.replica { renewNotices(into: &effects, &out) }
                 followMember(member, was: was, into: &effects)
-                mesh.changed(member, isProven: membership.isProven(member.replica), now: now, into: &meshEffects)
+                mesh.changed(member, isVerified: membership.isVerified(member.replica), now: now, into: &meshEffects)
                 if !member.isPresent { clock.forget(member.replica) }
-            case .roll(let peer, let roster, let isAnswer): roll = (peer, roster, isAnswer)
-            case .proven(let peer): mesh.prove(peer, now: now)
+            case .roll(let peer, let roster, let isResponse): roll = (peer, roster, isResponse)
+            case .verified(let peer): mesh.verify(peer, now: now)
             case .seek: effects.append(.seek)
             case .visit(let address): mesh.visit(address, isSeed: true, now: now, into: &meshEffects)
             case .meet(let address): meet(address, now: now)
@@ -469,7 +469,7 @@ package struct Cluster: Sendable {
         memberEffects.removeAll()
         if hasNewMembers { followSize(now: now, into: &effects, &out) }
         guard let roll else { return }
-        receiveRoll(from: roll.peer, roster: roll.roster, isAnswer: roll.isAnswer, now: now, into: &effects, &out)
+        receiveRoll(from: roll.peer, roster: roll.roster, isResponse: roll.isResponse, now: now, into: &effects, &out)
     }
 
     /// Opens a link to the sender of a datagram. Expected addresses are retried sooner, so that a dial that failed
@@ -504,12 +504,12 @@ package struct Cluster: Sendable {
             .log(
                 .warning,
                 clock.isFollowing
-                    ? "this machine's clock is off by \(-correction) ms against most peers; this node follows theirs"
-                    : "most peers no longer contradict this machine's clock; this node returns to it"))
+                    ? "this machine's clock is off by \(-correction) ms relative to most peers; using their time instead"
+                    : "most peers agree with this machine's clock again; using it"))
     }
 
     private mutating func reportSkew(now: Instant, into effects: inout [Effect]) {
-        for skew in skews where skewComplaints.isDue(skew.peer, now: now) {
+        for skew in skews where skewLogThrottle.isDue(skew.peer, now: now) {
             effects.append(.log(.warning, skew.description))
         }
     }
@@ -528,7 +528,7 @@ package struct Cluster: Sendable {
                 // A peer's clock alone gives this node no lead; only its writes do.
                 if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
                 noteName(of: hello.member)
-                tellMembership(.linked(hello.member, cookie: hello.cookie), RawSpan(), now: now, into: &effects, &out)
+                forwardToMembership(.linked(hello.member, cookie: hello.cookie), RawSpan(), now: now, into: &effects, &out)
                 replication.linkUp(
                     link, hello: hello, sent: sent, clockMs: stampFloor(now).clockMs, now: now,
                     into: &replicationEffects,
@@ -547,11 +547,11 @@ package struct Cluster: Sendable {
                 } else if membership.awayCount > 0 {
                     sendTable(link, onlyAway: true, now: now, into: &effects, &out)
                 }
-                tellKeys(to: hello.member.replica, on: link, now: now, into: &effects, &out)
+                sendKeys(to: hello.member.replica, on: link, now: now, into: &effects, &out)
                 linkUp(link, to: hello.member, into: &effects, &out)
                 effects.append(.log(.info, "linked to \(hello.member.name) (\(hello.member.replica))"))
             case .clone(let other): resolveClone(other, now: now, into: &effects, &out)
-            case .own(let address): tellMembership(.own(address), RawSpan(), now: now, into: &effects, &out)
+            case .own(let address): forwardToMembership(.own(address), RawSpan(), now: now, into: &effects, &out)
             case .down(let link, let peer):
                 replication.linkDown(link, into: &replicationEffects)
                 effects.append(.linkLost(link))
@@ -577,7 +577,7 @@ package struct Cluster: Sendable {
         let mine = (startedMs, membership.me.nonce)
         guard (other.startedMs, other.member.nonce) < mine else {
             let epoch = other.member.incarnation.epoch
-            return tellMembership(.outlived(epoch: epoch), RawSpan(), now: now, into: &effects, &out)
+            return forwardToMembership(.outlived(epoch: epoch), RawSpan(), now: now, into: &effects, &out)
         }
         effects.append(.cloned(other.member.gossip))
     }
@@ -611,7 +611,7 @@ package struct Cluster: Sendable {
             case .snapshotArrived(let link, let heads): effects.append(.snapshotArrived(link, heads))
             case .gaveUp(let link): effects.append(.gaveUp(link))
             case .compare(let link): effects.append(.compare(link))
-            case .survey(let result, let known): ask(result, of: known, now: now, into: &effects, &out)
+            case .survey(let result, let known): writeSurvey(result, of: known, now: now, into: &effects, &out)
             case .retire(let replica, let last): retire(replica, last: last, now: now, into: &effects, &out)
             case .forked(let replica): effects.append(.forked(replica))
             case .log(let severity, let text): effects.append(.log(severity, text))
@@ -630,7 +630,7 @@ package struct Cluster: Sendable {
         push(now: now, into: &effects, &out)
     }
 
-    private mutating func ask(
+    private mutating func writeSurvey(
         _ result: Survey.Result, of known: [ReplicaID], now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
@@ -639,7 +639,7 @@ package struct Cluster: Sendable {
         result.encode(into: &body)
         let time = nextStamp(now: now).time
         replication.write(own: .survey, time: time, body: body)
-        replication.survey.asked(log.head(of: log.mine), time: time, known, log: log)
+        replication.survey.didWrite(log.head(of: log.mine), time: time, known, log: log)
         push(now: now, into: &effects, &out)
     }
 

@@ -112,7 +112,7 @@ struct Notices: Sendable {
 
     /// The full state is resent once the changes exceed both this multiple of its size and `minimumChangeBytes`.
     private static let changesPerWhole = 2
-    private static let leastChangeBytes = 64 << 10
+    private static let minimumChangeBytes = 64 << 10
     /// The maximum size of another node's series. A larger one is emptied, and stays incomplete until that node resends
     /// its full state.
     private static let maximumBytes = 8 << 20
@@ -132,7 +132,7 @@ struct Notices: Sendable {
     /// Whether the changes have grown large enough to be replaced by the full state.
     func isWholeDue(_ key: Key) -> Bool {
         guard let known = series[key] else { return false }
-        return known.changeBytes > max(known.wholeBytes * Self.changesPerWhole, Self.leastChangeBytes)
+        return known.changeBytes > max(known.wholeBytes * Self.changesPerWhole, Self.minimumChangeBytes)
     }
 
     /// Adds a change of this node, or with `isWhole` its whole state after one. Returns the notice.
@@ -195,9 +195,9 @@ struct Notices: Sendable {
     mutating func begin(as me: Member, inPlaceOf old: ReplicaID) {
         let own = series.filter { $0.key.origin == old }
         (series, bytes) = ([:], 0)
-        for (key, var told) in own {
-            (told.epoch, told.nonce) = (me.incarnation.epoch, me.nonce)
-            keep(told, Key(origin: me.replica, type: key.type))
+        for (key, var moved) in own {
+            (moved.epoch, moved.nonce) = (me.incarnation.epoch, me.nonce)
+            keep(moved, Key(origin: me.replica, type: key.type))
         }
     }
 

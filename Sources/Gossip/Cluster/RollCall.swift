@@ -11,8 +11,8 @@ import CRDT
 /// tables.
 struct RollCall: Sendable {
     /// Each round calls this many members, plus two for each confirmation in the previous round, up to `maximumCalls`.
-    static let leastCalls = 4
-    static let mostCalls = 64
+    static let minimumCalls = 4
+    static let maximumCalls = 64
     /// With encrypted datagrams, a member is called in this many consecutive rounds, because each side first challenges
     /// the other.
     static let sealedRounds = 3
@@ -25,7 +25,7 @@ struct RollCall: Sendable {
     var drawn: [[ReplicaID]] = []
     /// The hash that the last round has sent, and the number of confirmations since.
     var hash: UInt64?
-    var answers = 0
+    var confirmations = 0
     /// When the next round is due; nil if no member is left to call.
     var nextRound: Instant?
     /// When temporary links are opened, unless a member confirms first.
@@ -50,10 +50,10 @@ extension Cluster {
     mutating func callRoll(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard membership.me.isPending, !mesh.isFull, !mesh.isLeaving else { return rollCall.nextRound = nil }
         guard now >= rollCall.nextRound ?? now else { return }
-        let (profile, members, answers) = (membership.profile, roster.members, rollCall.answers)
-        rollCall.answers = 0
+        let (profile, members, confirmations) = (membership.profile, roster.members, rollCall.confirmations)
+        rollCall.confirmations = 0
         // The caller checks the admission after each change of the members.
-        if answers > 0 { memberChanges += 1 }
+        if confirmations > 0 { memberChanges += 1 }
         let needsDisk = members.contains { $0.isDurable && !$0.isPending }
         var missing = members.filter {
             $0.replica != membership.me.replica && $0.state == .alive && ($0.isDurable || !needsDisk)
@@ -65,32 +65,32 @@ extension Cluster {
         }
         missing.shuffle(using: &membership.dice)
         rollCall.nextRound = now.advanced(milliseconds: profile.gossipIntervalMs)
-        let isStuck = answers == 0 && rollCall.nextLinks.map { now >= $0 } ?? false
+        let isStuck = confirmations == 0 && rollCall.nextLinks.map { now >= $0 } ?? false
         if isStuck { borrowLinks(to: Array(missing.suffix(RollCall.links)), now: now, into: &effects, &out) }
-        if isStuck || answers > 0 || rollCall.nextLinks == nil {
+        if isStuck || confirmations > 0 || rollCall.nextLinks == nil {
             rollCall.nextLinks = now.advanced(milliseconds: profile.dialIntervalMs)
         }
         let hash = rosterHash()
         rollCall.hash = hash
         rollCall.drawn = rollCall.drawn.suffix(hasKeys ? RollCall.sealedRounds - 1 : 0)
-        let (repeated, count) = (Set(rollCall.drawn.joined()), RollCall.leastCalls + 2 * answers)
+        let (repeated, count) = (Set(rollCall.drawn.joined()), RollCall.minimumCalls + 2 * confirmations)
         let others = missing.map(\.replica).filter { !repeated.contains($0) }
-        rollCall.drawn.append(Array(others.prefix(min(count, RollCall.mostCalls))))
+        rollCall.drawn.append(Array(others.prefix(min(count, RollCall.maximumCalls))))
         for peer in rollCall.drawn.joined() where !rollCall.confirmed.contains(peer) {
-            let call = Membership.Input.roll(peer, roster: hash, isAnswer: false)
-            tellMembership(call, RawSpan(), now: now, into: &effects, &out)
+            let call = Membership.Input.roll(peer, roster: hash, isResponse: false)
+            forwardToMembership(call, RawSpan(), now: now, into: &effects, &out)
         }
     }
 
     /// Handles a call or a confirmation of a member.
     mutating func receiveRoll(
-        from peer: ReplicaID, roster hash: UInt64, isAnswer: Bool, now: Instant, into effects: inout [Effect],
+        from peer: ReplicaID, roster hash: UInt64, isResponse: Bool, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
-        if isAnswer {
-            if hash == rollCall.hash, rollCall.confirmed.insert(peer).inserted { rollCall.answers += 1 }
+        if isResponse {
+            if hash == rollCall.hash, rollCall.confirmed.insert(peer).inserted { rollCall.confirmations += 1 }
         } else if hash == syncedRoster ?? rosterHash() {
-            tellMembership(.roll(peer, roster: hash, isAnswer: true), RawSpan(), now: now, into: &effects, &out)
+            forwardToMembership(.roll(peer, roster: hash, isResponse: true), RawSpan(), now: now, into: &effects, &out)
         }
     }
 

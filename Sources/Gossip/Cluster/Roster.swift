@@ -102,7 +102,7 @@ extension Membership {
     /// member that is away.
     func expects(_ address: Address) -> Bool {
         seeds.contains { $0.address == address } || absent.values.contains { $0.gossip == address }
-            || records.all(at: address).contains { !$0.member.isPresent && ($0.isProven || $0.finding == .memory) }
+            || records.all(at: address).contains { !$0.member.isPresent && ($0.isVerified || $0.finding == .memory) }
     }
 
     /// The members that have been gone for too long to be in the table, ordered by replica.
@@ -118,7 +118,7 @@ extension Membership {
         guard phase == .present, me.incarnation.counter < .max else { return }
         (me.isPending, me.isImpaired) = (isPending, isImpaired)
         me.incarnation.counter += 1
-        spreadMyself()
+        gossipSelf()
         effects.list.append(.changed(me, was: me.state))
     }
 }

@@ -87,7 +87,7 @@ extension Cluster {
         holders.linkKeys[link] != nil && secrets?.ring.evicted.contains(peer) == false
     }
 
-    mutating func tellKeys(
+    mutating func sendKeys(
         to peer: ReplicaID, on link: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         guard let secrets, let seal, mayHaveKeys(peer, on: link) else { return }
@@ -117,7 +117,7 @@ extension Cluster {
     mutating func renewSalt(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         seal?.renew()
         for link in mesh.linkIDs {
-            if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, now: now, into: &effects, &out) }
+            if let peer = mesh.peer(on: link) { sendKeys(to: peer, on: link, now: now, into: &effects, &out) }
         }
     }
 
@@ -130,14 +130,14 @@ extension Cluster {
         guard var secrets, secrets.ring.merge(theirs) else { return }
         secrets.ring.prepareContents(secrets.cipher)
         guard !secrets.ring.live.isEmpty else {
-            return effects.append(.log(.error, "a peer says that all keys of this node are dropped; ignored"))
+            return effects.append(.log(.error, "ignoring a key update from a peer that would drop all keys of this node"))
         }
         self.secrets = secrets
         if secrets.ring[secrets.sealing]?.isDropped ?? true { self.secrets?.sealing = secrets.ring.live[0].id }
         let names = secrets.ring.live.map { "\($0.id)" }.joined(separator: ", ")
         effects.append(.log(.info, "the cluster's keys are now \(names)"))
         for link in mesh.linkIDs {
-            if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, now: now, into: &effects, &out) }
+            if let peer = mesh.peer(on: link) { sendKeys(to: peer, on: link, now: now, into: &effects, &out) }
             // Flush the link but stop reading from it, because an evicted member could add a key of its own.
             if isDropped(holders.linkKeys[link]) { mesh.close(link, now: now, into: &meshEffects) }
         }
@@ -214,7 +214,7 @@ extension Cluster {
     ) {
         let isOpen = DatagramSeal.isOpen(bytes)
         guard seal != nil, !isOpen || secrets?.isOptional != true else {
-            return tellMembership(.datagram(from: from), bytes, now: now, into: &effects, &out)
+            return forwardToMembership(.datagram(from: from), bytes, now: now, into: &effects, &out)
         }
         guard !isOpen else {
             seal?.counters.open += 1
@@ -222,17 +222,17 @@ extension Cluster {
         }
         switch seal!.open(bytes, from: from, now: now) {
         case .datagram(let text):
-            tellMembership(.datagram(from: from), text.span.bytes, now: now, into: &effects, &out)
-            seal!.endAnswer()
-        case .answer(let answer, let isProof):
+            forwardToMembership(.datagram(from: from), text.span.bytes, now: now, into: &effects, &out)
+            seal!.endResponse()
+        case .response(let response, let isProof):
             let start = out.count
-            out += answer
+            out += response
             effects.append(.datagram(to: from, start..<out.count))
             // A challenge shows that the sender has a key but discarded our datagram. The two nodes may not have met
             // yet.
             guard isProof else { break }
             if mesh.isFull || !membership.isPresent(at: from) { meet(from, now: now) }
-            tellMembership(.unread(at: from), RawSpan(), now: now, into: &effects, &out)
+            forwardToMembership(.unread(at: from), RawSpan(), now: now, into: &effects, &out)
         // A seed may be this node itself. A handshake confirms that.
         case .own: mesh.visit(from, isSeed: false, now: now, into: &meshEffects)
         case .nothing: isLockedOut = seal!.isLockedOut

@@ -15,7 +15,7 @@ package struct ClusterKey: Equatable, Sendable {
             return String(repeating: "0", count: 8 - digits.count) + digits
         }
 
-        /// Reads what `description` wrote.
+        /// Decodes the output of `description`.
         package init?(_ text: String) {
             guard text.utf8.count == 8, let number = UInt32(text, radix: 16), !text.hasPrefix("+") else { return nil }
             rawValue = number
@@ -54,7 +54,7 @@ package struct ClusterKey: Equatable, Sendable {
         return Self.prefix + Base64URL.encode(id + secret)
     }
 
-    /// Reads what `text` wrote; nil for anything else.
+    /// Decodes the output of `text`; nil for anything else.
     package init?(_ text: String, createdMs: UInt64 = 0) {
         guard text.hasPrefix(Self.prefix),
             let bytes = try? Base64URL.decode(Array(text.utf8.dropFirst(Self.prefix.utf8.count)).span.bytes),
@@ -69,7 +69,7 @@ package struct KeyRing: Equatable, Sendable {
     /// The maximum number of live keys.
     package static let limit = 8
     /// The maximum number of keys including dropped ones. The oldest dropped keys are forgotten first.
-    private static let mostKnown = 64
+    private static let maximumKnown = 64
 
     /// All keys, by id.
     package private(set) var keys: [ClusterKey] = []
@@ -123,7 +123,7 @@ package struct KeyRing: Equatable, Sendable {
         guard !evicted.contains(member) else { return }
         evicted.append(member)
         evicted.sort()
-        if evicted.count > Self.mostKnown { evicted.removeFirst() }
+        if evicted.count > Self.maximumKnown { evicted.removeFirst() }
     }
 
     /// Merges another ring into this one, and returns whether anything changed.
@@ -132,7 +132,7 @@ package struct KeyRing: Equatable, Sendable {
         let before = self
         for key in other.keys { add(key) }
         for member in other.evicted { evict(member) }
-        while keys.count > Self.mostKnown {
+        while keys.count > Self.maximumKnown {
             guard let oldest = keys.filter(\.isDropped).min(by: { ($0.createdMs, $0.id) < ($1.createdMs, $1.id) }),
                 let at = keys.firstIndex(of: oldest)
             else { break }
@@ -177,15 +177,15 @@ package struct KeyRing: Equatable, Sendable {
         return bytes.extracting(range).withUnsafeBytes { Array($0) }
     }
 
-    /// Reads what `encode` wrote.
+    /// Decodes the output of `encode`.
     init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
-        for _ in 0..<(try cursor.count(bytes, limit: Self.mostKnown)) {
+        for _ in 0..<(try cursor.count(bytes, limit: Self.maximumKnown)) {
             let id = ClusterKey.ID(try cursor.u32(bytes))
             let createdMs = try cursor.varint(bytes)
             var key = ClusterKey(id: id, secret: try Self.secret(&cursor, bytes), createdMs: createdMs)
             key.content = try Self.secret(&cursor, bytes)
             add(key)
         }
-        for _ in 0..<(try cursor.count(bytes, limit: Self.mostKnown)) { evict(try cursor.replica(bytes)) }
+        for _ in 0..<(try cursor.count(bytes, limit: Self.maximumKnown)) { evict(try cursor.replica(bytes)) }
     }
 }

@@ -39,17 +39,17 @@ package struct DatagramSalt: Hashable, Comparable, Sendable {
 struct ReplayWindow: Sendable {
     /// The 16 highest counters seen. A datagram that is older than all of them is rejected.
     private var highest: InlineArray<16, UInt64>
-    private var leastLag: Int64
+    private var minimumLag: Int64
 
     /// Accepts counters above `counter`, which is the sender's current value.
     init(after counter: UInt64, now: Instant) {
-        (highest, leastLag) = (InlineArray(repeating: counter), Self.lag(counter, now))
+        (highest, minimumLag) = (InlineArray(repeating: counter), Self.lag(counter, now))
     }
 
     /// Refuses all counters up to this one, and measures delays from it.
     mutating func restart(after counter: UInt64, now: Instant) {
         for at in highest.indices { highest[at] = max(highest[at], counter) }
-        leastLag = Self.lag(counter, now)
+        minimumLag = Self.lag(counter, now)
     }
 
     /// Whether a datagram with this counter is certain not to have been seen.
@@ -59,14 +59,14 @@ struct ReplayWindow: Sendable {
 
     /// How much longer than the fastest one a datagram has taken, in milliseconds.
     func delayMs(of counter: UInt64, now: Instant) -> UInt64 {
-        UInt64(max(0, Self.lag(counter, now) &- leastLag)) / 1_000
+        UInt64(max(0, Self.lag(counter, now) &- minimumLag)) / 1_000
     }
 
     /// Records a counter that `isNew`.
     mutating func note(_ counter: UInt64, now: Instant) {
         let at = lowest
         highest[at] = counter
-        leastLag = min(leastLag, Self.lag(counter, now))
+        minimumLag = min(minimumLag, Self.lag(counter, now))
     }
 
     private var lowest: Int { highest.indices.min { highest[$0] < highest[$1] } ?? 0 }

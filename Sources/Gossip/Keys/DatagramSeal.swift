@@ -44,7 +44,7 @@ package struct DatagramSeal: Sendable {
         case datagram([UInt8])
         /// Send these bytes back. `isProof` means that they respond to a challenge, so the sender discarded this node's
         /// previous datagram.
-        case answer([UInt8], isProof: Bool)
+        case response([UInt8], isProof: Bool)
         /// The datagram is one of this node's own.
         case own
         /// There is nothing to deliver or to send.
@@ -57,16 +57,16 @@ package struct DatagramSeal: Sendable {
     package static let headBytes = 22
     /// The maximum number of known senders. Above it, the least recently active one is evicted and must pass a
     /// challenge again.
-    static let mostSenders = 4_096
+    static let maximumSenders = 4_096
     /// The rate limit for datagrams with unknown salts. Each one requires a key derivation, which takes microseconds.
-    static let strangersPerSecond = 200
+    static let unknownSaltsPerSecond = 200
 
     private enum Kind: UInt8 { case datagram = 0x68, challenge, proof, refusal }
 
     private struct Sender: Sendable {
         var window: ReplayWindow
         var keys: [(id: ClusterKey.ID, key: any SenderKey)] = []
-        var heardAt: Instant
+        var lastReceivedAt: Instant
     }
 
     /// This node's salt, which peers also receive over their links.
@@ -88,12 +88,12 @@ package struct DatagramSeal: Sendable {
     /// The maximum transit time of a datagram.
     private let maxDelayMs: UInt64
     private var senders: [DatagramSalt: Sender] = [:]
-    private var strangers: (second: UInt64, count: Int) = (0, 0)
+    private var unknownSalts: (second: UInt64, count: Int) = (0, 0)
     /// The MAC key for challenges, which never leaves this process.
     private let challengeSecret: [UInt8]
     /// Set while a datagram is being handled. Responses use the same key as that datagram, because its sender may have
     /// no other.
-    private var answering: (to: Address, under: ClusterKey.ID)?
+    private var responding: (to: Address, under: ClusterKey.ID)?
 
     init(_ cipher: any DatagramCipher, _ keys: [ClusterKey], sealing: ClusterKey.ID, profile: Profile) {
         (self.cipher, self.sealing, maxDelayMs) = (cipher, sealing, profile.probeIntervalMs * 3)
@@ -145,16 +145,16 @@ package struct DatagramSeal: Sendable {
     }
 
     private mutating func add(_ salt: DatagramSalt, after counter: UInt64, now: Instant) {
-        if senders.count >= Self.mostSenders,
-            let silent = senders.min(by: { ($0.value.heardAt, $0.key) < ($1.value.heardAt, $1.key) })
+        if senders.count >= Self.maximumSenders,
+            let silent = senders.min(by: { ($0.value.lastReceivedAt, $0.key) < ($1.value.lastReceivedAt, $1.key) })
         {
             senders[silent.key] = nil
         }
-        senders[salt] = Sender(window: ReplayWindow(after: counter, now: now), heardAt: now)
+        senders[salt] = Sender(window: ReplayWindow(after: counter, now: now), lastReceivedAt: now)
     }
 
     /// Marks the end of handling a datagram.
-    mutating func endAnswer() { answering = nil }
+    mutating func endResponse() { responding = nil }
 
     // MARK: - Sealing
 
@@ -162,8 +162,8 @@ package struct DatagramSeal: Sendable {
     /// pseudo-randomly from the live ones.
     mutating func seal(_ text: RawSpan, to address: Address, isAway: Bool, now: Instant, into out: inout [UInt8]) {
         var key = sealing
-        if let answering, answering.to == address {
-            key = answering.under
+        if let responding, responding.to == address {
+            key = responding.under
         } else if isAway {
             key = keys[Int(XXH64.avalanche(salt.first &+ sealed) % UInt64(keys.count))].id
         }
@@ -208,7 +208,7 @@ package struct DatagramSeal: Sendable {
             last: UInt32(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: 10, as: UInt32.self)))
         let counter = UInt64(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: 14, as: UInt64.self))
         if kind == .refusal {
-            if salt == self.salt, mayLook(now) { noteRefusal(bytes) }
+            if salt == self.salt, admitsUnknownSalt(now) { noteRefusal(bytes) }
             return .nothing
         }
         guard salt != self.salt else { return .own }
@@ -218,7 +218,7 @@ package struct DatagramSeal: Sendable {
                 counters.replayed += 1
                 return .nothing
             }
-        } else if !mayLook(now) {
+        } else if !admitsUnknownSalt(now) {
             counters.skipped += 1
             return .nothing
         }
@@ -226,8 +226,8 @@ package struct DatagramSeal: Sendable {
             counters.refused += 1
             let mark = bytes.unsafeLoad(fromByteOffset: 1, as: UInt8.self)
             let dropped = droppedKeys.filter { UInt8(truncatingIfNeeded: $0.id.rawValue) == mark }
-            guard !dropped.isEmpty, !isKnown || mayLook(now) else { return .nothing }
-            return .answer(refusal(of: bytes, under: dropped[Int(counter % UInt64(dropped.count))]), isProof: false)
+            guard !dropped.isEmpty, !isKnown || admitsUnknownSalt(now) else { return .nothing }
+            return .response(refusal(of: bytes, under: dropped[Int(counter % UInt64(dropped.count))]), isProof: false)
         }
         if isKnown { accept(salt, counter, id, key, now: now) }
         let isRecent = senders[salt].map { $0.window.delayMs(of: counter, now: now) <= maxDelayMs } ?? false
@@ -235,14 +235,14 @@ package struct DatagramSeal: Sendable {
         switch kind {
         case .refusal: return .nothing
         case .datagram where isRecent:
-            answering = (from, id)
+            responding = (from, id)
             return .datagram(text)
         case .datagram:
             counters.challenged += 1
             let text = challenge(salt, from, period: period)
-            return .answer(answer(.challenge, text, under: id, now: now), isProof: false)
+            return .response(response(.challenge, text, under: id, now: now), isProof: false)
         case .challenge:
-            return .answer(answer(.proof, text, under: id, now: now), isProof: true)
+            return .response(response(.proof, text, under: id, now: now), isProof: true)
         case .proof:
             guard [period, max(period, 1) - 1].contains(where: { challenge(salt, from, period: $0) == text }) else {
                 counters.replayed += 1
@@ -268,11 +268,11 @@ package struct DatagramSeal: Sendable {
         }
     }
 
-    private mutating func mayLook(_ now: Instant) -> Bool {
+    private mutating func admitsUnknownSalt(_ now: Instant) -> Bool {
         let second = now.milliseconds / 1_000
-        if strangers.second != second { strangers = (second, 0) }
-        strangers.count += 1
-        return strangers.count <= Self.strangersPerSecond
+        if unknownSalts.second != second { unknownSalts = (second, 0) }
+        unknownSalts.count += 1
+        return unknownSalts.count <= Self.unknownSaltsPerSecond
     }
 
     /// Tries each live key whose id matches the byte in the header.
@@ -292,11 +292,11 @@ package struct DatagramSeal: Sendable {
         _ salt: DatagramSalt, _ counter: UInt64, _ id: ClusterKey.ID, _ key: any SenderKey, now: Instant
     ) {
         senders[salt]?.window.note(counter, now: now)
-        senders[salt]?.heardAt = now
+        senders[salt]?.lastReceivedAt = now
         if senders[salt]?.keys.contains(where: { $0.id == id }) == false { senders[salt]?.keys.append((id, key)) }
     }
 
-    private mutating func answer(_ kind: Kind, _ text: [UInt8], under id: ClusterKey.ID, now: Instant) -> [UInt8] {
+    private mutating func response(_ kind: Kind, _ text: [UInt8], under id: ClusterKey.ID, now: Instant) -> [UInt8] {
         var out: [UInt8] = []
         seal(kind, text.span.bytes, under: id, now: now, into: &out)
         return out

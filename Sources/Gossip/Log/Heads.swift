@@ -34,7 +34,7 @@ package struct Heads: Sendable {
 
     init() {}
 
-    /// Reads what `encode` wrote. Throws if it is malformed.
+    /// Decodes the output of `encode`. Throws if it is malformed.
     package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         func time(_ cursor: inout ByteCursor) throws(DecodeError) -> UInt64 {
             let time = try cursor.u64(bytes)

@@ -108,10 +108,10 @@ package struct LogEntry: Sendable {
         kind: EntryKind, joinsPrevious: Bool = false, time: UInt64, dependencies: some Collection<VersionVector.Entry>,
         by: String = "", into out: inout [UInt8]
     ) {
-        out.append(atMost: 19) { room in
-            room.append(kind.rawValue | (joinsPrevious ? joinsBit : 0) | (by.isEmpty ? 0 : byBit))
-            room.append(littleEndian: time)
-            room.append(varint: UInt64(dependencies.count))
+        out.append(atMost: 19) { header in
+            header.append(kind.rawValue | (joinsPrevious ? joinsBit : 0) | (by.isEmpty ? 0 : byBit))
+            header.append(littleEndian: time)
+            header.append(varint: UInt64(dependencies.count))
         }
         for dependency in dependencies {
             out.append(replica: dependency.replica)

@@ -133,7 +133,7 @@ import CRDT
     /// An order-independent hash over the head and running hash of every listed log. Equal digests mean equal logs.
     package private(set) var digest: UInt64 = 0
     /// The stamp time at which the next `applyRetention` runs; nil if none is scheduled.
-    private var roomDue: UInt64?
+    private var retentionDueMs: UInt64?
     /// A scratch buffer for the dependencies of the entry being written.
     private var dependencies: [VersionVector.Entry] = []
 
@@ -391,7 +391,7 @@ import CRDT
         slab.bytes.reserveCapacity(max(size, bytes))
         slab.opened = time
         slabs.append(slab)
-        askForRoom(clockMs: time >> 16)
+        scheduleRetention(clockMs: time >> 16)
         return 0
     }
 
@@ -448,13 +448,13 @@ import CRDT
     // MARK: - Retention
 
     /// Makes the next `applyRetention` run at this stamp time.
-    mutating func askForRoom(clockMs: UInt64) { roomDue = max(roomDue ?? 0, clockMs) }
+    mutating func scheduleRetention(clockMs: UInt64) { retentionDueMs = max(retentionDueMs ?? 0, clockMs) }
 
     /// Applies the retention limits if a slab was opened or `scheduleRetention` was called since the last time. Call it
     /// only between inputs, because the caller may still be reading the entries of the current one.
-    mutating func makeRoom() {
-        guard let clockMs = roomDue else { return }
-        roomDue = nil
+    mutating func applyRetention() {
+        guard let clockMs = retentionDueMs else { return }
+        retentionDueMs = nil
         trim(clockMs: clockMs)
     }
 

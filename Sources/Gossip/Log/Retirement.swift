@@ -131,7 +131,7 @@ extension Replication {
                 links[i].reported.remove(retired)
                 links[i].ahead?.vector.remove(retired)
             }
-            stability.unname(retired)
+            stability.removeLog(retired)
         }
     }
 

@@ -9,7 +9,7 @@ enum Message: Equatable, Sendable {
     /// probe.
     case ack(sequence: UInt32, of: ReplicaID, table: UInt32, Membership.Summary)
     /// Requests an indirect probe of a member (SWIM's ping-req).
-    case ask(sequence: UInt32, target: ReplicaID, at: Address)
+    case pingRequest(sequence: UInt32, target: ReplicaID, at: Address)
     /// The response to a ping request whose target did not respond. It shows that the sender is reachable (Lifeguard,
     /// IV-A).
     case nack(sequence: UInt32)
@@ -158,7 +158,7 @@ extension Message {
         switch self {
         case .ping: 1
         case .ack: 2
-        case .ask: 3
+        case .pingRequest: 3
         case .nack: 4
         case .announce: 5
         case .welcome: 6
@@ -176,7 +176,7 @@ extension Message {
             out.append(replica: replica)
             out.append(littleEndian: table)
             summary.encode(into: &out)
-        case .ask(let sequence, let target, let address):
+        case .pingRequest(let sequence, let target, let address):
             out.append(littleEndian: sequence)
             out.append(replica: target)
             address.encode(into: &out)
@@ -209,7 +209,7 @@ extension Message {
                 sequence: try fields.u32(bytes), of: try fields.replica(bytes), table: try fields.u32(bytes),
                 try .init(&fields, bytes))
         case 3:
-            self = .ask(
+            self = .pingRequest(
                 sequence: try fields.u32(bytes), target: try fields.replica(bytes), at: try Address(&fields, bytes))
         case 4: self = .nack(sequence: try fields.u32(bytes))
         case 5:

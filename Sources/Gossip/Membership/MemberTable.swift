@@ -14,21 +14,21 @@ struct MemberTable: RandomAccessCollection, Sendable {
         /// When a dead or left member is removed.
         var forgetAt: Instant
         /// Whether the last probe succeeded only over the TCP link.
-        var isDeafToDatagrams = false
+        var isUDPBlocked = false
         /// The member's `Membership.cookie`, learned from a handshake or a rumor; 0 if it is unknown for the member's
         /// current process.
         var cookie: UInt64 = 0
         /// Whether the member has shown that it is reachable at its address, with a handshake or by acknowledging a
         /// ping. Source addresses can be forged, so responses to unverified members are limited in size
         /// (`Limits.amplificationFactor`).
-        var isProven = false
+        var isVerified = false
     }
 
     /// Counts of the other members by state, and a hash of those present.
     struct Census: Equatable, Sendable {
         var alive = 0
         var present = 0
-        /// The sum of `lifeHash` over all present members. It does not depend on their order.
+        /// The sum of `memberHash` over all present members. It does not depend on their order.
         var lives: UInt64 = 0
         /// The number of members whose range of versions differs from this node's.
         var foreign = 0
@@ -39,8 +39,8 @@ struct MemberTable: RandomAccessCollection, Sendable {
         let incarnation: Incarnation
         let state: MemberState
         let finding: Membership.Finding
-        let isDeafToDatagrams: Bool
-        let isProven: Bool
+        let isUDPBlocked: Bool
+        let isVerified: Bool
         let isPending: Bool
         let isImpaired: Bool
         let since: Instant
@@ -49,7 +49,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
 
         init(_ record: Record) {
             (incarnation, state, since) = (record.member.incarnation, record.member.state, record.member.since)
-            (finding, isDeafToDatagrams, isProven) = (record.finding, record.isDeafToDatagrams, record.isProven)
+            (finding, isUDPBlocked, isVerified) = (record.finding, record.isUDPBlocked, record.isVerified)
             (accuser, forgetAt) = (record.accuser, record.forgetAt)
             (isPending, isImpaired) = (record.member.isPending, record.member.isImpaired)
         }
@@ -89,7 +89,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
             (member.isPending, member.isImpaired) = (belief.isPending, belief.isImpaired)
             return Record(
                 member: member, finding: belief.finding, accuser: belief.accuser, forgetAt: belief.forgetAt,
-                isDeafToDatagrams: belief.isDeafToDatagrams, cookie: entry.cookie, isProven: belief.isProven)
+                isUDPBlocked: belief.isUDPBlocked, cookie: entry.cookie, isVerified: belief.isVerified)
         }
         set {
             tally(at, -1)
@@ -172,7 +172,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         guard beliefs[at].isPresent else { return }
         census.present += sign
         if beliefs[at].state == .alive { census.alive += sign }
-        census.lives &+= UInt64(truncatingIfNeeded: sign) &* beliefs[at].incarnation.lifeHash(of: replica(at))
+        census.lives &+= UInt64(truncatingIfNeeded: sign) &* beliefs[at].incarnation.memberHash(of: replica(at))
     }
 
     /// Traps if the directory or the census contradicts the beliefs (`Cluster.checkInvariants`).

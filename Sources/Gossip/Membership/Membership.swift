@@ -52,7 +52,7 @@ package struct Membership: Sendable {
         /// This node has become a voter, or its health has changed.
         case declare(isPending: Bool, isImpaired: Bool)
         /// Sends a roll call for the roster with this hash to a member, or confirms one (`RollCall`).
-        case roll(ReplicaID, roster: UInt64, isAnswer: Bool)
+        case roll(ReplicaID, roster: UInt64, isResponse: Bool)
         /// Starts a graceful leave, which ends with `Effect.left`.
         case leave
     }
@@ -63,9 +63,9 @@ package struct Membership: Sendable {
         case datagram(to: Address, Range<Int>)
         /// A direct probe has timed out. Ping this peer over its link, if there is one, and report any frame from it
         /// with `Input.frame`.
-        case askLink(ReplicaID)
+        case pingOverLink(ReplicaID)
         /// A member has sent or confirmed a roll call (`Input.roll`).
-        case roll(ReplicaID, roster: UInt64, isAnswer: Bool)
+        case roll(ReplicaID, roster: UInt64, isResponse: Bool)
         /// A member's state or attributes changed (`was` is nil for a new member), or this node's own incarnation or
         /// address did.
         case changed(Member, was: MemberState?)
@@ -74,7 +74,7 @@ package struct Membership: Sendable {
         /// `absentMembers` has changed.
         case rosterChanged
         /// A member's address has been verified.
-        case proven(ReplicaID)
+        case verified(ReplicaID)
         /// Some seeds are unresponsive. Resolve their names again, and pass any change with `Input.seeds`.
         case seek
         /// A seed does not respond to datagrams. Open a link to it, to diagnose the reason.
@@ -122,7 +122,7 @@ package struct Membership: Sendable {
         package var announces = 32
         /// The responses to an unverified sender total at most this multiple of its datagram's size. This prevents
         /// amplification attacks, as in RFC 9000, section 8.1.
-        package var answerFactor = 3
+        package var amplificationFactor = 3
         /// The maximum number of datagrams that send the member table to a new member. The full table follows over a
         /// link.
         package var welcomeDatagrams = 8
@@ -145,7 +145,7 @@ package struct Membership: Sendable {
         /// Datagrams in a version that this node does not support.
         package var foreignVersion = 0
         /// Datagrams not sent because the peer and this node have no version in common.
-        package var unspeakable = 0
+        package var noCommonVersion = 0
         /// Datagrams of another cluster.
         package var foreignCluster = 0
         /// Datagrams of an unknown type.
@@ -188,7 +188,7 @@ package struct Membership: Sendable {
     /// A seed address, and the member that last responded there. That member may advertise a different address.
     struct Seed: Sendable {
         let address: Address
-        var answeredBy: ReplicaID?
+        var respondedBy: ReplicaID?
         /// The sender of the last unauthenticated response from this address. A seed that advertises another address
         /// responds without the cookie. Such a response can be forged, so only `finding` uses this.
         var claimedBy: ReplicaID?
@@ -254,20 +254,20 @@ package struct Membership: Sendable {
     /// When peers' table hashes began to differ from this node's; nil after a match.
     var differsSince: Instant?
     /// The time in the last `Effect.wake`; nil if no wake is pending.
-    var asked: Instant?
+    var requestedWake: Instant?
     var lastClone: Instant?
     /// The minimum number of probe intervals between two reports of a clone.
     static let cloneVisits: UInt64 = 5
     /// Set while a datagram is being handled: its source address, the sender's versions and cookie, and the bytes that
     /// responses may still use.
-    var answering: (from: Address, protocols: Versions, cookie: UInt64, budget: Int)?
+    var responding: (from: Address, protocols: Versions, cookie: UInt64, budget: Int)?
     /// The maximum datagram size, reduced by the encryption overhead if there is any.
     var datagramBytes = Datagram.sizeLimit
     /// The size limit of the datagram that is being encoded.
     var sizeLimit = Datagram.sizeLimit
     /// Whether the datagram that is being encoded goes to an authenticated member, and may therefore include cookies.
-    var tellsCookies = false
-    var complaints = Complaints<ReplicaID>()
+    var includesCookies = false
+    var logThrottle = LogThrottle<ReplicaID>()
     /// When unresponsive seeds and unverified dead members are next contacted.
     var nextVisit: Instant
 
@@ -314,13 +314,13 @@ package struct Membership: Sendable {
         switch input {
         case .tick:
             tick(now: now, into: &effects)
-            asked = nil
+            requestedWake = nil
         case .datagram(let from):
             receive(bytes, from: from, now: now, into: &effects)
         case .frame(from: let replica):
             // Hot path: this runs for every frame on every link, and few frames end a probe.
             guard probe?.target == replica else { return }
-            answered(viaLink: true, now: now, into: &effects)
+            completeProbe(viaLink: true, now: now, into: &effects)
         case .table:
             learnTable(bytes, now: now, into: &effects)
         case .reached(let address): adoptAddress(address, now: now, into: &effects)
@@ -329,16 +329,16 @@ package struct Membership: Sendable {
             if let at = index(of: member.replica) { records[at].cookie = cookie }
         case .unread(let address): repeatPing(to: address, now: now, into: &effects)
         case .outlived(let epoch):
-            outlive(epoch: epoch, "another process under this node's id gives it up", into: &effects)
+            outlive(epoch: epoch, "another process with this node's id is giving it up", into: &effects)
         case .own(let address):
             for i in seeds.indices where seeds[i].address == address { seeds[i].isMe = true }
         case .seeds(let addresses): setSeeds(addresses, now: now)
         case .remove(let replica): remove(replica, now: now, into: &effects)
         case .declare(let isPending, let isImpaired):
             declare(isPending: isPending, isImpaired: isImpaired, into: &effects)
-        case .roll(let replica, let roster, let isAnswer):
+        case .roll(let replica, let roster, let isResponse):
             guard phase == .present, let address = member(replica)?.gossip else { break }
-            let message: Message = isAnswer ? .recorded(roster: roster) : .rollCall(roster: roster)
+            let message: Message = isResponse ? .recorded(roster: roster) : .rollCall(roster: roster)
             send(message, to: address, first: myRumor, now: now, into: &effects)
         case .leave:
             startLeaving(now: now, into: &effects)
@@ -348,7 +348,7 @@ package struct Membership: Sendable {
     }
 
     private mutating func tick(now: Instant, into effects: inout Effects) {
-        guard phase == .present else { return sayGoodbye(now: now, into: &effects) }
+        guard phase == .present else { return sendLeaveMessages(now: now, into: &effects) }
         advanceProbe(now: now, into: &effects)
         expireSuspicions(now: now, into: &effects)
         sendNacks(now: now, into: &effects)
@@ -362,8 +362,8 @@ package struct Membership: Sendable {
     /// Detects that this process was stalled, and postpones all deadlines accordingly, so that a local pause does not
     /// make other members look dead.
     private mutating func noticeStall(now: Instant, into effects: inout Effects) {
-        guard let asked, now.milliseconds(since: asked) > profile.probeTimeoutMs / 2 else { return }
-        let lateMs = now.milliseconds(since: asked)
+        guard let requestedWake, now.milliseconds(since: requestedWake) > profile.probeTimeoutMs / 2 else { return }
+        let lateMs = now.milliseconds(since: requestedWake)
         counters.stalls += 1
         localHealth.worsen()
         // Add one probe timeout, because acks may still be queued in the socket.
@@ -372,10 +372,10 @@ package struct Membership: Sendable {
         nextProbe = nextProbe.advanced(milliseconds: shiftMs)
         suspicions.shift(byMs: shiftMs)
         for i in relays.indices { relays[i].nackAt = relays[i].nackAt.advanced(milliseconds: shiftMs) }
-        self.asked = now
+        self.requestedWake = now
         effects.list.append(
             .log(
-                .warning, "the event loop came \(lateMs) ms late; nobody is accused for it (is the machine overloaded?)"
+                .warning, "the event loop was \(lateMs) ms late; no member is suspected because of it (is the machine overloaded?)"
             )
         )
     }
@@ -395,8 +395,8 @@ package struct Membership: Sendable {
             if !suspicions.isEmpty, let due = suspicions.deadline(suspicionTimes) { next = min(next, due) }
         }
         next = max(next, now)
-        guard next != asked else { return }
-        asked = next
+        guard next != requestedWake else { return }
+        requestedWake = next
         effects.list.append(.wake(at: next))
     }
 }
@@ -423,7 +423,7 @@ extension Membership {
     /// Whether no member is dead, and every seed is either this node or a present member.
     package var isWhole: Bool {
         (census.present == records.count || !records.beliefs.contains { $0.state == .dead })
-            && seeds.allSatisfy { $0.isMe || isPresent(at: $0.address) || isPresent($0.answeredBy) }
+            && seeds.allSatisfy { $0.isMe || isPresent(at: $0.address) || isPresent($0.respondedBy) }
     }
 
     func isPresent(at address: Address) -> Bool {
@@ -433,11 +433,11 @@ extension Membership {
     /// How this node learned of a member; nil for itself and for unknown ids. A seed always counts as `join`.
     package func finding(_ replica: ReplicaID) -> Finding? {
         guard let record = index(of: replica).map({ records[$0] }) else { return nil }
-        let isSeed = seeds.contains { $0.address == record.member.gossip || ($0.answeredBy ?? $0.claimedBy) == replica }
+        let isSeed = seeds.contains { $0.address == record.member.gossip || ($0.respondedBy ?? $0.claimedBy) == replica }
         return isSeed ? .join : record.finding
     }
 
-    func isProven(_ replica: ReplicaID) -> Bool { index(of: replica).map { records[$0].isProven } ?? false }
+    func isVerified(_ replica: ReplicaID) -> Bool { index(of: replica).map { records[$0].isVerified } ?? false }
 
     /// The number of alive members, this node included.
     package var aliveCount: Int { census.alive + (me.state == .alive ? 1 : 0) }
@@ -478,7 +478,7 @@ extension Membership {
     }
 
     /// Returns a random present member that is not in `taken`; nil if there is none.
-    mutating func drawPresent(besides taken: Set<ReplicaID>) -> Member? {
+    mutating func randomPresentMember(besides taken: Set<ReplicaID>) -> Member? {
         guard !records.isEmpty else { return nil }
         // Nearly all members are present, so the scan usually ends after a few steps.
         let start = Int(dice.below(UInt64(records.count)))

@@ -4,7 +4,7 @@ import CRDT
 ///
 /// | bytes      | field                                                                                      |
 /// |------------|--------------------------------------------------------------------------------------------|
-/// | 2          | length of what follows, at most 512                                                        |
+/// | 2          | length of the rest, at most 512                                                            |
 /// | 8          | replica                                                                                    |
 /// | varint     | incarnation: epoch                                                                         |
 /// | varint     | incarnation: counter, at most 2³² − 1                                                      |
@@ -24,7 +24,7 @@ import CRDT
 struct Rumor: Equatable, Sendable {
     static let sizeLimit = 512
     /// The encoded size of a rumor with empty strings and no optional fields.
-    static let leastSize = 43
+    static let minimumSize = 43
 
     var member: Member
     /// The member that reports the state. Distinct accusers confirm a suspicion (Lifeguard, IV-B).
@@ -52,7 +52,7 @@ struct Rumor: Equatable, Sendable {
         if cookie != 0 { out.append(littleEndian: cookie) }
         out.append(contentsOf: member.extra)
         let length = out.count - start - 2
-        assert(length <= Self.sizeLimit, "the caps of a member's texts keep a rumor of \(length) bytes below its own")
+        assert(length <= Self.sizeLimit, "a rumor of \(length) bytes exceeds the size limit")
         out[start] = UInt8(truncatingIfNeeded: length)
         out[start + 1] = UInt8(truncatingIfNeeded: length >> 8)
     }

@@ -88,7 +88,7 @@ extension Mesh {
         if at == targets.endIndex {
             at = targets.firstIndex { $0.replica > member.replica } ?? at
             targets.insert(
-                Target(replica: member.replica, address: member.gossip, nextDial: now, isProven: true), at: at)
+                Target(replica: member.replica, address: member.gossip, nextDial: now, isVerified: true), at: at)
         }
         return at
     }
@@ -112,7 +112,7 @@ extension Mesh {
     }
 
     /// Records the purpose that the peer has declared for a link.
-    mutating func told(_ purpose: Purpose, hasNeighbours: Bool, on link: LinkID) {
+    mutating func setPeerPurpose(_ purpose: Purpose, hasNeighbours: Bool, on link: LinkID) {
         guard let at = links.firstIndex(where: { $0.id == link }) else { return }
         links[at].theirs = purpose
         links[at].hasNeighbours = hasNeighbours

@@ -91,7 +91,7 @@ package struct Mesh: Sendable {
         /// The address that is being dialled or connected; nil once the link is up or closed.
         var dialled: Address?
         /// Whether the peer's address is verified. Unverified addresses may be forged, so they are dialled less often.
-        var isProven = false
+        var isVerified = false
         /// In a partial mesh, a target is a chosen neighbour, or is needed because the engine has frames for it.
         var isNeighbour = false
         var isNeeded = false
@@ -109,9 +109,9 @@ package struct Mesh: Sendable {
     }
 
     /// The handshake timeout, in dial intervals.
-    private static let helloPatience: UInt64 = 3
+    private static let helloTimeoutIntervals: UInt64 = 3
     /// The maximum number of connections that are waiting for a hello.
-    private static let maximumStrangers = 256
+    private static let maximumPendingHandshakes = 256
 
     let me: ReplicaID
     let protocols: Versions
@@ -136,8 +136,8 @@ package struct Mesh: Sendable {
     package private(set) var refused = 0
     /// Handshakes refused because the peer shares no protocol version with this node.
     package private(set) var incompatible = 0
-    private var complaints = Complaints<ReplicaID>()
-    private var seedComplaints = Complaints<Address>()
+    private var logThrottle = LogThrottle<ReplicaID>()
+    private var seedLogThrottle = LogThrottle<Address>()
     /// Addresses that were visited lately.
     private var visits: [Visit] = []
     /// The most addresses visited in one `Profile.visitIntervalMs`.
@@ -181,7 +181,7 @@ package struct Mesh: Sendable {
             due = min(due ?? target.nextDial, target.nextDial)
         }
         for link in links where link.peer == nil {
-            let limit = link.openedAt.advanced(milliseconds: profile.dialIntervalMs * Self.helloPatience)
+            let limit = link.openedAt.advanced(milliseconds: profile.dialIntervalMs * Self.helloTimeoutIntervals)
             due = min(due ?? limit, limit)
         }
         return Due(at: due)
@@ -189,7 +189,7 @@ package struct Mesh: Sendable {
 
     /// Updates the targets after a member's state or address has changed.
     package mutating func changed(
-        _ member: Member, isProven: Bool = true, now: Instant, into effects: inout [Effect]
+        _ member: Member, isVerified: Bool = true, now: Instant, into effects: inout [Effect]
     ) {
         guard member.replica != me, !isLeaving else { return }
         let at = targets.firstIndex { $0.replica == member.replica }
@@ -209,7 +209,7 @@ package struct Mesh: Sendable {
             targets.append(
                 Target(
                     replica: member.replica, address: member.gossip, nextDial: now.advanced(milliseconds: delay),
-                    isProven: isProven))
+                    isVerified: isVerified))
             targets.sort { $0.replica < $1.replica }
         }
     }
@@ -236,16 +236,16 @@ package struct Mesh: Sendable {
     }
 
     /// Logs why a seed cannot be joined. Repetitions are logged at debug level.
-    private mutating func complain(_ seed: Address, _ why: String, now: Instant, into effects: inout [Effect]) {
+    private mutating func logJoinFailure(_ seed: Address, _ why: String, now: Instant, into effects: inout [Effect]) {
         guard visits.contains(where: { $0.address == seed && $0.isSeed }) else { return }
-        let isNews = seedComplaints.isDue(seed, now: now)
-        effects.append(.log(isNews ? .warning : .debug, "cannot join at \(seed), and keeps trying: \(why)"))
+        let shouldLog = seedLogThrottle.isDue(seed, now: now)
+        effects.append(.log(shouldLog ? .warning : .debug, "cannot join at \(seed) (will retry): \(why)"))
     }
 
     /// Marks a peer's address as verified, which brings its next dial forward.
-    package mutating func prove(_ replica: ReplicaID, now: Instant) {
-        guard let at = targets.firstIndex(where: { $0.replica == replica }), !targets[at].isProven else { return }
-        targets[at].isProven = true
+    package mutating func verify(_ replica: ReplicaID, now: Instant) {
+        guard let at = targets.firstIndex(where: { $0.replica == replica }), !targets[at].isVerified else { return }
+        targets[at].isVerified = true
         targets[at].nextDial = min(targets[at].nextDial, now.advanced(milliseconds: delay(of: targets[at])))
     }
 
@@ -260,7 +260,7 @@ package struct Mesh: Sendable {
         _ id: LinkID, dialled: Address?, greeting: Greeting, log: borrowing ReplicatedLog, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        guard !isLeaving, links.count(where: { $0.peer == nil }) < Self.maximumStrangers else {
+        guard !isLeaving, links.count(where: { $0.peer == nil }) < Self.maximumPendingHandshakes else {
             refused += 1
             if let dialled { backOff(now: now) { $0.dialled == dialled } }
             effects.append(.hangUp(id))
@@ -285,7 +285,7 @@ package struct Mesh: Sendable {
             isRefused
             ? "it has none of this node's keys; give this one the cluster's key (HYPHA_KEY or --key-file)"
             : "no node listens there; start it, or correct --join"
-        complain(address, why, now: now, into: &effects)
+        logJoinFailure(address, why, now: now, into: &effects)
     }
 
     /// A connection is closed, by either side.
@@ -296,15 +296,15 @@ package struct Mesh: Sendable {
             effects.append(.down(id, peer))
         } else if let dialled = link.dialled, case .awaitingHello = link.handshake {
             let why =
-                "it says no hello; either its cluster has a key, which this node needs, too (HYPHA_KEY or --key-file), or this is "
-                + "the port for clients, and --join takes that for peers (--gossip)"
-            complain(dialled, why, now: now, into: &effects)
+                "it closed the connection without a handshake; either its cluster needs a key (HYPHA_KEY or --key-file), or this is "
+                + "its client port, and --join needs the peer port (--gossip)"
+            logJoinFailure(dialled, why, now: now, into: &effects)
         }
-        let isMeant = { (target: Target) in
+        let isAffected = { (target: Target) in
             target.replica == link.peer || (target.dialled != nil && target.dialled == link.dialled)
         }
-        giveUpNeighbours(isMeant)
-        backOff(now: now, isMeant)
+        giveUpNeighbours(isAffected)
+        backOff(now: now, isAffected)
     }
 
     /// Schedules the next dial of the matching targets. The delay protects a peer that refuses links from a flood, and
@@ -312,7 +312,7 @@ package struct Mesh: Sendable {
     private mutating func backOff(now: Instant, _ matches: (Target) -> Bool) {
         for i in targets.indices where matches(targets[i]) {
             targets[i].dialled = nil
-            let delayMs = targets[i].isProven ? delay(of: targets[i]) : profile.visitIntervalMs
+            let delayMs = targets[i].isVerified ? delay(of: targets[i]) : profile.visitIntervalMs
             targets[i].nextDial = now.advanced(milliseconds: delayMs + jitter())
         }
     }
@@ -334,15 +334,15 @@ package struct Mesh: Sendable {
             return refuse(
                 id,
                 "\(address) belongs to cluster \"\(hello.cluster)\", this node to \"\(cluster)\"; give both the same "
-                    + "--cluster, or correct --join", complaints.isDue(peer, now: now) ? .warning : .debug, now: now,
+                    + "--cluster, or correct --join", logThrottle.isDue(peer, now: now) ? .warning : .debug, now: now,
                 into: &effects)
         }
         guard let version = protocols.highestCommon(with: hello.protocols) else {
             incompatible += 1
-            let isNews = complaints.isDue(peer, now: now)
+            let shouldLog = logThrottle.isDue(peer, now: now)
             return refuse(
                 id, "\(peer) speaks protocol \(hello.protocols), this node \(protocols); upgrade the older one",
-                isNews ? .warning : .debug, now: now, into: &effects)
+                shouldLog ? .warning : .debug, now: now, into: &effects)
         }
         guard peer != me else {
             // The seeds may include this node itself. Another nonce means a copied data directory.
@@ -374,7 +374,7 @@ package struct Mesh: Sendable {
         let dialled = links[new].dialled
         for i in targets.indices where targets[i].replica == peer || (dialled != nil && targets[i].dialled == dialled) {
             targets[i].dialled = nil
-            targets[i].isProven = true
+            targets[i].isVerified = true
         }
         effects.append(.up(id, hello, sent: links[new].sent))
     }
@@ -391,9 +391,9 @@ package struct Mesh: Sendable {
         }
         for link in links
         where link.peer == nil
-            && now.milliseconds(since: link.openedAt) >= profile.dialIntervalMs * Self.helloPatience
+            && now.milliseconds(since: link.openedAt) >= profile.dialIntervalMs * Self.helloTimeoutIntervals
         {
-            refuse(link.id, "it did not say hello", link.dialled == nil ? .warning : .debug, now: now, into: &effects)
+            refuse(link.id, "the handshake timed out", link.dialled == nil ? .warning : .debug, now: now, into: &effects)
         }
     }
 
@@ -427,8 +427,8 @@ extension Mesh {
                 precondition(peer.replica != me, "link \(link.id.rawValue) leads to this node, \(me)")
             }
         }
-        let strangers = links.count - peers.count
-        precondition(strangers <= Self.maximumStrangers, "\(strangers) connections without a hello")
+        let pending = links.count - peers.count
+        precondition(pending <= Self.maximumPendingHandshakes, "\(pending) connections without a hello")
         precondition(visits.count <= Self.maximumVisits, "\(visits.count) visits")
         precondition(!isLeaving || targets.isEmpty, "a leaving node has \(targets.count) targets")
         var previous: ReplicaID?

@@ -54,7 +54,7 @@ package struct EntryWriter {
     }
 }
 
-/// Reads what `EntryWriter` wrote.
+/// Decodes the output of `EntryWriter`.
 package struct EntryReader {
     private var replica: ReplicaID?
     private var next: UInt64 = 0

@@ -2,7 +2,7 @@
 /// requested again.
 struct ReorderBuffer: Sendable {
     let limitBytes: Int
-    /// The memory that one entry takes besides its bytes, roughly.
+    /// The estimated memory overhead per entry.
     private static let overheadBytes = 128
 
     private var entries: [Int: [UInt64: [UInt8]]] = [:]

@@ -27,32 +27,32 @@ extension Replication {
 
     /// The maximum number of logs for which one peer gets immediate reports. Other logs are reported once per probe
     /// interval.
-    static let maximumAsked = 1_024
+    static let maximumConfirmLogs = 1_024
 
     // MARK: - Requesting reports
 
     /// Requests a report from linked peers as soon as they have read these entries. Skips peers that have already
     /// reported them.
-    package mutating func ask(
+    package mutating func requestConfirmation(
         for wanted: VersionVector, durableOnly: Bool, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         if durableOnly { awaited.byDurable.merge(wanted) } else { awaited.byAll.merge(wanted) }
         for i in links.indices where !durableOnly || links[i].hello.member.isDurable {
-            ask(i, for: wanted, into: &effects, &out)
+            sendConfirm(i, for: wanted, into: &effects, &out)
         }
     }
 
     /// Cancels all requests made with `requestConfirmation`.
-    package mutating func stopAsking() { awaited = Awaited() }
+    package mutating func cancelConfirmations() { awaited = Awaited() }
 
     /// Sends all outstanding confirmation requests to a newly linked peer.
-    mutating func askAgain(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
+    mutating func repeatConfirmRequests(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
         var wanted = awaited.byAll
         if links[i].hello.member.isDurable { wanted.merge(awaited.byDurable) }
-        ask(i, for: wanted, into: &effects, &out)
+        sendConfirm(i, for: wanted, into: &effects, &out)
     }
 
-    private mutating func ask(
+    private mutating func sendConfirm(
         _ i: Int, for wanted: VersionVector, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         var lacking = VersionVector()
@@ -70,25 +70,25 @@ extension Replication {
     /// Records a peer's request for an immediate report.
     mutating func receiveConfirm(_ cursor: inout ByteCursor, _ bytes: RawSpan, of i: Int) throws(DecodeError) {
         for entry in try VersionVector(&cursor, bytes).entries
-        where links[i].asked.entries.count < Self.maximumAsked || links[i].asked[entry.replica] > 0 {
-            links[i].asked.advance(entry.replica, to: entry.sequence)
-            hasAskers = true
+        where links[i].toConfirm.entries.count < Self.maximumConfirmLogs || links[i].toConfirm[entry.replica] > 0 {
+            links[i].toConfirm.advance(entry.replica, to: entry.sequence)
+            hasConfirmRequests = true
         }
     }
 
     /// Reports to each peer that requested confirmation, if one of the requested logs has advanced.
-    mutating func reportToAskers(_ clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
-        guard hasAskers else { return }
-        hasAskers = false
-        for i in links.indices where links[i].isAsked {
-            let asked = links[i].asked
+    mutating func sendRequestedReports(_ clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard hasConfirmRequests else { return }
+        hasConfirmRequests = false
+        for i in links.indices where links[i].hasConfirmRequest {
+            let asked = links[i].toConfirm
             if asked.entries.contains(where: { links[i].reported[$0.replica] < log.head(of: $0.replica) }) {
                 sendReport(i, whole: false, clock, into: &effects, &out)
             }
             for entry in asked.entries where log.hasRead(entry.replica, entry.sequence) {
-                links[i].asked.remove(entry.replica)
+                links[i].toConfirm.remove(entry.replica)
             }
-            if links[i].isAsked { hasAskers = true }
+            if links[i].hasConfirmRequest { hasConfirmRequests = true }
         }
     }
 

@@ -49,10 +49,10 @@ extension Replication {
     /// vector omits a log that this node lists. No repair can deliver that entry, so the digests would otherwise differ
     /// forever.
     mutating func checkHoles(_ vector: VersionVector, of i: Int, now: Instant) {
-        guard !links[i].wasAskedForHoles, log.hasHoles, log.hasRead(vector),
+        guard !links[i].didRequestStateForHoles, log.hasHoles, log.hasRead(vector),
             log.vector.entries.contains(where: { $0.replica != log.me && vector[$0.replica] == 0 })
         else { return }
-        (links[i].wasAskedForHoles, links[i].stateDue) = (true, links[i].stateDue ?? now)
+        (links[i].didRequestStateForHoles, links[i].stateDue) = (true, links[i].stateDue ?? now)
     }
 
     mutating func fork(_ slot: Int, seenAt i: Int, into effects: inout [Effect]) {

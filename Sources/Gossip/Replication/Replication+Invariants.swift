@@ -16,13 +16,13 @@ extension Replication {
         let (head, end, slotCount) = (log.head(of: log.mine), log.end, log.slotCount)
         var snapshots = 0
         for i in links.indices {
-            let (id, asked) = (links[i].id.rawValue, links[i].asked.entries.count)
+            let (id, asked) = (links[i].id.rawValue, links[i].toConfirm.entries.count)
             precondition(i == 0 || links[i - 1].id < links[i].id, "link \(id) follows link \(links[i - 1].id.rawValue)")
             precondition(links[i].pushed <= head, "link \(id) has pushed entry \(links[i].pushed), the head is \(head)")
             precondition(links[i].relayed <= end, "link \(id) has relayed up to position \(links[i].relayed) of \(end)")
             precondition(
-                asked <= (hasAskers ? Self.maximumAsked : 0),
-                "link \(id) wants reports about \(asked) logs, hasAskers is \(hasAskers)")
+                asked <= (hasConfirmRequests ? Self.maximumConfirmLogs : 0),
+                "link \(id) wants reports about \(asked) logs, hasConfirmRequests is \(hasConfirmRequests)")
             precondition(lastReported[links[i].peer] == nil, "\(links[i].peer) has link \(id) and a last report")
             switch links[i].phase {
             case .streaming, .awaitingSnapshot: break

@@ -52,7 +52,7 @@ extension Replication {
             // Only a clone of this process can have written more of its log.
             guard slot != log.mine else { return fork(slot, seenAt: i, into: &effects) }
             var canApply = first.sequence == head + 1 && !isMerging
-            for entry in request where canApply { canApply = hasCauses(entry.header, bytes.extracting(entry.range)) }
+            for entry in request where canApply { canApply = hasDependencies(entry.header, bytes.extracting(entry.range)) }
             if canApply {
                 for entry in request {
                     append(slot: slot, sequence: entry.sequence, entry.header, entry: bytes.extracting(entry.range))
@@ -121,7 +121,7 @@ extension Replication {
     }
 
     /// Whether this node has read all entries that an entry depends on, apart from those of its own log.
-    func hasCauses(_ header: LogEntry, _ entry: RawSpan) -> Bool {
+    func hasDependencies(_ header: LogEntry, _ entry: RawSpan) -> Bool {
         var cursor = ByteCursor(header.dependencies)
         for _ in 0..<header.dependencyCount {
             guard let replica = try? cursor.replica(entry), let sequence = try? cursor.varint(entry),
@@ -154,7 +154,7 @@ extension Replication {
         while let entry = reorderBuffer.entry(slot: slot, sequence: end),
             end == first || LogEntry.joinsPrevious(entry.span.bytes)
         {
-            guard let header = try? LogEntry(entry.span.bytes), hasCauses(header, entry.span.bytes) else {
+            guard let header = try? LogEntry(entry.span.bytes), hasDependencies(header, entry.span.bytes) else {
                 return false
             }
             end += 1

@@ -46,7 +46,7 @@ extension Replication {
     }
 
     /// Relays the entries that were applied since the last call.
-    mutating func relayNews(into effects: inout [Effect], _ out: inout [UInt8]) {
+    mutating func relayNewEntries(into effects: inout [Effect], _ out: inout [UInt8]) {
         guard isRelaying, relayed < log.end else { return }
         relayed = log.end
         for i in links.indices { relay(i, into: &effects, &out) }

@@ -12,7 +12,7 @@ extension Replication {
             guard hasWaiting(entry.replica, through: entry.sequence) else { return true }
             isWaiting = true
         }
-        return isWaiting && lacksCause()
+        return isWaiting && lacksDependency()
     }
 
     /// Whether all entries of a log from its head through `sequence` are in the reorder buffer.
@@ -23,15 +23,15 @@ extension Replication {
 
     /// Whether a buffered entry has a dependency that is neither applied nor buffered. That dependency may be in a
     /// retired log, which no vector lists.
-    private mutating func lacksCause() -> Bool {
+    private mutating func lacksDependency() -> Bool {
         for slot in reorderBuffer.slots {
-            for cause in missingCauses(slot) where !hasWaiting(cause.replica, through: cause.sequence) { return true }
+            for cause in missingDependencies(slot) where !hasWaiting(cause.replica, through: cause.sequence) { return true }
         }
         return false
     }
 
     /// The unmet dependencies of a log's next buffered request.
-    private func missingCauses(_ slot: Int) -> [VersionVector.Entry] {
+    private func missingDependencies(_ slot: Int) -> [VersionVector.Entry] {
         var missing: [VersionVector.Entry] = []
         for number in reorderBuffer.request(slot: slot, after: log.head(of: slot)) {
             guard let entry = reorderBuffer.entry(slot: slot, sequence: number),
@@ -49,8 +49,8 @@ extension Replication {
         var orphaned: [Int: Instant] = [:]
         for slot in reorderBuffer.slots {
             let replica = log.replica(in: slot)
-            let isGone = !known.contains(log.node(of: replica)) && !isAnywhere(replica, log.head(of: slot) + 1)
-            let isOrphan = isGone && (waitsForNothing(slot) ?? true)
+            let isGone = !known.contains(log.node(of: replica)) && !isHeldByPeer(replica, log.head(of: slot) + 1)
+            let isOrphan = isGone && (hasUnavailableDependency(slot) ?? true)
             guard isOrphan else { continue }
             let since = orphanedSince[slot] ?? now
             orphaned[slot] = since
@@ -62,14 +62,14 @@ extension Replication {
     }
 
     /// Whether a linked peer has read an entry of a log.
-    func isAnywhere(_ replica: ReplicaID, _ sequence: UInt64) -> Bool {
+    func isHeldByPeer(_ replica: ReplicaID, _ sequence: UInt64) -> Bool {
         links.contains { log.head(of: replica, in: $0.vector) >= sequence }
     }
 
     /// Whether the next entry of a log has a dependency that no linked peer has; nil if that entry is not buffered.
-    private func waitsForNothing(_ slot: Int) -> Bool? {
+    private func hasUnavailableDependency(_ slot: Int) -> Bool? {
         guard reorderBuffer.entry(slot: slot, sequence: log.head(of: slot) + 1) != nil else { return nil }
-        return missingCauses(slot).contains { !isAnywhere($0.replica, $0.sequence) }
+        return missingDependencies(slot).contains { !isHeldByPeer($0.replica, $0.sequence) }
     }
 
     /// Records that a peer is ahead of this node. Entries in flight then have one repair delay to arrive before a
@@ -102,7 +102,7 @@ extension Replication {
         }
         let wantsState = links[i].stateDue.map { $0 <= now } ?? false
         // Schedule a retry in case the snapshot does not arrive.
-        if wantsState { links[i].stateDue = now.advanced(milliseconds: profile.repairDelayMs * Self.snapshotPatience) }
+        if wantsState { links[i].stateDue = now.advanced(milliseconds: profile.repairDelayMs * Self.snapshotTimeoutDelays) }
         let start = Frame.begin(.want, into: &out)
         out.append(wantsState ? 1 : 0)
         log.vector.encode(into: &out)

@@ -81,8 +81,8 @@ extension Replication {
     mutating func endMerge(_ clock: StampFloor, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         isMerging = false
         drainReorderBuffer()
-        relayNews(into: &effects, &out)
-        reportToAskers(clock, into: &effects, &out)
+        relayNewEntries(into: &effects, &out)
+        sendRequestedReports(clock, into: &effects, &out)
         startWaitingSnapshots(now: now, into: &effects)
         for i in links.indices {
             links[i].mustCompare = true

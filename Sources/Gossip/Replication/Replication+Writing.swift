@@ -43,7 +43,7 @@ extension Replication {
         let hasWritten = exchange(&hasWrittenInRequest, with: false)
         guard burst == nil else { return false }
         for i in links.indices where hasWritten || links[i].phase.isRepairing {
-            sendNews(i, now: now, into: &effects, &out)
+            sendNewEntries(i, now: now, into: &effects, &out)
         }
         return hasWritten || !effects.isEmpty
     }
@@ -51,21 +51,21 @@ extension Replication {
     /// Requests whose entries are sent together.
     struct Burst: Sendable {
         /// The retention applies again once the logs hold this many bytes: 1 MiB more than when the burst began.
-        let mostHeldBytes: Int
+        let maximumHeldBytes: Int
     }
 
-    mutating func beginBurst() { burst = Burst(mostHeldBytes: log.heldBytes + 1 << 20) }
+    mutating func beginBurst() { burst = Burst(maximumHeldBytes: log.heldBytes + 1 << 20) }
 
     /// Whether the retention waits, so that a short log keeps the entries of a burst until they are sent.
-    var postponesRetention: Bool { burst.map { log.heldBytes < $0.mostHeldBytes } ?? false }
+    var postponesRetention: Bool { burst.map { log.heldBytes < $0.maximumHeldBytes } ?? false }
 
     /// Sends the entries of all requests of a burst.
     mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         burst = nil
-        for i in links.indices { sendNews(i, now: now, into: &effects, &out) }
+        for i in links.indices { sendNewEntries(i, now: now, into: &effects, &out) }
     }
 
-    private mutating func sendNews(_ i: Int, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+    private mutating func sendNewEntries(_ i: Int, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         continueRepair(i, now: now, into: &effects, &out)
         push(i, into: &effects, &out)
     }

@@ -101,15 +101,15 @@ package struct Replication: Sendable {
         /// The digest for which the two states were last compared.
         var compared: UInt64 = 0
         /// Entries for which the peer has requested an immediate report.
-        var asked = VersionVector()
-        /// When the outstanding poll was sent. `answeredPoll` is when the last completed one was sent.
+        var toConfirm = VersionVector()
+        /// When the outstanding poll was sent. `completedPoll` is when the last completed one was sent.
         var openPoll: Instant?
-        var answeredPoll: Instant?
+        var completedPoll: Instant?
         /// This node has merged a state since the last comparison.
         var mustCompare = false
         /// When to request the peer's snapshot; nil if entries are sufficient.
         var stateDue: Instant?
-        var wasAskedForHoles = false
+        var didRequestStateForHoles = false
         let hello: Hello
 
         init(id: LinkID, peer: ReplicaID, hello: Hello, sent: Hello, relayed: Int) {
@@ -128,7 +128,7 @@ package struct Replication: Sendable {
             guard case .none = ahead, !phase.needsSnapshot else { return false }
             return stateDue == nil
         }
-        var isAsked: Bool { !asked.entries.isEmpty }
+        var hasConfirmRequest: Bool { !toConfirm.entries.isEmpty }
     }
 
     /// Entries are sent while the transport holds fewer unsent bytes than this.
@@ -138,9 +138,9 @@ package struct Replication: Sendable {
     /// Maintenance runs every probe interval, plus one more interval for each this many members.
     private static let membersPerPause = 256
     /// The number of repair delays without progress after which a repair is aborted and another peer is tried.
-    static let repairPatience: UInt64 = 5
+    static let repairTimeoutDelays: UInt64 = 5
     /// The same timeout for a snapshot. It is longer, because aborting discards everything received so far.
-    static let snapshotPatience: UInt64 = 30
+    static let snapshotTimeoutDelays: UInt64 = 30
 
     /// This node's id as a member. Its log has the same id in its first start only.
     var node: ReplicaID
@@ -171,10 +171,10 @@ package struct Replication: Sendable {
     /// Whether this node or a peer uses a partial mesh, and therefore depends on surveys.
     var needsSurveys = false
     private var nextReport: Instant
-    private var nextChore: Instant
+    private var nextMaintenance: Instant
     var isReportDue = false
     /// Whether any peer has an outstanding confirmation request.
-    var hasAskers = false
+    var hasConfirmRequests = false
     var awaited = Awaited()
     /// The last reports of durable peers without a link.
     var lastReported: [ReplicaID: VersionVector] = [:]
@@ -229,7 +229,7 @@ package struct Replication: Sendable {
         self.profile = profile
         self.settings = settings
         nextReport = now.advanced(milliseconds: profile.probeIntervalMs)
-        nextChore = now.advanced(milliseconds: profile.probeIntervalMs)
+        nextMaintenance = now.advanced(milliseconds: profile.probeIntervalMs)
     }
 
     /// Bytes in the reorder buffer.
@@ -266,13 +266,13 @@ package struct Replication: Sendable {
     @inline(__always) package var wake: Instant? {
         var due: Instant? = isReportDue && !links.isEmpty ? nextReport : nil
         func consider(_ moment: Instant) { due = min(due ?? moment, moment) }
-        if log.end > 0 { consider(nextChore) }
-        if let progress = incoming.progress { consider(progress.advanced(milliseconds: patienceMs)) }
+        if log.end > 0 { consider(nextMaintenance) }
+        if let progress = incoming.progress { consider(progress.advanced(milliseconds: repairTimeoutMs)) }
         for i in links.indices where !links[i].isQuiet {
-            if canAsk, let since = links[i].ahead?.since {
+            if canRequestRepair, let since = links[i].ahead?.since {
                 consider(since.advanced(milliseconds: profile.repairDelayMs))
             }
-            if canAsk, let due = links[i].stateDue { consider(due) }
+            if canRequestRepair, let due = links[i].stateDue { consider(due) }
             if case .snapshotting(_, let next) = links[i].phase,
                 links[i].unsentBytes < OutgoingSnapshot.unsentLimitBytes
             {
@@ -302,15 +302,15 @@ package struct Replication: Sendable {
         lastReported[links[i].peer] = nil
         reportCount &+= 1
         checkHashes(hello.vector, hello.hashes, of: i, now: now, into: &effects)
-        claim(links[i].peer, hello.vector, time: believable(hello.lastTime, clockMs: clockMs))
+        claim(links[i].peer, hello.vector, time: clampedFloor(hello.lastTime, clockMs: clockMs))
         push(i, into: &effects, &out)
-        askAgain(i, into: &effects, &out)
-        if canAsk, lacks(hello.vector) { want(i, now: now, into: &effects, &out) }
+        repeatConfirmRequests(i, into: &effects, &out)
+        if canRequestRepair, lacks(hello.vector) { want(i, now: now, into: &effects, &out) }
         noteAhead(i, now: now)
     }
 
     /// Whether this node can request a repair now.
-    var canAsk: Bool { !isRepairing && isReading && !isMerging }
+    var canRequestRepair: Bool { !isRepairing && isReading && !isMerging }
 
     /// Whether all linked peers have read all entries of this node.
     package var isReadByAll: Bool {
@@ -322,7 +322,7 @@ package struct Replication: Sendable {
     }
 
     /// Sends a full report to every linked peer, which responds with its own report.
-    package mutating func askAll(clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
+    package mutating func exchangeReports(clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
         for i in links.indices { sendReport(i, whole: true, clock, into: &effects, &out) }
     }
 
@@ -360,7 +360,7 @@ package struct Replication: Sendable {
         guard digest != log.digest else {
             links[i].differsSince = nil
             let time = StampFloor(last: 0, clockMs: theirs, maxSkewMs: settings.maxSkewMs).time
-            claim(peer, log.vector, time: believable(time, clockMs: clock.clockMs))
+            claim(peer, log.vector, time: clampedFloor(time, clockMs: clock.clockMs))
             links[i].vector.merge(log.vector)
             reportCount &+= 1
             if links[i].compared != digest && node < peer || links[i].mustCompare {
@@ -392,7 +392,7 @@ package struct Replication: Sendable {
                 try receiveEntries(&cursor, bytes, on: i, now: now, into: &effects)
                 sendPruned(i, into: &effects, &out)
             case .prune: try receivePruned(&cursor, bytes, of: i)
-            case .answers: try receiveAnswers(&cursor, bytes)
+            case .answers: try receiveSurveyResponses(&cursor, bytes)
             case .have:
                 let flags = ReportFlags(rawValue: try cursor.u8(bytes))
                 let time = try cursor.u64(bytes)
@@ -405,8 +405,8 @@ package struct Replication: Sendable {
                 }
                 links[i].vector.merge(news)
                 reportCount &+= 1
-                claim(links[i].peer, links[i].vector, time: believable(time, clockMs: clockMs))
-                if flags.contains(.answer), let sent = links[i].openPoll.take() { links[i].answeredPoll = sent }
+                claim(links[i].peer, links[i].vector, time: clampedFloor(time, clockMs: clockMs))
+                if flags.contains(.answer), let sent = links[i].openPoll.take() { links[i].completedPoll = sent }
                 if flags.contains(.poll) { sendReport(i, whole: false, flags: .answer, clock, into: &effects, &out) }
                 if flags.contains(.whole) { sendReport(i, whole: false, clock, into: &effects, &out) }
             case .want:
@@ -432,15 +432,15 @@ package struct Replication: Sendable {
             return
         }
         drainReorderBuffer()
-        relayNews(into: &effects, &out)
-        reportToAskers(clock, into: &effects, &out)
+        relayNewEntries(into: &effects, &out)
+        sendRequestedReports(clock, into: &effects, &out)
         // Entries that were applied immediately are no sign that the peer is ahead.
         guard let i = index(of: id), type != .entries || !reorderBuffer.isEmpty || links[i].ahead != nil else { return }
         noteAhead(i, now: now)
     }
 
-    private var patienceMs: UInt64 {
-        profile.repairDelayMs * (incoming.isSnapshot ? Self.snapshotPatience : Self.repairPatience)
+    private var repairTimeoutMs: UInt64 {
+        profile.repairDelayMs * (incoming.isSnapshot ? Self.snapshotTimeoutDelays : Self.repairTimeoutDelays)
     }
 
     /// Notes progress of a repair: entries or a part of a snapshot have arrived over this link.
@@ -469,14 +469,14 @@ package struct Replication: Sendable {
 
     /// Whether the next `tick` will run maintenance (garbage collection and log retirement), for which it needs
     /// `Others`.
-    package func isChoreDue(_ now: Instant) -> Bool { log.end > 0 && now >= nextChore }
+    package func isMaintenanceDue(_ now: Instant) -> Bool { log.end > 0 && now >= nextMaintenance }
 
     /// Runs the timers that are due. Pass `others` only if `isMaintenanceDue`, because building it is expensive in a
     /// large cluster.
     package mutating func tick(
         clock: StampFloor, _ others: Others?, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        if let link = incoming.link, let progress = incoming.progress, now.milliseconds(since: progress) >= patienceMs {
+        if let link = incoming.link, let progress = incoming.progress, now.milliseconds(since: progress) >= repairTimeoutMs {
             incoming = .idle
             effects.append(.gaveUp(link))
         }
@@ -486,7 +486,7 @@ package struct Replication: Sendable {
         var longest: (link: Int, since: Instant)?
         for i in links.indices where !links[i].isQuiet {
             advanceSnapshot(i, now: now, into: &effects)
-            if canAsk, let due = links[i].stateDue, due <= now { want(i, now: now, into: &effects, &out) }
+            if canRequestRepair, let due = links[i].stateDue, due <= now { want(i, now: now, into: &effects, &out) }
             guard let ahead = links[i].ahead else { continue }
             if !lacks(ahead.vector) {
                 links[i].ahead = nil
@@ -495,21 +495,21 @@ package struct Replication: Sendable {
                 longest = (i, ahead.since)
             }
         }
-        if let longest, canAsk, now.milliseconds(since: longest.since) >= profile.repairDelayMs {
+        if let longest, canRequestRepair, now.milliseconds(since: longest.since) >= profile.repairDelayMs {
             want(longest.link, now: now, into: &effects, &out)
         }
         if isReportDue, now >= nextReport {
             isReportDue = false
             nextReport = now.advanced(milliseconds: profile.probeIntervalMs)
             for i in links.indices { sendReport(i, whole: false, evenIfSame: reportsTime, clock, into: &effects, &out) }
-            passAnswers(into: &effects, &out)
+            forwardSurveyResponses(into: &effects, &out)
         }
-        if let others, isChoreDue(now) {
+        if let others, isMaintenanceDue(now) {
             // Listing thousands of members is expensive, so run less often in large clusters.
             let pause = profile.probeIntervalMs * UInt64(1 + others.known.count / Self.membersPerPause)
-            nextChore = now.advanced(milliseconds: pause)
+            nextMaintenance = now.advanced(milliseconds: pause)
             if stability.note(hasAbsent: others.hasAbsent) {
-                survey.stopAsking()
+                survey.reset()
                 survey.lastWrite = max(survey.lastWrite, clock.time)
             }
             if reportsTime { isReportDue = true }
@@ -518,7 +518,7 @@ package struct Replication: Sendable {
                 stability.advance(known: others.known, ownFloor: clock.time, clockMs: clock.clockMs, log: log)
             }
             log.stableTime = max(log.stableTime, stability.stableTime ?? 0)
-            log.askForRoom(clockMs: clock.clockMs)
+            log.scheduleRetention(clockMs: clock.clockMs)
             advanceRetirements(others)
             if let peer = firstPeer?.id, !others.known.contains(peer) { firstPeer?.vector = VersionVector() }
             forgetLastReports(but: others.known)
@@ -553,7 +553,7 @@ package struct Replication: Sendable {
         since: Instant, clock: StampFloor, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) -> Bool {
         var isCurrent = true
-        for i in links.indices where links[i].answeredPoll.map({ $0 < since }) ?? true {
+        for i in links.indices where links[i].completedPoll.map({ $0 < since }) ?? true {
             isCurrent = false
             guard links[i].openPoll == nil else { continue }
             links[i].openPoll = now

@@ -155,13 +155,13 @@ struct Stability: Sendable {
 
     private mutating func take(_ complete: UInt64, _ i: Int, _ log: borrowing ReplicatedLog) {
         guard complete > (rings[i].cuts.last?.time ?? 0) + spacing(i) else { return }
-        makeRoom(i)
+        thinCuts(i)
         rings[i].cuts.append(Cut(time: complete, vector: log.vector))
     }
 
     /// Drops every second cut when the ring is full, which happens if a member lags for long. This only delays
     /// collection.
-    private mutating func makeRoom(_ i: Int) {
+    private mutating func thinCuts(_ i: Int) {
         guard rings[i].cuts.count == Self.maximumCuts else { return }
         let stable = rings[i].cuts[..<rings[i].stable].enumerated().filter { $0.offset % 2 == 1 }.map(\.element)
         let rest = rings[i].cuts[rings[i].stable...].enumerated().filter { $0.offset % 2 == 1 }.map(\.element)
@@ -173,7 +173,7 @@ struct Stability: Sendable {
     mutating func settle(_ cut: Cut) {
         for i in rings.indices {
             rings[i].cuts.removeSubrange(rings[i].stable...)
-            makeRoom(i)
+            thinCuts(i)
             rings[i].cuts.append(cut)
             // Always keep the newest cut, because there may be no other for a long time.
             let last = rings[i].cuts.count - 1
@@ -195,7 +195,7 @@ struct Stability: Sendable {
     }
 
     /// Removes a log from all vectors.
-    mutating func unname(_ replica: ReplicaID) {
+    mutating func removeLog(_ replica: ReplicaID) {
         for peer in peers.keys {
             peers[peer]?.vector.remove(replica)
             peers[peer]?.claimed?.vector.remove(replica)

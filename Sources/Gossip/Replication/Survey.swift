@@ -51,22 +51,22 @@ package struct Survey: Sendable {
     /// The maximum length of `rounds` and of `returnLinks`.
     private static let maximumRounds = 16
     /// The maximum number of times that the interval doubles. The lower limit applies while all members are present.
-    private static let mostDoublings = 6
+    private static let maximumDoublings = 6
     private static let doublingsAmongPresent = 3
 
     /// The surveys of this node, the oldest first.
     private var rounds: [Round] = []
     /// For each member and each of its logs: the last survey that it responded to, and the log's head at that time.
-    private var answers: [ReplicaID: (sequence: UInt64, head: UInt64)] = [:]
-    private var lastAsked = Instant(microseconds: 0)
+    private var responses: [ReplicaID: (sequence: UInt64, head: UInt64)] = [:]
+    private var lastStartedAt = Instant(microseconds: 0)
     /// The members that were expected to respond to the last survey.
     private var lastKnown: [ReplicaID] = []
 
     /// The last survey that this node has read. Responses go back over `returnLink`, on which it arrived.
     private(set) var last: VersionVector.Entry?
-    private(set) var way: LinkID?
+    private(set) var returnLink: LinkID?
     /// The links on which recent surveys arrived. Some of these surveys may still be in the reorder buffer.
-    private var ways: [(survey: VersionVector.Entry, link: LinkID)] = []
+    private var returnLinks: [(survey: VersionVector.Entry, link: LinkID)] = []
     /// The responses to forward: for each log, its head plus one.
     private(set) var passing = VersionVector()
 
@@ -80,32 +80,32 @@ package struct Survey: Sendable {
     // MARK: - Initiating
 
     /// Returns the body of the next survey, if one is due.
-    mutating func ask(_ known: [ReplicaID], areAllPresent: Bool = false, spacingMs: UInt64, now: Instant) -> Result? {
+    mutating func next(_ known: [ReplicaID], areAllPresent: Bool = false, spacingMs: UInt64, now: Instant) -> Result? {
         guard settled < lastWrite else { return nil }
-        let all = answeredByAll(known)
+        let all = lastCompletedRound(known)
         // Back off exponentially while responses are missing, unless the membership has changed.
         let unanswered = known == lastKnown ? rounds.count { $0.sequence > all?.sequence ?? 0 } : 0
-        let doublings = min(unanswered, areAllPresent ? Self.doublingsAmongPresent : Self.mostDoublings)
-        guard now.milliseconds(since: lastAsked) >= spacingMs << UInt64(doublings) else { return nil }
-        (lastAsked, lastKnown) = (now, known)
+        let doublings = min(unanswered, areAllPresent ? Self.doublingsAmongPresent : Self.maximumDoublings)
+        guard now.milliseconds(since: lastStartedAt) >= spacingMs << UInt64(doublings) else { return nil }
+        (lastStartedAt, lastKnown) = (now, known)
         return all.map { Result(time: $0.covers, sequence: $0.sequence) } ?? Result()
     }
 
     /// The last round to which all these members have responded.
-    private func answeredByAll(_ known: [ReplicaID]) -> Round? {
+    private func lastCompletedRound(_ known: [ReplicaID]) -> Round? {
         var least = UInt64.max
-        for member in known { least = min(least, answers[member]?.sequence ?? 0) }
+        for member in known { least = min(least, responses[member]?.sequence ?? 0) }
         return rounds.last { $0.sequence <= least }
     }
 
     /// Records a survey that this node has written.
-    mutating func asked(_ sequence: UInt64, time: UInt64, _ known: [ReplicaID], log: borrowing ReplicatedLog) {
+    mutating func didWrite(_ sequence: UInt64, time: UInt64, _ known: [ReplicaID], log: borrowing ReplicatedLog) {
         var covers = rounds.last?.covers ?? 0
-        if let all = answeredByAll(known) {
-            answers = answers.filter { $0.value.sequence >= all.sequence }
-            if answers.allSatisfy({ log.head(of: $0.key) >= $0.value.head }) { covers = max(covers, all.time) }
-        } else if answers.count > VersionVector.maximumEntries {
-            answers = [:]
+        if let all = lastCompletedRound(known) {
+            responses = responses.filter { $0.value.sequence >= all.sequence }
+            if responses.allSatisfy({ log.head(of: $0.key) >= $0.value.head }) { covers = max(covers, all.time) }
+        } else if responses.count > VersionVector.maximumEntries {
+            responses = [:]
         }
         rounds.append(Round(sequence: sequence, time: time, covers: covers))
         if rounds.count > Self.maximumRounds { rounds.removeFirst() }
@@ -113,12 +113,12 @@ package struct Survey: Sendable {
 
     /// Discards all rounds, because another member is now the initiator or because they left out a member that has
     /// returned.
-    mutating func stopAsking() { if !rounds.isEmpty { (rounds, answers) = ([], [:]) } }
+    mutating func reset() { if !rounds.isEmpty { (rounds, responses) = ([], [:]) } }
 
     /// Records responses to one of this node's surveys.
-    mutating func answered(_ sequence: UInt64, _ heads: VersionVector) {
-        for entry in heads.entries where answers[entry.replica]?.sequence ?? 0 < sequence {
-            answers[entry.replica] = (sequence, entry.sequence - 1)
+    mutating func recordResponses(_ sequence: UInt64, _ heads: VersionVector) {
+        for entry in heads.entries where responses[entry.replica]?.sequence ?? 0 < sequence {
+            responses[entry.replica] = (sequence, entry.sequence - 1)
         }
     }
 
@@ -126,15 +126,15 @@ package struct Survey: Sendable {
 
     /// Records the link on which a survey first arrived.
     mutating func arrived(_ survey: VersionVector.Entry, over link: LinkID) {
-        guard !ways.contains(where: { $0.survey == survey }) else { return }
-        ways.append((survey, link))
-        if ways.count > Self.maximumRounds { ways.removeFirst() }
+        guard !returnLinks.contains(where: { $0.survey == survey }) else { return }
+        returnLinks.append((survey, link))
+        if returnLinks.count > Self.maximumRounds { returnLinks.removeFirst() }
     }
 
     /// Starts the response to a survey. `heads` lists this node's own logs, including the one with the node's id.
     mutating func read(_ survey: VersionVector.Entry, heads: [ReplicaID: UInt64]) {
         (last, passing) = (survey, VersionVector(heads.mapValues { $0 + 1 }))
-        way = ways.first { $0.survey == survey }?.link
+        returnLink = returnLinks.first { $0.survey == survey }?.link
     }
 
     /// Adds other members' responses to those that will be forwarded.
@@ -158,10 +158,10 @@ extension Replication {
 
     /// Requests the next survey if one is due and this node is the initiator.
     mutating func advanceSurvey(_ others: Others, now: Instant, into effects: inout [Effect]) {
-        guard others.present.allSatisfy({ node < $0 }) else { return survey.stopAsking() }
+        guard others.present.allSatisfy({ node < $0 }) else { return survey.reset() }
         let spacingMs = profile.probeIntervalMs * Self.surveyIntervals
         let areAllPresent = others.present.count == others.known.count
-        guard var result = survey.ask(others.known, areAllPresent: areAllPresent, spacingMs: spacingMs, now: now) else {
+        guard var result = survey.next(others.known, areAllPresent: areAllPresent, spacingMs: spacingMs, now: now) else {
             return
         }
         result.isPartial = others.hasAbsent
@@ -187,8 +187,8 @@ extension Replication {
     }
 
     /// Forwards the pending responses towards the initiator.
-    mutating func passAnswers(into effects: inout [Effect], _ out: inout [UInt8]) {
-        guard let last = survey.last, !survey.passing.entries.isEmpty, let i = survey.way.flatMap({ index(of: $0) })
+    mutating func forwardSurveyResponses(into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard let last = survey.last, !survey.passing.entries.isEmpty, let i = survey.returnLink.flatMap({ index(of: $0) })
         else { return }
         let start = Frame.begin(.answers, into: &out)
         out.append(replica: last.replica)
@@ -198,11 +198,11 @@ extension Replication {
         survey.passed()
     }
 
-    mutating func receiveAnswers(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+    mutating func receiveSurveyResponses(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         let about = VersionVector.Entry(replica: try cursor.replica(bytes), sequence: try cursor.varint(bytes))
         let heads = try VersionVector(&cursor, bytes)
         if about.replica == log.me {
-            survey.answered(about.sequence, heads)
+            survey.recordResponses(about.sequence, heads)
         } else if about == survey.last {
             survey.pass(heads)
             isReportDue = true

@@ -286,7 +286,7 @@ package struct Engine: ~Copyable, Sendable {
                 case .linkLost(let link): lost(link, &reaction)
                 case .linked(let peer, let nonce): linked(peer, nonce: nonce, &reaction)
                 case .unlinked(let peer): unlinked(peer)
-                case .told(let peer, let type, let body):
+                case .notice(let peer, let type, let body):
                     receiveFrame(type, from: peer, body.span.bytes, &reaction)
                 case .frame(let peer, let type, let range):
                     receiveFrame(type, from: peer, bytes.extracting(range), &reaction)

@@ -108,7 +108,7 @@ struct HostileLinkTests {
             _ = cluster.acceptSnapshot(on: LinkID(link), now: Instant(milliseconds: 1_000_500))
             give(.linkFrame(LinkID(link)), frame)
             if !cluster.mesh.isOpen(LinkID(link)) { closed += 1 }
-            goOn()
+            recover()
         }
 
         /// Delivers a frame as the first one on a new connection, before any hello.
@@ -117,11 +117,11 @@ struct HostileLinkTests {
             give(.linkOpened(LinkID(stranger), dialled: nil), [])
             give(.linkFrame(LinkID(stranger)), frame)
             give(.linkClosed(LinkID(stranger)), [])
-            goOn()
+            recover()
         }
 
         /// Begins a new log after a fork, merges heads as the engine would, and reopens a closed link.
-        private mutating func goOn() {
+        private mutating func recover() {
             let now = Instant(milliseconds: 1_000_500)
             for effect in effects {
                 if case .forked(cluster.log.me) = effect {

@@ -31,7 +31,7 @@ struct VersionTests {
         world.run(milliseconds: 30_000)
         #expect(world.isUnanimous && world.changes.allSatisfy { $0.now == .alive })
         #expect(world.nodes[0].spoken[1]?.last == expected && world.nodes[1].spoken[0]?.last == expected)
-        #expect(world.nodes[1].spoken[0]?.first == joining.lowerBound, "a stranger is addressed in the lowest")
+        #expect(world.nodes[1].spoken[0]?.first == joining.lowerBound, "an unknown peer gets the lowest version")
         #expect(world.nodes.allSatisfy { $0.membership.counters.foreignVersion <= 3 }, "only at first")
         #expect(world.nodes.allSatisfy { node in !node.lines.contains { $0.contains("upgrade") } })
         #expect(world.nodes[0].membership.member(world.id(1))?.protocols == joining)
@@ -51,7 +51,7 @@ struct VersionTests {
             }
         }
         #expect(world.nodes[0].membership.counters.foreignVersion > 300, "every announcement counts")
-        #expect((1...3).contains(world.nodes[1].membership.counters.foreignVersion), "and is answered once a complaint")
+        #expect((1...3).contains(world.nodes[1].membership.counters.foreignVersion), "there is one response per warning")
     }
 
     @Test("Members without a common version know each other through a third that supports both and vouches for them")
@@ -64,7 +64,7 @@ struct VersionTests {
         world.run(milliseconds: 600_000)
         #expect(world.isUnanimous && world.changes.allSatisfy { $0.now == .alive }, "nobody is even suspected")
         #expect(world.nodes[1].spoken[2] == nil && world.nodes[2].spoken[1] == nil, "nothing is sent in vain")
-        #expect(world.nodes[1].membership.counters.unspeakable > 100)
+        #expect(world.nodes[1].membership.counters.noCommonVersion > 100)
         #expect(world.nodes[1].lines.count { $0.contains("speaks protocol 2...2, this node 1...1") } == 1)
         #expect(world.nodes[2].lines.count { $0.contains("speaks protocol 1...1, this node 2...2") } == 1)
     }
@@ -88,7 +88,7 @@ struct VersionTests {
         }
         let up = world.nodes.indices.filter { world.nodes[$0].isUp }
         for a in up { for b in up where a != b { #expect(world.nodes[a].spoken[b]?.last == 2, "\(a) to \(b)") } }
-        #expect(world.changes.allSatisfy { $0.now != .dead }, "and nobody is called dead for it")
+        #expect(world.changes.allSatisfy { $0.now != .dead }, "the upgrade kills no member")
     }
 
     @Test("Entries reach a peer without a common version through a third that supports both")
@@ -123,9 +123,9 @@ struct VersionTests {
             #expect(world.clusters[i].mesh.linkedPeers.isEmpty)
             #expect(world.clusters[i].mesh.refused == 3 && world.clusters[i].mesh.incompatible == 3)
             #expect(world.clusters[i].badFrames == 0)
-            let said = world.lines[i].filter { $0.text.contains("speaks protocol \(theirs)") }
-            #expect(said.count { $0.severity == .warning } == 1, "once in a while: \(said)")
-            #expect(said.count { $0.severity == .debug } == 2)
+            let logged = world.lines[i].filter { $0.text.contains("speaks protocol \(theirs)") }
+            #expect(logged.count { $0.severity == .warning } == 1, "the warning is rate-limited: \(logged)")
+            #expect(logged.count { $0.severity == .debug } == 2)
         }
     }
 
@@ -145,17 +145,17 @@ struct VersionTests {
     }
 
     @Test("An incompatible peer is reported once in five minutes, and only the latest ones are remembered")
-    func complaints() {
-        var complaints = Complaints<ReplicaID>()
+    func logThrottle() {
+        var logThrottle = LogThrottle<ReplicaID>()
         func isDue(_ id: UInt64, afterMs: UInt64) -> Bool {
-            complaints.isDue(ReplicaID(id), now: Instant(milliseconds: 5_000 + afterMs))
+            logThrottle.isDue(ReplicaID(id), now: Instant(milliseconds: 5_000 + afterMs))
         }
         #expect(isDue(1, afterMs: 0))
         #expect(isDue(2, afterMs: 1))
-        #expect(!isDue(1, afterMs: complaints.intervalMs - 1))
-        #expect(isDue(1, afterMs: complaints.intervalMs))
-        for i in 100..<100 + UInt64(complaints.limit) { #expect(isDue(i, afterMs: complaints.intervalMs)) }
-        #expect(isDue(1, afterMs: complaints.intervalMs + 1), "forgotten for the others")
-        #expect(!isDue(150, afterMs: complaints.intervalMs + 1))
+        #expect(!isDue(1, afterMs: logThrottle.intervalMs - 1))
+        #expect(isDue(1, afterMs: logThrottle.intervalMs))
+        for i in 100..<100 + UInt64(logThrottle.limit) { #expect(isDue(i, afterMs: logThrottle.intervalMs)) }
+        #expect(isDue(1, afterMs: logThrottle.intervalMs + 1), "the oldest subject was evicted")
+        #expect(!isDue(150, afterMs: logThrottle.intervalMs + 1))
     }
 }

@@ -161,7 +161,7 @@ struct HeadsTests {
     func unexpected() {
         let world = Self.deliver(Self.sample().encoded, isExpected: false)
         #expect(world.clusters[1].log.heads.logs.isEmpty)
-        #expect(world.isLinked(0, 1), "they may end a snapshot that was given up")
+        #expect(world.isLinked(0, 1), "they may belong to an aborted snapshot")
     }
 
     @Test("never advance the receiver's own log")

@@ -87,7 +87,7 @@ struct ReorderBufferTests {
         buffer.keep(slot: 2, sequence: 5, entry: bytes([9, 9]).span.bytes)
         buffer.keep(slot: 1, sequence: 7, entry: bytes([4]).span.bytes)
         #expect(buffer.slots == [1, 2])
-        #expect(buffer.heldBytes == Self.weight(3) + Self.weight(1), "a second copy weighs nothing")
+        #expect(buffer.heldBytes == Self.weight(3) + Self.weight(1), "a duplicate uses no memory")
         #expect(Self.weight(0) > 0, "an empty entry costs memory, too")
         #expect(buffer.entry(slot: 2, sequence: 5) == [1, 2, 3])
         #expect(buffer.entry(slot: 2, sequence: 6) == nil)
@@ -144,7 +144,7 @@ struct ReorderBufferTests {
     }
 
     @Test("drops and counts the entries beyond its limit")
-    func bound() {
+    func limit() {
         var buffer = ReorderBuffer(limitBytes: limitBytes)
         let entry = Array(repeating: UInt8(0), count: limitBytes / 4 - (Self.weight(0)))
         for sequence in 1...6 as ClosedRange<UInt64> {

@@ -9,7 +9,7 @@ extension ReplicatedLog {
     /// Writes an own entry of `count` bytes.
     fileprivate mutating func write(_ text: String, time: UInt64 = 1, count: Int = 0) -> Int {
         let body = Array(text.utf8) + Array(repeating: UInt8(ascii: "."), count: max(0, count - text.utf8.count))
-        makeRoom()
+        applyRetention()
         return write(.event, time: time, body: body.span.bytes)
     }
 
@@ -75,7 +75,7 @@ struct ReplicatedLogTests {
             let position = writer.write("entry \(i % 3)")
             _ = reader.adopt(position, from: writer)
             #expect(writer.hash(of: 0) == reader.hash(of: reader.slot(of: ada)))
-            #expect(seen.insert(writer.hash(of: 0)).inserted, "the same text at another place is another history")
+            #expect(seen.insert(writer.hash(of: 0)).inserted, "the same text at another position gives another hash")
         }
     }
 
@@ -146,7 +146,7 @@ struct ReplicatedLogTests {
     }
 
     @Test("drop the oldest entries at their limit, and remember the hash at the floor")
-    func bound() {
+    func limit() {
         let limit = 4 << 20
         var (log, whole) = (
             ReplicatedLog(me: ada, retention: .init(bytes: limit)),
@@ -176,7 +176,7 @@ struct ReplicatedLogTests {
         var log = ReplicatedLog(me: ada, retention: .init(bytes: 1 << 20))
         let slot = log.slot(of: bob)
         log.skip(slot: slot, to: 1, hash: 7)
-        #expect(log.head(of: slot) == 0, "the first entry is nothing to skip")
+        #expect(log.head(of: slot) == 0, "skipping to the first entry changes nothing")
         log.skip(slot: slot, to: 11, hash: 7)
         #expect(
             (log.head(of: slot), log.floor(of: slot), log.hash(of: slot), log.floorHash(of: slot)) == (10, 11, 7, 7))

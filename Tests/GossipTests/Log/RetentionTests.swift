@@ -15,14 +15,14 @@ private func entry(_ text: String, time: UInt64) -> [UInt8] {
 extension ReplicatedLog {
     @discardableResult
     fileprivate mutating func write(ms: UInt64, _ text: String = "entry") -> Int {
-        makeRoom()
+        applyRetention()
         return write(.event, time: ms << 16, body: Array(text.utf8).span.bytes)
     }
 
     @discardableResult
     fileprivate mutating func adopt(_ replica: ReplicaID, ms: UInt64, _ text: String = "entry") -> Int {
         let bytes = entry(text, time: ms << 16)
-        makeRoom()
+        applyRetention()
         return append(slot: slot(of: replica), time: ms << 16, entry: bytes.span.bytes)
     }
 
@@ -108,7 +108,7 @@ struct RetentionTests {
         #expect(log.record(at: log.remembered).time >> 16 + 600_000 >= clockMs)
         #expect(log.record(at: log.remembered).time >> 16 + 600_000 < clockMs + 4_000)
         #expect(log.forgottenEarly == 0)
-        #expect(log.position(slot: 0, sequence: log.floor(of: 0) - 1) == nil, "remembered is not held")
+        #expect(log.position(slot: 0, sequence: log.floor(of: 0) - 1) == nil, "a remembered entry is not held")
     }
 
     @Test("remembers a limited number of dropped entries, and counts those that it forgets early")
@@ -124,14 +124,14 @@ struct RetentionTests {
         #expect(log.forgottenEarly > 1_500)
     }
 
-    @Test("keeps all entries since the last call of makeRoom, however many they are")
+    @Test("keeps all entries since the last call of applyRetention, however many they are")
     func needed() {
         var log = ReplicatedLog(me: ada, retention: .init(bytes: 64 << 10, entries: 80))
         for i in 1...500 as ClosedRange<UInt64> {
             _ = log.write(.event, time: i << 16, body: Array("entry".utf8).span.bytes)
         }
         #expect(log.heldEntries == 500 && log.start == 0)
-        log.makeRoom()
+        log.applyRetention()
         #expect(log.heldEntries <= 80)
     }
 
@@ -226,7 +226,7 @@ struct RetentionTests {
         #expect(b.vector == forked.vector && b.digest != forked.digest)
         b.adopt(bob, ms: 22)
         forked.adopt(bob, ms: 22)
-        #expect(b.digest != forked.digest, "what comes later does not hide it")
+        #expect(b.digest != forked.digest, "later entries do not hide the fork")
     }
 
     @Test("gives a lower bound for the time of the entries after a number, long after they were dropped")

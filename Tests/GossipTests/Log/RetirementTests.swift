@@ -29,14 +29,14 @@ extension ReplicatedLog {
         for _ in 0..<count {
             var bytes: [UInt8] = []
             LogEntry.encodeHeader(kind: .event, time: ms << 16, dependencies: [], into: &bytes)
-            makeRoom()
+            applyRetention()
             _ = append(slot: slot(of: replica), time: ms << 16, entry: bytes.span.bytes)
         }
     }
 
     /// The dependencies of an own entry written now.
     fileprivate mutating func dependenciesOfNext(ms: UInt64 = 1) -> [VersionVector.Entry] {
-        makeRoom()
+        applyRetention()
         let position = write(.event, time: ms << 16, body: [UInt8]().span.bytes)
         return read(position) { entry in
             guard let header = try? LogEntry(entry) else { return [] }
@@ -95,7 +95,7 @@ struct RetirementTests {
         #expect(log.vector[bob] == 4)
         #expect(log.dependenciesOfNext() == [at(bob, 4)])
         log.retire(bob, last: 3, by: at(cyd, 2))
-        #expect(log.vector[bob] == 4, "an earlier end is no news")
+        #expect(log.vector[bob] == 4, "an earlier retirement changes nothing")
         log.retire(bob, last: 4, by: at(cyd, 3))
         #expect(log.vector[bob] == 0)
     }

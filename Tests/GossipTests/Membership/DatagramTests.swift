@@ -6,15 +6,15 @@ import Testing
 @Suite("Datagram encoding")
 struct DatagramTests {
     private let cluster = XXH64.hash(Array("test".utf8).span.bytes)
-    private let word = Membership.Summary(digest: .max, clockMs: 1_732_000_000_000)
+    private let summary = Membership.Summary(digest: .max, clockMs: 1_732_000_000_000)
 
     private var messages: [Message] {
         let at = Address(high: 0x2001_0db8 << 32, low: 1, port: 7946)
         return [
-            .ping(sequence: 1, target: ReplicaID(2), table: 3, word),
-            .ack(sequence: .max, of: ReplicaID(2), table: 4, word),
-            .ask(sequence: 7, target: ReplicaID(.max), at: at), .nack(sequence: 9),
-            .announce(you: at, wantsTable: true, word), .welcome(you: at, word), .gossip,
+            .ping(sequence: 1, target: ReplicaID(2), table: 3, summary),
+            .ack(sequence: .max, of: ReplicaID(2), table: 4, summary),
+            .pingRequest(sequence: 7, target: ReplicaID(.max), at: at), .nack(sequence: 9),
+            .announce(you: at, wantsTable: true, summary), .welcome(you: at, summary), .gossip,
             .rollCall(roster: .max), .recorded(roster: 5),
         ]
     }
@@ -55,10 +55,10 @@ struct DatagramTests {
     @Test("Every message is encoded and decoded, with and without rumors")
     func roundTrip() throws {
         for message in messages {
-            for told in [[], rumors] {
+            for attached in [[], rumors] {
                 let expected = Datagram(
-                    sender: ReplicaID(5), epoch: 1, start: 5, cookie: 9, message: message, rumors: told)
-                #expect(try read(encode(message, told, cookie: 9)) == .datagram(expected))
+                    sender: ReplicaID(5), epoch: 1, start: 5, cookie: 9, message: message, rumors: attached)
+                #expect(try read(encode(message, attached, cookie: 9)) == .datagram(expected))
             }
         }
     }
@@ -227,7 +227,7 @@ struct DatagramTests {
                 if case .summary = effect { accepted += 1 }
             }
         }
-        #expect(accepted > 1_000, "the mutations reach what lies behind the checks: \(accepted)")
+        #expect(accepted > 1_000, "enough mutated datagrams pass validation: \(accepted)")
         #expect(one.swim.counters.malformed > 10_000)
         #expect(one.swim.me.state == .alive)
         #expect(one.swim.members.count <= one.swim.limits.members)

@@ -27,7 +27,7 @@ struct MemberTableTests {
             #expect(table.map(\.member) == all)
             #expect(table.all(at: member.gossip).map(\.member) == all.filter { $0.gossip == member.gossip })
             #expect(table.all(named: member.name).map(\.member) == all.filter { $0.name == member.name })
-            let lives = present.reduce(0) { $0 &+ $1.incarnation.lifeHash(of: $1.replica) }
+            let lives = present.reduce(0) { $0 &+ $1.incarnation.memberHash(of: $1.replica) }
             #expect(
                 table.census == .init(alive: all.count { $0.state == .alive }, present: present.count, lives: lives))
         }

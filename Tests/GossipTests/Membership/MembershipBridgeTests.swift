@@ -21,7 +21,7 @@ struct MembershipBridgeTests {
     private func informed(_ count: UInt64) -> OneNode {
         var one = OneNode()
         for i in 1...count { one.learn(peer(i)) }
-        one.settleNews()
+        one.drainRumors()
         return one
     }
 
@@ -36,18 +36,18 @@ struct MembershipBridgeTests {
     func untilRefuted() {
         var one = informed(4)
         one.learn(suspect(peer(1)), accuser: ReplicaID(2))
-        one.settleNews()
-        for asker in [2, 3, 4, 1] as [UInt64] {
-            let told = one.answer(to: peer(asker))
-            #expect(told.map(\.member.replica) == [ReplicaID(1)], "to \(asker)")
-            #expect(told.first?.member.state == .suspect)
-            #expect(told.first?.accuser == ReplicaID(2), "to have heard of it is no accusation of one's own")
+        one.drainRumors()
+        for requester in [2, 3, 4, 1] as [UInt64] {
+            let rumors = one.rumorsOnAck(to: peer(requester))
+            #expect(rumors.map(\.member.replica) == [ReplicaID(1)], "to \(requester)")
+            #expect(rumors.first?.member.state == .suspect)
+            #expect(rumors.first?.accuser == ReplicaID(2), "a retransmission names the original accuser")
         }
         var alive = peer(1)
         alive.incarnation.counter = 1
         one.learn(alive)
-        one.settleNews()
-        for asker in [2, 3, 1] as [UInt64] { #expect(one.answer(to: peer(asker)).isEmpty) }
+        one.drainRumors()
+        for requester in [2, 3, 1] as [UInt64] { #expect(one.rumorsOnAck(to: peer(requester)).isEmpty) }
     }
 
     @Test("A suspicion that ended in a death is no longer retransmitted")
@@ -57,15 +57,15 @@ struct MembershipBridgeTests {
         var dead = peer(1)
         dead.state = .dead
         one.learn(dead)
-        one.settleNews()
-        #expect(one.answer(to: peer(2)).isEmpty)
+        one.drainRumors()
+        #expect(one.rumorsOnAck(to: peer(2)).isEmpty)
     }
 
     @Test("Receiving the same suspicion repeatedly, from any node, does not confirm it")
     func noConfirmation() {
         var one = informed(9)
-        for teller in 2...9 as ClosedRange<UInt64> {
-            one.receive(.gossip, from: peer(teller), rumors: [Rumor(member: suspect(peer(1)), accuser: ReplicaID(2))])
+        for sender in 2...9 as ClosedRange<UInt64> {
+            one.receive(.gossip, from: peer(sender), rumors: [Rumor(member: suspect(peer(1)), accuser: ReplicaID(2))])
         }
         #expect(one.swim.suspicions.first?.confirmations == 0)
     }
@@ -74,18 +74,18 @@ struct MembershipBridgeTests {
     func turns() {
         var one = informed(40)
         for i in 1...20 as ClosedRange<UInt64> { one.learn(suspect(peer(i)), accuser: ReplicaID(30)) }
-        one.settleNews()
+        one.drainRumors()
         var seen: Set<ReplicaID> = []
-        for asker in 21...23 as ClosedRange<UInt64> {
-            let told = one.answer(to: peer(asker)).map(\.member.replica)
-            #expect(told.count == Membership.repeatLimit && Set(told).count == told.count)
-            seen.formUnion(told)
+        for requester in 21...23 as ClosedRange<UInt64> {
+            let rumors = one.rumorsOnAck(to: peer(requester)).map(\.member.replica)
+            #expect(rumors.count == Membership.repeatLimit && Set(rumors).count == rumors.count)
+            seen.formUnion(rumors)
         }
-        #expect(seen.count == 20, "three datagrams tell of all twenty")
+        #expect(seen.count == 20, "three datagrams cover all twenty")
         for suspect in 1...20 as ClosedRange<UInt64> {
-            let told = one.answer(to: peer(suspect)).map(\.member.replica)
-            #expect(told.first == ReplicaID(suspect), "what concerns the addressee comes first")
-            #expect(told.count == Membership.repeatLimit + 1 && Set(told).count == told.count)
+            let rumors = one.rumorsOnAck(to: peer(suspect)).map(\.member.replica)
+            #expect(rumors.first == ReplicaID(suspect), "the receiver's own suspicion comes first")
+            #expect(rumors.count == Membership.repeatLimit + 1 && Set(rumors).count == rumors.count)
         }
     }
 
@@ -93,14 +93,14 @@ struct MembershipBridgeTests {
     func newsFirst() {
         var one = informed(12)
         for i in 1...9 as ClosedRange<UInt64> { one.learn(suspect(peer(i)), accuser: ReplicaID(12)) }
-        one.settleNews()
+        one.drainRumors()
         one.learn(peer(50))
         one.learn(suspect(peer(3)), accuser: ReplicaID(11))
-        let told = one.answer(to: peer(10))
-        #expect(told.map(\.member.replica).prefix(2) == [ReplicaID(3), ReplicaID(50)])
-        #expect(told.first?.accuser == ReplicaID(11), "a confirmation is news under its own name")
-        #expect(Set(told.map(\.member.replica)).count == told.count)
-        #expect(told.count == 2 + Membership.repeatLimit)
+        let rumors = one.rumorsOnAck(to: peer(10))
+        #expect(rumors.map(\.member.replica).prefix(2) == [ReplicaID(3), ReplicaID(50)])
+        #expect(rumors.first?.accuser == ReplicaID(11), "a confirmation is a new rumor with its own accuser")
+        #expect(Set(rumors.map(\.member.replica)).count == rumors.count)
+        #expect(rumors.count == 2 + Membership.repeatLimit)
     }
 
     @Test("With long names a datagram carries as many suspicions as fit, and each still gets its turn")
@@ -115,12 +115,12 @@ struct MembershipBridgeTests {
         }
         for i in 1...8 as ClosedRange<UInt64> { one.learn(long(i)) }
         for i in 1...7 as ClosedRange<UInt64> { one.learn(suspect(long(i)), accuser: ReplicaID(8)) }
-        one.settleNews()
+        one.drainRumors()
         var seen: Set<ReplicaID> = []
         for _ in 0..<4 {
-            let told = one.answer(to: peer(8))
-            #expect((2...3).contains(told.count))
-            seen.formUnion(told.map(\.member.replica))
+            let rumors = one.rumorsOnAck(to: peer(8))
+            #expect((2...3).contains(rumors.count))
+            seen.formUnion(rumors.map(\.member.replica))
         }
         #expect(seen.count == 7)
     }
@@ -128,14 +128,14 @@ struct MembershipBridgeTests {
 
 extension OneNode {
     /// Drains the rumor queue without advancing time, so that no suspicion expires.
-    mutating func settleNews() {
-        while !swim.rumors.isEmpty { _ = answer(to: peer(999)) }
+    mutating func drainRumors() {
+        while !swim.rumors.isEmpty { _ = rumorsOnAck(to: peer(999)) }
     }
 
     /// Sends the node a ping from this member, and returns the rumors on its ack.
-    mutating func answer(to asker: Member) -> [Rumor] {
-        receive(.ping(sequence: 1, target: swim.me.replica, table: swim.tableHash, .init()), from: asker)
-        let acks = sent.filter { if case .ack = $0.datagram.message { $0.to == asker.gossip } else { false } }
+    mutating func rumorsOnAck(to requester: Member) -> [Rumor] {
+        receive(.ping(sequence: 1, target: swim.me.replica, table: swim.tableHash, .init()), from: requester)
+        let acks = sent.filter { if case .ack = $0.datagram.message { $0.to == requester.gossip } else { false } }
         return acks.first?.datagram.rumors ?? []
     }
 }

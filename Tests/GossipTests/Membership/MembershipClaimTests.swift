@@ -34,7 +34,7 @@ struct MembershipClaimTests {
             one.sent.first?.datagram.message
                 == .ack(sequence: 9, of: one.swim.me.replica, table: one.swim.tableHash, .init()))
         #expect(one.sent.first?.datagram.rumors.contains { $0.member.incarnation.counter == 5 } == true)
-        #expect(one.swim.localHealth.multiplier == 2, "who has to refute is perhaps slow")
+        #expect(one.swim.localHealth.multiplier == 2, "a refutation worsens local health")
     }
 
     @Test("Two nodes with one name cause a warning once both have replied, but not on a rumor alone")
@@ -61,16 +61,16 @@ struct MembershipClaimTests {
         var one = OneNode(epoch: 3)
         one.learn(ada)
         one.learn(claim(one.swim.me, .dead, counter: 7, epoch: 2))
-        #expect(one.swim.me.incarnation == Incarnation(epoch: 3), "an earlier start may well be dead")
+        #expect(one.swim.me.incarnation == Incarnation(epoch: 3), "a rumor about an earlier start needs no refutation")
         one.learn(claim(one.swim.me, .suspect, counter: 7, epoch: 4))
         #expect(one.swim.me.incarnation == Incarnation(epoch: 3), "a copy that still runs is visited")
         #expect(one.effects.list.contains(.cloned(epoch: 4, nonce: one.swim.me.nonce, at: one.swim.me.gossip)))
         one.learn(claim(one.swim.me, .dead, counter: .max, epoch: 3))
         #expect(one.swim.me.incarnation == Incarnation(epoch: 4), "above the last incarnation is the next epoch")
         one.learn(claim(one.swim.me, .dead, counter: 7, epoch: 5))
-        #expect(one.swim.me.incarnation == Incarnation(epoch: 6), "a copy that is dead is outlived")
+        #expect(one.swim.me.incarnation == Incarnation(epoch: 6), "the node moves past a dead clone's epoch")
         one.learn(claim(one.swim.me, .dead, epoch: 6 + 1_001))
-        #expect(one.swim.me.incarnation == Incarnation(epoch: 6), "nobody can use up the epochs")
+        #expect(one.swim.me.incarnation == Incarnation(epoch: 6), "an implausible epoch is ignored")
     }
 
     @Test("A second process with the same id is reported once, and an echo of an earlier start is not")
@@ -146,17 +146,17 @@ struct MembershipClaimTests {
         while one.swim.probe == nil { _ = one.pass(milliseconds: 10) }
         let target = one.swim.probe!.target
         let helper = target == ada.replica ? bob : ada
-        one.now = one.swim.probe!.askOthersAt!
+        one.now = one.swim.probe!.indirectProbesAt!
         one.give(.tick)
-        #expect(one.effects.list.contains(.askLink(target)))
+        #expect(one.effects.list.contains(.pingOverLink(target)))
         #expect(
             one.sent.contains { sent in
-                if case .ask(_, target, _) = sent.datagram.message { sent.to == helper.gossip } else { false }
+                if case .pingRequest(_, target, _) = sent.datagram.message { sent.to == helper.gossip } else { false }
             })
         #expect(one.swim.member(target)?.state == .alive)
         var heard = one
         heard.give(.frame(from: target))
-        #expect(heard.swim.probe == nil, "a frame over the link answers")
+        #expect(heard.swim.probe == nil, "a frame over the link ends the probe")
         var nacked = one
         nacked.receive(.nack(sequence: one.swim.probe!.sequence), from: helper)
         for (suffix, expected) in [(nacked, 1), (one, 2)] as [(OneNode, UInt64)] {
@@ -164,7 +164,7 @@ struct MembershipClaimTests {
             one.now = one.swim.probe!.endsAt
             one.give(.tick)
             #expect(one.swim.member(target)?.state == .suspect)
-            #expect(one.swim.localHealth.multiplier == expected, "a helper that says no clears this node")
+            #expect(one.swim.localHealth.multiplier == expected, "a nack keeps local health from worsening")
         }
     }
 
@@ -174,8 +174,8 @@ struct MembershipClaimTests {
         one.learn(ada)
         one.learn(bob)
         one.learn(claim(bob, .suspect))
-        while one.swim.probe?.target != ada.replica || one.swim.probe?.askOthersAt != nil {
-            one.now = one.swim.asked ?? one.now
+        while one.swim.probe?.target != ada.replica || one.swim.probe?.indirectProbesAt != nil {
+            one.now = one.swim.requestedWake ?? one.now
             one.give(.tick)
         }
         let health = one.swim.localHealth.multiplier
@@ -185,11 +185,11 @@ struct MembershipClaimTests {
         one.give(.tick)
         #expect(one.swim.counters.stalls == 1)
         #expect(one.swim.localHealth.multiplier == health + 1)
-        #expect(one.swim.probe?.target == ada.replica, "the answer may lie in the socket's buffer still")
+        #expect(one.swim.probe?.target == ada.replica, "the ack may still be in the socket's buffer")
         #expect(one.swim.member(ada.replica)?.state == .alive)
         #expect(one.swim.member(bob.replica)?.state == .suspect, "and so may a refutation")
         _ = one.pass(milliseconds: 30_000)
-        #expect(one.swim.member(bob.replica)?.state == .dead, "but not for ever")
+        #expect(one.swim.member(bob.replica)?.state == .dead, "the suspicion still expires eventually")
     }
 
     @Test("On an indirect probe, a node pings the target and relays the ack or a nack")
@@ -197,7 +197,7 @@ struct MembershipClaimTests {
         var one = OneNode()
         one.learn(ada)
         one.learn(bob)
-        one.receive(.ask(sequence: 5, target: bob.replica, at: bob.gossip), from: ada)
+        one.receive(.pingRequest(sequence: 5, target: bob.replica, at: bob.gossip), from: ada)
         guard let ping = one.sent.first(where: { $0.to == bob.gossip }),
             case .ping(let sequence, _, _, _) = ping.datagram.message
         else {
@@ -224,7 +224,7 @@ struct MembershipClaimTests {
     }
 
     @Test("A ping for the previous node at an address is answered with the identity of the current one")
-    func formerTenant() {
+    func previousOccupant() {
         var one = OneNode()
         one.receive(.ping(sequence: 1, target: ReplicaID(55), table: 0, .init()), from: ada)
         let answer = one.sent.first { $0.to == ada.gossip }?.datagram
@@ -274,7 +274,7 @@ struct MembershipClaimTests {
         } while after != nil
         #expect(pieces > 3)
         #expect(new.swim.member(peer(3).replica) == nil && new.swim.member(peer(5).replica) == nil)
-        #expect(new.swim.member(peer(4).replica)?.state == .alive, "an old view kills nobody")
+        #expect(new.swim.member(peer(4).replica)?.state == .alive, "a stale table kills no member")
         for i in 6...40 as ClosedRange<UInt64> { #expect(new.swim.member(ReplicaID(i)) != nil) }
         #expect(new.swim.member(ReplicaID(100)) != nil, "the sender is in its own table")
 
@@ -304,7 +304,7 @@ struct MembershipClaimTests {
         #expect(one.swim.members.count(where: { $0.state == .dead }) == 10)
         for i in 201...300 as ClosedRange<UInt64> { one.learn(peer(i)) }
         #expect(one.swim.members.count == 50)
-        #expect(one.swim.members.allSatisfy { $0.state == .alive }, "the gone make room for the living")
+        #expect(one.swim.members.allSatisfy { $0.state == .alive }, "live members displace departed ones")
         #expect(one.swim.counters.refused > 0)
         #expect(one.swim.members.map(\.replica) == one.swim.members.map(\.replica).sorted())
     }
@@ -323,7 +323,7 @@ struct MembershipClaimTests {
                 #expect(datagram.rumors.map(\.member.replica) == [one.swim.me.replica])
                 at.append(one.now.milliseconds(since: start))
             }
-            one.now = one.swim.asked!
+            one.now = one.swim.requestedWake!
         }
         #expect(at[0] == 0)
         #expect((375...625).contains(at[1]) && (1_125...1_875).contains(at[2]))
@@ -349,8 +349,8 @@ struct MembershipClaimTests {
         one.receive(
             .welcome(you: Address(ipv4: 0x0a00_0009, port: 4_444), .init()), from: ada,
             rumors: [Rumor(member: ada, accuser: ada.replica)])
-        #expect(one.swim.me.gossip == mine, "anybody may say so")
-        one.answerCheck(of: ada)
+        #expect(one.swim.me.gossip == mine, "an unverified sender is not believed")
+        one.acknowledgeAddressCheck(of: ada)
         #expect(one.swim.me.gossip == expected)
         #expect(one.effects.list.contains(.changed(one.swim.me, was: .alive)))
         #expect(

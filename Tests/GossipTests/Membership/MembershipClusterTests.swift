@@ -13,7 +13,7 @@ struct MembershipClusterTests {
             #expect(ms <= 4_000, "joined after \(ms) ms")
             world.run(milliseconds: 10_000)
             #expect(world.isUnanimous)
-            #expect(world.changes.allSatisfy { $0.now == .alive }, "a calm cluster accuses nobody")
+            #expect(world.changes.allSatisfy { $0.now == .alive }, "a healthy cluster suspects no member")
         }
     }
 
@@ -24,7 +24,7 @@ struct MembershipClusterTests {
         #expect(world.nodes[0].membership.counters.datagramsSent == 0)
         #expect(world.nodes[0].membership.localHealth.multiplier == 1)
         world.give(.leave, [], to: 0)
-        #expect(world.nodes[0].hasLeft, "nobody has to be told goodbye")
+        #expect(world.nodes[0].hasLeft, "a lone node leaves immediately")
     }
 
     @Test("All members detect a death in time, and report no other", arguments: [2, 3, 5, 20])
@@ -38,7 +38,7 @@ struct MembershipClusterTests {
                 world.run(until: 120_000) { world in
                     survivors.allSatisfy { world.state(of: victim, at: $0) == .dead }
                 }, "not noticed with seed \(seed)")
-            #expect(ms >= 4_000, "an accused has at least the minimum to refute")
+            #expect(ms >= 4_000, "a suspect gets at least the minimum timeout")
             // About three seconds until the first probe, plus the suspicion timeout, plus gossip.
             #expect(ms <= 15_000, "noticed after \(ms) ms with seed \(seed)")
             #expect(world.changes.allSatisfy { $0.now == .alive || $0.subject == world.id(victim) })
@@ -67,7 +67,7 @@ struct MembershipClusterTests {
         let ms = try #require(world.run(until: 60_000) { $0.nodes[0].membership.presentCount == 1 })
         #expect(ms <= 20_000, "took \(ms) ms")
         world.run(milliseconds: 20_000)
-        #expect(world.nodes[0].membership.localHealth.multiplier == 1, "with nobody to probe, health comes back")
+        #expect(world.nodes[0].membership.localHealth.multiplier == 1, "local health recovers without members to probe")
     }
 
     @Test("Each side of a partition declares the other dead, and the heal revives all", arguments: [2, 3, 5, 20])
@@ -97,7 +97,7 @@ struct MembershipClusterTests {
         var world = MembershipWorld(size: 4)
         world.partition([0, 1])
         world.run(milliseconds: 400_000)
-        #expect(world.nodes[0].membership.members.count == 2, "the dead without a disk are forgotten")
+        #expect(world.nodes[0].membership.members.count == 2, "dead in-memory members are forgotten")
         #expect(world.nodes[0].forgotten.sorted() == [world.id(2), world.id(3)].sorted())
         world.heal()
         let ms = try #require(world.run(until: 30_000) { $0.isUnanimous })
@@ -151,7 +151,7 @@ struct MembershipClusterTests {
             world.nodes[2].stalledUntil = world.nowUs + ms * 1_000
             world.run(milliseconds: ms + 1)
             #expect(world.nodes[2].membership.counters.stalls >= 1)
-            #expect(world.nodes[2].membership.localHealth.multiplier > 1, "it blames itself")
+            #expect(world.nodes[2].membership.localHealth.multiplier > 1, "a stall worsens local health")
             world.run(milliseconds: 60_000)
             let byIt = world.changes[before...].filter { $0.observer == 2 && $0.now != .alive }
             #expect(byIt.isEmpty, "seed \(seed): \(byIt)")
@@ -275,7 +275,7 @@ struct MembershipClusterTests {
 
     @Test("The same seed gives the same run, and another seed a different one")
     func determinism() {
-        func story(_ seed: UInt64) -> [String] {
+        func trace(_ seed: UInt64) -> [String] {
             var world = MembershipWorld(size: 8, seed: seed)
             world.lossRate = 0.1
             world.partition([0, 1, 2])
@@ -284,7 +284,7 @@ struct MembershipClusterTests {
             world.run(milliseconds: 20_000)
             return world.changes.map { "\($0.ms) \($0.observer) \($0.subject) \($0.now)" }
         }
-        #expect(story(5) == story(5))
-        #expect(story(5) != story(6))
+        #expect(trace(5) == trace(5))
+        #expect(trace(5) != trace(6))
     }
 }

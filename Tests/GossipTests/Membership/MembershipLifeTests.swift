@@ -14,7 +14,7 @@ struct MembershipLifeTests {
         one.swim.localHealth.worsen(by: signs)
         #expect(one.swim.localHealth.multiplier == multiplier)
         let probe = one.untilProbe()
-        #expect(probe.askOthersAt?.milliseconds(since: probe.sentAt) == 500 * multiplier)
+        #expect(probe.indirectProbesAt?.milliseconds(since: probe.sentAt) == 500 * multiplier)
         #expect(probe.endsAt.milliseconds(since: probe.sentAt) == 1_000 * multiplier)
         #expect(one.swim.nextProbe.milliseconds(since: probe.sentAt) == 1_000 * multiplier)
         one.receive(.ack(sequence: probe.sequence, of: ReplicaID(1), table: one.swim.tableHash, .init()), from: peer(1))
@@ -29,9 +29,9 @@ struct MembershipLifeTests {
         var one = OneNode()
         for i in 1...4 as ClosedRange<UInt64> { one.learn(peer(i)) }
         let target = one.untilProbe().target
-        one.now = one.swim.probe!.askOthersAt!
+        one.now = one.swim.probe!.indirectProbesAt!
         one.give(.tick)
-        let asked = one.sent.filter { if case .ask = $0.datagram.message { true } else { false } }.map(\.to)
+        let asked = one.sent.filter { if case .pingRequest = $0.datagram.message { true } else { false } }.map(\.to)
         #expect(asked.count == 3 && !asked.contains(one.swim.member(target)!.gossip), "three others are asked")
         let sequence = one.swim.probe!.sequence
         for address in asked.prefix(nacks) {
@@ -55,7 +55,7 @@ struct MembershipLifeTests {
             let counters = world.clusters[i].membership.counters
             #expect(counters.datagramsReceived == 0 && counters.probes > 50 && counters.probesFailed == 0)
             #expect(world.clusters[i].membership.aliveCount == 2)
-            #expect(world.lines[i].count { $0.text.contains("answers over TCP but not over UDP") } == 1)
+            #expect(world.lines[i].count { $0.text.contains("responds over TCP but not over UDP") } == 1)
         }
         world.disconnect(0, 1)
         world.run(milliseconds: 20_000)
@@ -95,10 +95,10 @@ struct MembershipLifeTests {
         var successor = peer(2)
         successor.gossip = peer(1).gossip
         one.learn(successor)
-        #expect(one.swim.member(ReplicaID(1))?.state == .alive, "hearsay about an address replaces nobody")
+        #expect(one.swim.member(ReplicaID(1))?.state == .alive, "a rumor about an address replaces no member")
         one.receive(.gossip, from: successor, rumors: [Rumor(member: successor, accuser: successor.replica)])
         #expect(one.swim.member(ReplicaID(1))?.state == .alive, "and neither does a datagram, which may be forged")
-        one.answerCheck(of: successor)
+        one.acknowledgeAddressCheck(of: successor)
         #expect(one.swim.member(ReplicaID(1))?.state == .removed)
         #expect(one.swim.members.map(\.replica) == [ReplicaID(2), one.swim.me.replica])
         #expect(one.swim.counters.deaths == 0 && one.swim.counters.suspicions == 0, "without a suspicion")
@@ -169,11 +169,11 @@ struct MembershipLifeTests {
                 of: {
                     var m = peer(1, durable: true); m.state = .dead; return m
                 }()) == 72 * 3_600_000,
-            "whoever can come back is waited for in hours, whatever the profile")
+            "the profile does not scale the wait for a durable member")
     }
 
     @Test("A node announces itself to a dead member while that is in the table or on the roster")
-    func deadHear() {
+    func announcesToDead() {
         var one = OneNode()
         one.learn(peer(1, durable: true))
         var dead = peer(1, durable: true)

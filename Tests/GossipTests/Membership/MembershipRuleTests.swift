@@ -3,7 +3,7 @@ import Testing
 
 @testable import Gossip
 
-@Suite("Membership, rule by rule")
+@Suite("Individual membership rules")
 struct MembershipRuleTests {
     @Test(
         "Suspicion lasts 4 s × max(1, log10 n) to 6 times that, and shrinks with each confirmation",
@@ -148,7 +148,7 @@ struct MembershipRuleTests {
         #expect(tell(2) == [1, 3])
         queue.add(ReplicaID(2), accuser: ReplicaID(9))
         #expect(
-            queue.count == 2, "news replace what was told of the same member")
+            queue.count == 2, "a new rumor replaces the old one about the same member")
         #expect(tell(9) == [2, 1])
         #expect(tell(9) == [2])
         #expect(queue.isEmpty)
@@ -174,7 +174,7 @@ struct OneNode {
         me.incarnation.epoch = epoch
         // These tests use unverified senders, so relax the amplification limit.
         var limits = limits
-        limits.answerFactor = 100
+        limits.amplificationFactor = 100
         swim = Membership(
             me: me, seeds: seeds, cluster: "test", profile: .lan, limits: limits, dice: Dice(seed: 5), now: now)
     }
@@ -192,7 +192,7 @@ struct OneNode {
         while true {
             give(.tick)
             seen += effects.list
-            guard let wake = swim.asked, wake <= end else { break }
+            guard let wake = swim.requestedWake, wake <= end else { break }
             now = max(wake, now)
         }
         now = end
@@ -210,7 +210,7 @@ struct OneNode {
     }
 
     /// Acknowledges the node's address check on behalf of the member.
-    mutating func answerCheck(of member: Member) {
+    mutating func acknowledgeAddressCheck(of member: Member) {
         let asked = sent.compactMap { post -> UInt32? in
             guard case .ping(let sequence, member.replica, _, _) = post.datagram.message else { return nil }
             return post.to == member.gossip ? sequence : nil

@@ -13,7 +13,7 @@ struct MembershipSmallTests {
         #expect(one.swim.counters == Membership.Counters())
         #expect(one.swim.localHealth.multiplier == 1)
         #expect(one.swim.aliveCount == 1 && one.swim.presentCount == 1)
-        #expect(effects.count < 3_600 * 3, "a round of probing and one of announcing at the most")
+        #expect(effects.count < 3_600 * 3, "only probe and announcement timers fire")
     }
 
     @Test("A lone node with an unresponsive seed only announces itself")
@@ -59,11 +59,11 @@ struct MembershipSmallTests {
         one.now = deadline.advanced(milliseconds: 0)
         var early = one
         // Clear the wake time, so that the node does not treat the jump in time as a stall.
-        early.swim.asked = nil
+        early.swim.requestedWake = nil
         early.now = Instant(microseconds: deadline.microseconds - 1)
         early.give(.tick)
         #expect(early.swim.member(ReplicaID(1))?.state == .suspect)
-        one.swim.asked = nil
+        one.swim.requestedWake = nil
         one.give(.tick)
         #expect(one.swim.member(ReplicaID(1))?.state == .dead)
     }
@@ -74,7 +74,7 @@ struct MembershipSmallTests {
         for a in 0..<size { for b in 0..<size where a != b { world.cutDatagrams.insert([a, b]) } }
         _ = try #require(world.run(until: 60_000) { $0.nodes.allSatisfy { $0.membership.presentCount == 1 } })
         world.run(milliseconds: 60_000)
-        #expect(world.nodes.allSatisfy { $0.membership.localHealth.multiplier == 1 }, "nobody to probe: healthy")
+        #expect(world.nodes.allSatisfy { $0.membership.localHealth.multiplier == 1 }, "a node without peers is healthy")
         world.heal()
         let ms = try #require(world.run(until: 10_000) { $0.isUnanimous })
         #expect(ms <= 4_000)

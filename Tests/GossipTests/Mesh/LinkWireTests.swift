@@ -102,7 +102,7 @@ struct LinkWireTests {
     }
 
     @Test("Entries are encoded and decoded: each log in order, interleaved as they were applied")
-    func factsRoundTrip() throws {
+    func entriesRoundTrip() throws {
         var log = ReplicatedLog(me: ReplicaID(1), retention: .init(bytes: 1 << 20))
         var other = ReplicatedLog(me: ReplicaID(2), retention: .init(bytes: 1 << 20))
         var dice = Dice(seed: 4)
@@ -143,7 +143,7 @@ struct LinkWireTests {
             [0, 1, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 1, 0],
             [0, 1, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0xff, 0xff, 0xff, 0xff, 0x7f],
         ] as [[UInt8]])
-    func hostileFacts(body: [UInt8]) {
+    func invalidEntries(body: [UInt8]) {
         #expect(throws: DecodeError.self) { try entries(body) }
     }
 

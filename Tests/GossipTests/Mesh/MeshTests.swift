@@ -71,7 +71,7 @@ struct MeshTests {
     private var high = Side(2)
 
     @Test("the lower id dials at once, the higher after a dial interval without a link")
-    mutating func whoDials() {
+    mutating func dialOrder() {
         low.learn(high, at: at(0))
         high.learn(low, at: at(0))
         #expect(low.mesh.wake == at(0))
@@ -150,7 +150,7 @@ struct MeshTests {
         #expect(high.hungUp == [1, 2, 3])
         #expect(high.ups == [])
         #expect(high.mesh.linkedPeers == [])
-        #expect(high.mesh.refused == 2, "to have met itself is nobody's fault")
+        #expect(high.mesh.refused == 2, "a connection to itself does not count as refused")
         #expect(high.reasons.contains("cluster \"other\", this node to \"test\""))
         #expect(high.reasons.contains("protocol 8...9"))
     }
@@ -191,18 +191,18 @@ struct MeshTests {
         #expect(high.hungUp == [])
         #expect(high.dials(at: at(dialMs * 3)) == [])
         #expect(high.hungUp == [1])
-        #expect(high.reasons.contains("did not say hello"))
+        #expect(high.reasons.contains("handshake timed out"))
         #expect(high.mesh.wake == nil)
     }
 
     @Test("keeps at most 256 connections that have not sent a hello")
-    mutating func manyStrangers() {
+    mutating func pendingHandshakeLimit() {
         for link in 1...300 as ClosedRange<UInt64> { high.opened(link, dialled: nil, at: at(0)) }
         #expect(high.hungUp == Array(257...300))
         high.greeted(1, by: low.hello, at: at(1))
         high.effects.removeAll()
         high.opened(301, dialled: nil, at: at(2))
-        #expect(high.hungUp == [], "one who has said hello is no stranger")
+        #expect(high.hungUp == [], "an established link does not count towards the limit")
     }
 
     @Test("waits after a failed dial, the lower id less than the higher")
@@ -246,7 +246,7 @@ struct MeshTests {
             side.opened(1, dialled: high, at: at(0))
             side.greeted(1, by: high.hello, at: at(1))
             side.learn(high, state: .suspect, at: at(2))
-            #expect(side.link(to: high) == 1, "a suspect still has its say")
+            #expect(side.link(to: high) == 1, "a suspect keeps its link")
             side.learn(high, state: state, at: at(3))
             #expect(side.hungUp == (state == .dead ? [1] : []))
             side.mesh.closed(LinkID(1), now: at(4), into: &side.effects)

@@ -21,7 +21,7 @@ struct NeighbourTests {
         world.clusters.reduce(0) { $0 + $1.replication.counters.duplicates }
     }
 
-    @Test("An entry reaches all nodes over a few links, and only once each when its tree is built")
+    @Test("An entry reaches all nodes over a partial mesh, without duplicates once its tree is built")
     func spreads() {
         var world = Self.world()
         for cluster in world.clusters {
@@ -43,7 +43,7 @@ struct NeighbourTests {
     }
 
     @Test("When nodes die, others take their places in the trees")
-    func mends() {
+    func treeRepair() {
         var world = Self.world()
         for writer in 0..<Self.size { _ = world.write(writer, "from \(writer)") }
         world.run(milliseconds: 2_000)
@@ -57,7 +57,7 @@ struct NeighbourTests {
         for i in living { #expect(world.clusters[i].neighbourCount >= 2) }
     }
 
-    @Test("All nodes learn how far every member has read, and then send no more requests")
+    @Test("All nodes learn how far every member has read, and then surveys stop")
     func settles() {
         var world = Self.world(operationsMs: 10_000)
         _ = world.write(8, "old")

@@ -42,7 +42,7 @@ struct ConfirmTests {
         world.ask(0, for: vector((1, 2)), durableOnly: false)
         #expect(world.frames(0, 1).map(type) == [.entries, .confirm])
         world.deliver(0, 1)
-        #expect(world.frames(1, 0).isEmpty, "without being asked it tells later")
+        #expect(world.frames(1, 0).isEmpty, "without a request, the report is sent later")
         world.deliver(0, 1)
         #expect(world.frames(1, 0).map(type) == [.have])
         let before = world.clusters[0].replication.reportCount
@@ -70,14 +70,14 @@ struct ConfirmTests {
         world.ask(0, for: vector((2, 2)), durableOnly: false)
         world.deliver(0, 2)
         #expect(world.frames(2, 0).isEmpty)
-        #expect(world.clusters[2].replication.links.filter(\.isAsked).map(\.peer) == [ReplicaID(1)])
+        #expect(world.clusters[2].replication.links.filter(\.hasConfirmRequest).map(\.peer) == [ReplicaID(1)])
         world.deliver(1, 2)
         #expect(world.frames(2, 0).map(type) == [.have])
         #expect(world.frames(2, 1).isEmpty)
         world.deliver(2, 0)
         #expect(world.readers(0, of: vector((2, 2))) == [3])
-        #expect(world.clusters[2].replication.links.allSatisfy { !$0.isAsked })
-        #expect(!world.clusters[2].replication.hasAskers)
+        #expect(world.clusters[2].replication.links.allSatisfy { !$0.hasConfirmRequest })
+        #expect(!world.clusters[2].replication.hasConfirmRequests)
     }
 
     @Test("is withheld while an entry waits for its cause, and covers all entries once that arrives")
@@ -108,7 +108,7 @@ struct ConfirmTests {
         let readers = world.clusters[0].replication.readers(of: vector((1, 2)))
         #expect(readers == [Replication.Reader(peer: ReplicaID(2), isDurable: true)])
         // After cancellation, a new link receives no request.
-        world.stopAsking(0)
+        world.cancelConfirmations(0)
         world.disconnect(0, 1)
         world.write(0, "two")
         world.connect(0, 1)
@@ -117,7 +117,7 @@ struct ConfirmTests {
     }
 
     @Test("of a durable peer stays valid after its link closes, until the peer reports again or is forgotten")
-    func lastWord() {
+    func lastReport() {
         var world = LinkWorld.settled(3, durable: [1])
         #expect(world.readers(0, of: vector((1, 1))) == [2, 3])
         world.disconnect(0, 1)
@@ -138,7 +138,7 @@ struct ConfirmTests {
     }
 
     @Test("is remembered for a limited number of logs per link, and hostile requests are refused")
-    func bounds() throws {
+    func limits() throws {
         var world = LinkWorld.settled(2)
         let link = try #require(world.linkID(1, 0))
         var many = VersionVector()
@@ -146,12 +146,12 @@ struct ConfirmTests {
         var body: [UInt8] = []
         many.encode(into: &body)
         for _ in 0..<2 { world.give(.linkFrame(link), confirm(body), to: 1) }
-        #expect(world.clusters[1].replication.links.map { $0.asked.entries.count } == [Replication.maximumAsked])
+        #expect(world.clusters[1].replication.links.map { $0.toConfirm.entries.count } == [Replication.maximumConfirmLogs])
         // A request for a log that is already tracked can still be raised.
         body = []
         vector((1_000, 7)).encode(into: &body)
         world.give(.linkFrame(link), confirm(body), to: 1)
-        #expect(world.clusters[1].replication.links.map { $0.asked[ReplicaID(1_000)] } == [7])
+        #expect(world.clusters[1].replication.links.map { $0.toConfirm[ReplicaID(1_000)] } == [7])
         #expect(world.clusters[1].replication.counters.badFrames == 0)
         for bad in [[], [1], [1, 0, 0, 0, 0, 0, 0, 0, 0, 0], [0xff, 0xff, 0xff, 0x7f]] as [[UInt8]] {
             var world = LinkWorld.settled(2)

@@ -83,7 +83,7 @@ struct ReplicationTests {
     }
 
     @Test("learns that a peer has more entries, and requests them if they do not arrive")
-    func heardOfMore() {
+    func peerReportsMore() {
         var world = LinkWorld(3)
         world.linkAll()
         world.disconnect(0, 2)

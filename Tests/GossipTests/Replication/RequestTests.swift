@@ -55,7 +55,7 @@ struct RequestTests {
         #expect(world.agrees)
     }
 
-    @Test("may be empty, be nested in another, or end without a beginning")
+    @Test("may be empty or nested, and an unmatched end is ignored")
     func nested() {
         var world = LinkWorld(2)
         world.linkAll()
@@ -66,7 +66,7 @@ struct RequestTests {
         world.request(0, [])
         world.write(0, "a")
         world.request(0, ["b", "c"])
-        #expect(world.frames(0, 1).isEmpty, "the outer one goes on")
+        #expect(world.frames(0, 1).isEmpty, "the outer request is still open")
         world.write(0, "d")
         world.endRequest(0)
         #expect(entryFrames(world.frames(0, 1)) == 1)
@@ -103,7 +103,7 @@ struct RequestTests {
     }
 
     @Test("stays whole through repairs, restarts, short logs and snapshots", arguments: 1...4 as ClosedRange<UInt64>)
-    func weather(seed: UInt64) {
+    func randomFaults(seed: UInt64) {
         var dice = Dice(seed: seed)
         let settings = Replication.Settings(retention: .init(entries: seed % 2 == 0 ? 60 : .max))
         var world = LinkWorld(3, profile: .fast, replication: settings)
@@ -145,7 +145,7 @@ struct RequestTests {
         var starts: Set<Int> = []
         for request in 0..<200 {
             for part in 0..<30 {
-                log.makeRoom()
+                log.applyRetention()
                 _ = log.write(
                     .event, joinsPrevious: part > 0, time: UInt64(request) << 16, body: Array("entry".utf8).span.bytes)
             }
@@ -186,7 +186,7 @@ struct RequestTests {
         #expect(agrees)
     }
 
-    @Test("is the same after its node has read its log from the disk")
+    @Test("stays atomic after its node restores the log from disk")
     func restored() throws {
         var world = LinkWorld(1)
         world.write(0, "alone", by: "ada")
@@ -299,7 +299,7 @@ struct RequestTests {
         buffer.keep(slot: 0, request(8...9, each: 10), of: frame.span.bytes)
         #expect(buffer.dropped == 2 && buffer.request(slot: 0, after: 4) == 5..<8)
         buffer.keep(slot: 0, request(5...7, each: 200), of: frame.span.bytes)
-        #expect(buffer.dropped == 2, "a second copy needs no room")
+        #expect(buffer.dropped == 2, "a duplicate needs no space")
         #expect(buffer.request(slot: 0, after: 7).isEmpty && buffer.request(slot: 1, after: 4).isEmpty)
     }
 }

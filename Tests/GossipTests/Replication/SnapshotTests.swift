@@ -39,7 +39,7 @@ struct SnapshotTests {
             if world.clusters[0].replication.links.contains(where: { $0.phase.needsSnapshot }) { during += 1 }
         }
         world.run(milliseconds: 3_000)
-        #expect(during > 20, "it is sent slowly enough to be written beside it")
+        #expect(during > 20, "writes continue during the snapshot")
         #expect(world.clusters[2].replication.counters.adoptions == 1)
         #expect(world.states[2] == world.states[0] && world.states[1] == world.states[0])
         #expect(world.states[2].count == 421)

@@ -50,7 +50,7 @@ struct StabilityTests {
         bench.advance(ms: 101_000)
         #expect(bench.collectable(ms: 99_000 + 15_999) == nil)
         #expect(bench.collectable(ms: 99_000 + 16_000) == 99_000)
-        #expect(bench.collectable(ms: 999_000) == nil, "each cut is given out once")
+        #expect(bench.collectable(ms: 999_000) == nil, "each cut is returned once")
         #expect(bench.collectable(.tombstones, ms: 99_000 + 63_999) == nil)
         #expect(bench.collectable(.tombstones, ms: 99_000 + 64_000) == 99_000, "each purpose has its own")
     }
@@ -77,7 +77,7 @@ struct StabilityTests {
         bench.advance(ms: 100_000)
         #expect(bench.collectable(ms: 999_000) == nil)
         bench.advance(known: [bob], ms: 100_000)
-        #expect(bench.collectable(ms: 999_000) == 100_000, "until it is known no more")
+        #expect(bench.collectable(ms: 999_000) == 100_000, "a forgotten member no longer blocks stability")
     }
 
     @Test("passes a departed member only when the others have reported again, also under constant churn")
@@ -108,7 +108,7 @@ struct StabilityTests {
         bench.advance(known: [], ms: 100_000)
         bench.claim(bob, [], ms: 110_000)
         bench.advance(known: [bob], ms: 110_000)
-        #expect(bench.collectable(ms: 999_000) == nil, "bob has not read what ada wrote alone")
+        #expect(bench.collectable(ms: 999_000) == nil, "bob has not read ada's earlier entries")
         bench.claim(bob, [(ada, 1)], ms: 110_000)
         bench.advance(known: [bob], ms: 110_500)
         #expect(bench.collectable(ms: 999_000) == 110_000)
@@ -215,7 +215,7 @@ struct StabilityTests {
         bench.claim(bob, ms: 100_000)
         bench.advance(known: [bob], ms: 100_000)
         bench.log.retire(cyd, last: 1, by: .init(replica: bob, sequence: 1))
-        bench.stability.unname(cyd)
+        bench.stability.removeLog(cyd)
         bench.claim(bob, [(bob, 1)], ms: 101_500)
         bench.advance(known: [bob], ms: 101_500)
         #expect(bench.collectable(ms: 999_000) == 101_500)
@@ -247,7 +247,7 @@ private struct Trio {
 
     /// Writes once a second. Returns the time up to which the first peer can collect tombstones, in milliseconds since
     /// the start.
-    mutating func goOn(seconds: Int) -> UInt64? {
+    mutating func keepWriting(seconds: Int) -> UInt64? {
         var reported: UInt64?
         for second in 0..<seconds {
             world.write(second % 2, "second \(second)")
@@ -265,20 +265,20 @@ struct ClusterStabilityTests {
     @Test("advances while all members are present")
     func allThere() throws {
         var trio = Trio(isDurable: false, forgetAfterMs: 3_600_000)
-        let reported = trio.goOn(seconds: 10)
+        let reported = trio.keepWriting(seconds: 10)
         #expect(try #require(reported) + 5_000 > trio.elapsedMs)
     }
 
     @Test("waits for a durable member that is dead, until it is forgotten")
     func durable() throws {
         var trio = Trio(isDurable: true, forgetAfterMs: 40_000)
-        _ = trio.goOn(seconds: 4)
+        _ = trio.keepWriting(seconds: 4)
         trio.end()
         let died = trio.elapsedMs
-        let held = trio.goOn(seconds: 30)
+        let held = trio.keepWriting(seconds: 30)
         #expect(trio.world.clusters[0].membership.member(ReplicaID(3))?.state == .dead)
         #expect((held ?? 0) <= died)
-        let after = trio.goOn(seconds: 25)
+        let after = trio.keepWriting(seconds: 25)
         #expect(trio.world.clusters[0].membership.member(ReplicaID(3)) == nil)
         #expect(try #require(after) > died + 40_000)
     }
@@ -289,7 +289,7 @@ struct ClusterStabilityTests {
         trio.end()
         let died = trio.elapsedMs
         // The fast profile scales the five minutes down to thirty seconds.
-        let after = trio.goOn(seconds: 50)
+        let after = trio.keepWriting(seconds: 50)
         #expect(try #require(after) > died + 30_000)
     }
 }

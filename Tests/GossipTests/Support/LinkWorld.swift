@@ -12,7 +12,7 @@ extension EntryKind {
 /// Several `Cluster` values on a lossless network. Each frame is queued until the test delivers it, so a test can
 /// enumerate all delivery orders. It is a value type, so a test can copy it to try different continuations.
 struct LinkWorld {
-    private struct Parcel {
+    private struct Packet {
         let link: LinkID
         let from: Int
         let to: Int
@@ -56,7 +56,7 @@ struct LinkWorld {
     private(set) var now = Instant(milliseconds: Self.startedAtMs)
     private var wallMs: [UInt64] = []
     private var wakes: [Instant] = []
-    private var parcels: [Parcel] = []
+    private var packets: [Packet] = []
     private var inputs: [(to: Int, input: Cluster.Input, bytes: [UInt8])] = []
     private var links: [Link] = []
     private var nextLink: UInt64 = 1
@@ -192,7 +192,7 @@ struct LinkWorld {
 
     private mutating func close(_ id: LinkID, noticedBy nodes: [Int]) {
         links.removeAll { $0.id == id }
-        parcels.removeAll { $0.link == id }
+        packets.removeAll { $0.link == id }
         for i in nodes { give(.linkClosed(id), to: i) }
     }
 
@@ -202,7 +202,7 @@ struct LinkWorld {
             if !inputs.isEmpty {
                 let next = inputs.removeFirst()
                 give(next.input, next.bytes, to: next.to)
-            } else if let first = parcels.first(where: { !stalled.contains([$0.from, $0.to]) }) {
+            } else if let first = packets.first(where: { !stalled.contains([$0.from, $0.to]) }) {
                 deliver(first.from, first.to)
             } else {
                 return
@@ -228,15 +228,15 @@ struct LinkWorld {
     /// Delivers the oldest frame on its way from one node to another, if there is one.
     @discardableResult
     mutating func deliver(_ from: Int, _ to: Int) -> Bool {
-        guard let at = parcels.firstIndex(where: { $0.from == from && $0.to == to }) else { return false }
-        let parcel = parcels.remove(at: at)
-        give(.linkFrame(parcel.link), parcel.bytes, to: to)
+        guard let at = packets.firstIndex(where: { $0.from == from && $0.to == to }) else { return false }
+        let packet = packets.remove(at: at)
+        give(.linkFrame(packet.link), packet.bytes, to: to)
         return true
     }
 
     /// The frames on their way from one node to another.
     func frames(_ from: Int, _ to: Int) -> [[UInt8]] {
-        parcels.filter { $0.from == from && $0.to == to }.map(\.bytes)
+        packets.filter { $0.from == from && $0.to == to }.map(\.bytes)
     }
 
     /// Reports all of a node's links as drained.
@@ -262,7 +262,7 @@ struct LinkWorld {
     mutating func endRequest(_ i: Int) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
         clusters[i].endRequest(now: now, into: &effects, &out)
-        carryOut(effects, out, from: i)
+        perform(effects, out, from: i)
     }
 
     @discardableResult
@@ -272,7 +272,7 @@ struct LinkWorld {
         let position = clusters[i].write(
             .event, time: time, body: body.span.bytes, by: by, now: now, into: &effects, &out)
         applyNewEntries(i, from: position)
-        carryOut(effects, out, from: i)
+        perform(effects, out, from: i)
         return position
     }
 
@@ -284,21 +284,21 @@ struct LinkWorld {
     /// Makes a node request confirmation of these entries from its peers.
     mutating func ask(_ i: Int, for wanted: VersionVector, durableOnly: Bool) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
-        clusters[i].ask(for: wanted, durableOnly: durableOnly, copies: 2, now: now, into: &effects, &out)
-        carryOut(effects, out, from: i)
+        clusters[i].requestConfirmation(for: wanted, durableOnly: durableOnly, copies: 2, now: now, into: &effects, &out)
+        perform(effects, out, from: i)
     }
 
     /// Rotates the cluster key at a node.
     mutating func rotate(_ i: Int, to key: ClusterKey, evicting member: ReplicaID? = nil) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
         clusters[i].rotate(to: key, evicting: member, now: now, into: &effects, &out)
-        carryOut(effects, out, from: i)
+        perform(effects, out, from: i)
     }
 
     /// The node writes a new log from now on, as after a long pause.
     mutating func beginLog(_ i: Int) { clusters[i].beginLog(newID()) }
 
-    mutating func stopAsking(_ i: Int) { clusters[i].stopAsking() }
+    mutating func cancelConfirmations(_ i: Int) { clusters[i].cancelConfirmations() }
 
     mutating func give(_ input: Cluster.Input, _ bytes: [UInt8] = [], to i: Int) {
         guard !isDown.contains(i) else { return }
@@ -307,7 +307,7 @@ struct LinkWorld {
         clusters[i].handle(input, bytes.span.bytes, now: now, into: &effects, &out)
         applyNewEntries(i, from: before)
         if watchesRequests, hasPartOfRequest(i) { tornRequests += 1 }
-        carryOut(effects, out, from: i, bytes)
+        perform(effects, out, from: i, bytes)
     }
 
     private mutating func applyNewEntries(_ i: Int, from before: Int) {
@@ -318,7 +318,7 @@ struct LinkWorld {
         }
     }
 
-    private mutating func carryOut(
+    private mutating func perform(
         _ effects: [Cluster.Effect], _ out: [UInt8], from i: Int, _ bytes: [UInt8] = []
     ) {
         clusters[i].checkInvariants()
@@ -341,7 +341,7 @@ struct LinkWorld {
             case .write(let id, let range):
                 guard let link = links.first(where: { $0.id == id }), let other = link.ends.first(where: { $0 != i })
                 else { break }
-                parcels.append(Parcel(link: id, from: i, to: other, bytes: Array(out[range])))
+                packets.append(Packet(link: id, from: i, to: other, bytes: Array(out[range])))
                 if !holdsDrains { inputs.append((i, .linkDrained(id), [])) }
             case .hangUp(let id, let flush):
                 guard let link = links.first(where: { $0.id == id }) else { break }
@@ -361,7 +361,7 @@ struct LinkWorld {
                 forks[i].append(log)
                 if log == clusters[i].log.me { clusters[i].beginLog(newID()) }
             case .cloned: return rename(i)
-            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .told, .frame, .left, .resumed: break
+            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .notice, .frame, .left, .resumed: break
             }
         }
     }
@@ -411,7 +411,7 @@ struct LinkWorld {
         } else {
             clusters[i].finishSnapshot(id, heads, now: now, into: &effects, &out)
         }
-        carryOut(effects, out, from: i)
+        perform(effects, out, from: i)
     }
 
     private mutating func receive(_ part: Part, on id: LinkID, at i: Int) {
@@ -448,7 +448,7 @@ struct LinkWorld {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
         clusters[i].endMerge(now: now, into: &effects, &out)
         applyNewEntries(i, from: before)
-        carryOut(effects, out, from: i)
+        perform(effects, out, from: i)
     }
 
     private static let chunkLines = 16

@@ -28,7 +28,7 @@ struct MembershipWorld {
         let now: MemberState
     }
 
-    private struct Parcel {
+    private struct Packet {
         let at: UInt64
         let order: UInt64
         let from: Address
@@ -49,7 +49,7 @@ struct MembershipWorld {
     /// Whether the nodes have TCP links, so that `pingOverLink` gets a response.
     var hasLinks = false
     private(set) var nowUs: UInt64 = 1_000_000
-    private var parcels: [Parcel] = []  // a heap, earliest first
+    private var packets: [Packet] = []  // a heap, earliest first
     private var nextOrder: UInt64 = 0
     private var dice: Dice
     private var effects = Membership.Effects()
@@ -129,25 +129,25 @@ struct MembershipWorld {
                     i += 1
                 }
             }
-            let parcelAt = parcels.first?.at ?? .max
-            guard min(wake?.0 ?? .max, parcelAt) <= end else { break }
-            if let wake, wake.0 <= parcelAt {
+            let packetAt = packets.first?.at ?? .max
+            guard min(wake?.0 ?? .max, packetAt) <= end else { break }
+            if let wake, wake.0 <= packetAt {
                 nowUs = max(nowUs, wake.0)
                 give(.tick, [], to: wake.1)
             } else {
-                let parcel = popParcel()
-                nowUs = max(nowUs, parcel.at)
-                let node = nodes[parcel.to]
+                let packet = popPacket()
+                nowUs = max(nowUs, packet.at)
+                let node = nodes[packet.to]
                 guard node.isUp else { continue }
                 if node.stalledUntil > nowUs {
-                    pushParcel(
-                        Parcel(
-                            at: node.stalledUntil, order: parcel.order, from: parcel.from, to: parcel.to,
-                            bytes: parcel.bytes, linkedPeer: parcel.linkedPeer))
-                } else if let peer = parcel.linkedPeer {
-                    give(.frame(from: peer), [], to: parcel.to)
+                    pushPacket(
+                        Packet(
+                            at: node.stalledUntil, order: packet.order, from: packet.from, to: packet.to,
+                            bytes: packet.bytes, linkedPeer: packet.linkedPeer))
+                } else if let peer = packet.linkedPeer {
+                    give(.frame(from: peer), [], to: packet.to)
                 } else {
-                    give(.datagram(from: parcel.from), parcel.bytes, to: parcel.to)
+                    give(.datagram(from: packet.from), packet.bytes, to: packet.to)
                 }
             }
         }
@@ -163,7 +163,7 @@ struct MembershipWorld {
         for effect in effects.list {
             switch effect {
             case .datagram(let to, let range): post(Array(effects.bytes[range]), from: i, to: to)
-            case .askLink(let peer): ask(peer, from: i)
+            case .pingOverLink(let peer): ask(peer, from: i)
             case .changed(let member, let was):
                 guard member.replica != id(i) else { continue }
                 changes.append(
@@ -173,7 +173,7 @@ struct MembershipWorld {
             case .wake(let at): nodes[i].wakeAt = at.microseconds
             case .left: nodes[i].hasLeft = true
             case .log(_, let text): nodes[i].lines.append(text)
-            case .summary, .proven, .seek, .visit, .meet, .rosterChanged, .roll: break
+            case .summary, .verified, .seek, .visit, .meet, .rosterChanged, .roll: break
             }
         }
     }
@@ -189,8 +189,8 @@ struct MembershipWorld {
         guard Double(dice.below(1_000_000)) >= lossRate * 1_000_000 else { return }
         let latencyUs = 200 + dice.below(1_800)
         nextOrder += 1
-        pushParcel(
-            Parcel(at: nowUs + latencyUs, order: nextOrder, from: nodes[from].address, to: target, bytes: bytes))
+        pushPacket(
+            Packet(at: nowUs + latencyUs, order: nextOrder, from: nodes[from].address, to: target, bytes: bytes))
     }
 
     private mutating func ask(_ peer: ReplicaID, from: Int) {
@@ -198,8 +198,8 @@ struct MembershipWorld {
             !cutLinks.contains([from, target]), !cutLinks.contains([target, from])
         else { return }
         nextOrder += 1
-        pushParcel(
-            Parcel(
+        pushPacket(
+            Packet(
                 at: nowUs + 2_000, order: nextOrder, from: nodes[target].address, to: from, bytes: [], linkedPeer: peer)
         )
     }
@@ -219,31 +219,31 @@ struct MembershipWorld {
         cutLinks = []
     }
 
-    private mutating func pushParcel(_ parcel: Parcel) {
-        parcels.append(parcel)
-        var child = parcels.count - 1
+    private mutating func pushPacket(_ packet: Packet) {
+        packets.append(packet)
+        var child = packets.count - 1
         while child > 0, isEarlier(child, (child - 1) / 2) {
-            parcels.swapAt(child, (child - 1) / 2)
+            packets.swapAt(child, (child - 1) / 2)
             child = (child - 1) / 2
         }
     }
 
-    private mutating func popParcel() -> Parcel {
-        parcels.swapAt(0, parcels.count - 1)
-        let first = parcels.removeLast()
+    private mutating func popPacket() -> Packet {
+        packets.swapAt(0, packets.count - 1)
+        let first = packets.removeLast()
         var parent = 0
         while true {
             var least = parent
-            for child in [2 * parent + 1, 2 * parent + 2] where child < parcels.count && isEarlier(child, least) {
+            for child in [2 * parent + 1, 2 * parent + 2] where child < packets.count && isEarlier(child, least) {
                 least = child
             }
             guard least != parent else { return first }
-            parcels.swapAt(least, parent)
+            packets.swapAt(least, parent)
             parent = least
         }
     }
 
     private func isEarlier(_ a: Int, _ b: Int) -> Bool {
-        (parcels[a].at, parcels[a].order) < (parcels[b].at, parcels[b].order)
+        (packets[a].at, packets[a].order) < (packets[b].at, packets[b].order)
     }
 }

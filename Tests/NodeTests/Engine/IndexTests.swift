@@ -116,7 +116,7 @@ struct EventIndexTests {
         for step in 0..<2_600 {
             let slot = slots[Int(dice.below(3))]
             let ms = 1_740_000_000_000 + UInt64(step) * 1_000 + UInt64(slot - slots[0]) * 450_000
-            log.makeRoom()
+            log.applyRetention()
             let position = log.append(slot: slot, time: ms << 16 | UInt64(step), entry: entry.span.bytes)
             // Like the core before a lookup, remove the entries that the log has dropped.
             index.drop(held: log.start, remembered: log.remembered)

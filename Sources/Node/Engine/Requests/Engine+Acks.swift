@@ -111,7 +111,7 @@ extension Engine {
         // The copies of pending members may not count.
         let spare =
             goal.level == .majority && !cluster.mesh.isFull ? cluster.roster.electorate.count(where: \.isPending) : 0
-        cluster.ask(
+        cluster.requestConfirmation(
             for: entries, durableOnly: goal.countsDisks, copies: goal.needed + spare, now: reaction.now,
             into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)

@@ -35,7 +35,7 @@ extension Membership {
             "datagrams_malformed_total", "Datagrams that were damaged or not in Hypha's format.", counters.malformed)
         out.counter(
             "datagrams_incompatible_total", "Datagrams dropped because the peer has no protocol version in common.",
-            counters.foreignVersion + counters.unspeakable)
+            counters.foreignVersion + counters.noCommonVersion)
         out.counter("datagrams_foreign_total", "Datagrams from another cluster.", counters.foreignCluster)
         out.counter(
             "datagrams_unknown_total", "Datagrams of a type that this build does not know.", counters.unknownType)

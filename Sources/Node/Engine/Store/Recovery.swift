@@ -393,7 +393,7 @@ struct Recovery: ~Copyable {
             let (replica, sequence) = (try cursor.replica(bytes), try cursor.varint(bytes))
             let entry = bytes.extracting(cursor.offset..<cursor.end)
             guard !isBeforeSnapshot || engine.cluster.log.isHistory(replica, sequence) else { return }
-            engine.cluster.makeRoom()
+            engine.cluster.applyRetention()
             // The placeholders of an earlier recovery are on the disk, so every gap is new damage.
             if try engine.cluster.restore(replica, sequence, entry, gaps: .block, now: now) == .blocked {
                 blocked.append((replica, sequence, entry.array))

@@ -88,7 +88,7 @@ extension Engine {
                 index.remember(id, stamp: stamp, log: cluster.log)
             }
         case .entries:
-            cluster.makeRoom()
+            cluster.applyRetention()
             var reader = EntryReader()
             while let (replica, sequence, range) = try reader.next(&cursor, bytes) {
                 _ = try cluster.restore(replica, sequence, bytes.extracting(range), gaps: merge.gaps, now: now)

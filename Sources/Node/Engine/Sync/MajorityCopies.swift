@@ -34,7 +34,7 @@ extension Engine {
         entries.advance(stamp.replica, to: cluster.log.head(of: stamp.replica))
         if isStoredByMajority(entries) { return true }
         lease.copies.awaited[stamp] = MajorityCopies.Wait(kind: kind, key: key, entries: entries)
-        cluster.ask(
+        cluster.requestConfirmation(
             for: entries, durableOnly: false, copies: cluster.roster.members.count, now: reaction.now,
             into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
@@ -65,6 +65,6 @@ extension Engine {
 
     /// Ends the requests for immediate reports once no write waits for them.
     mutating func stopAskingIfIdle() {
-        if acks.isEmpty, lease.copies.awaited.isEmpty { cluster.stopAsking() }
+        if acks.isEmpty, lease.copies.awaited.isEmpty { cluster.cancelConfirmations() }
     }
 }

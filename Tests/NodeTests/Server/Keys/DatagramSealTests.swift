@@ -31,11 +31,11 @@ private struct Ends {
     func read(_ bytes: [UInt8], _ receiver: inout DatagramSeal, answeredBy sender: inout DatagramSeal) -> [UInt8]? {
         switch receiver.open(bytes.span.bytes, from: Self.address(1), now: now) {
         case .datagram(let text):
-            receiver.endAnswer()
+            receiver.endResponse()
             return text
-        case .answer(let challenge, isProof: false):
+        case .response(let challenge, isProof: false):
             #expect(challenge.count == 54)
-            if case .answer(let proof, isProof: true) = sender.open(
+            if case .response(let proof, isProof: true) = sender.open(
                 challenge.span.bytes, from: Self.address(2), now: now)
             {
                 _ = receiver.open(proof.span.bytes, from: Self.address(1), now: now)
@@ -111,8 +111,8 @@ struct DatagramSealTests {
         ends.now = ends.now.advanced(milliseconds: 4_000)
         a.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: stopped, into: &bytes)
         guard
-            case .answer(let challenge, isProof: false) = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now),
-            case .answer(let proof, isProof: true) = a.open(challenge.span.bytes, from: Ends.address(2), now: stopped)
+            case .response(let challenge, isProof: false) = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now),
+            case .response(let proof, isProof: true) = a.open(challenge.span.bytes, from: Ends.address(2), now: stopped)
         else {
             Issue.record("no challenge, or no proof")
             return
@@ -129,20 +129,20 @@ struct DatagramSealTests {
         var (a, b, bytes) = (ends.seal(), ends.seal(), [UInt8]())
         a.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: ends.now, into: &bytes)
         guard
-            case .answer(let challenge, isProof: false) = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now),
-            case .answer(let proof, isProof: true) = a.open(challenge.span.bytes, from: Ends.address(2), now: ends.now)
+            case .response(let challenge, isProof: false) = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now),
+            case .response(let proof, isProof: true) = a.open(challenge.span.bytes, from: Ends.address(2), now: ends.now)
         else {
             Issue.record("no challenge, or no proof")
             return
         }
         _ = b.open(proof.span.bytes, from: Ends.address(9), now: ends.now)
-        guard case .answer = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
+        guard case .response = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
             Issue.record("a proof from another address counted")
             return
         }
         ends.now = ends.now.advanced(milliseconds: 180_000)
         _ = b.open(proof.span.bytes, from: Ends.address(1), now: ends.now)
-        guard case .answer = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
+        guard case .response = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
             Issue.record("a proof of three minutes ago counted")
             return
         }
@@ -158,7 +158,7 @@ struct DatagramSealTests {
         ring.add(Ends.other)
         var (peer, bytes) = (ends.seal(ring.ordered), [UInt8]())
         evicted.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: true, now: ends.now, into: &bytes)
-        guard case .answer(let refusal, _) = peer.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
+        guard case .response(let refusal, _) = peer.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
             Issue.record("no refusal")
             return
         }
@@ -189,7 +189,7 @@ struct DatagramSealTests {
         }
         b.seal(([3] as [UInt8]).span.bytes, to: Ends.address(1), isAway: false, now: ends.now, into: &answer)
         #expect(answer[1] == UInt8(truncatingIfNeeded: Ends.other.id.rawValue))
-        b.endAnswer()
+        b.endResponse()
         answer = []
         b.seal(([3] as [UInt8]).span.bytes, to: Ends.address(1), isAway: false, now: ends.now, into: &answer)
         #expect(answer[1] == UInt8(truncatingIfNeeded: Ends.key.id.rawValue))
@@ -203,7 +203,7 @@ struct DatagramSealTests {
         for _ in 0..<1_000 {
             _ = b.open(([0x68] + SystemCipher.randomBytes(100)).span.bytes, from: Ends.address(7), now: ends.now)
         }
-        #expect(b.counters.skipped == 1_000 - DatagramSeal.strangersPerSecond)
+        #expect(b.counters.skipped == 1_000 - DatagramSeal.unknownSaltsPerSecond)
         #expect(ends.pass([1], from: &a, to: &b) == [1])
     }
 

@@ -16,7 +16,7 @@ extension Membership {
 
     mutating func learn(_ rumor: Rumor, _ source: Source, now: Instant, into effects: inout Effects) {
         let claim = rumor.member
-        guard claim.replica != me.replica else { return answerClaim(claim, now: now, into: &effects) }
+        guard claim.replica != me.replica else { return handleClaimAboutSelf(claim, now: now, into: &effects) }
         guard claim.gossip.isSpecific else { return }
         guard let at = index(of: claim.replica) else {
             return discover(rumor, source, now: now, into: &effects)
@@ -58,7 +58,7 @@ extension Membership {
         case .alive, .suspect:
             break
         }
-        guard makeRoom(for: claim, now: now, into: &effects) else {
+        guard reserveRecord(for: claim, now: now, into: &effects) else {
             counters.refused += 1
             return
         }
@@ -69,7 +69,7 @@ extension Membership {
         applyState(claim.replica, wasPresent: false, ageMs: rumor.ageMs, now: now)
         learnCookie(of: rumor)
         effects.list.append(.changed(claim, was: nil))
-        complain(claim.replica, claim.protocols, at: claim.gossip, now: now, into: &effects)
+        warnIfIncompatible(claim.replica, claim.protocols, at: claim.gossip, now: now, into: &effects)
         if claim.state == .alive {
             // Other nodes already know most members of a large table, so do not gossip all of them.
             if source != .table || rumors.count < Self.tableRumors {
@@ -119,7 +119,7 @@ extension Membership {
         }
     }
 
-    /// Reads what `encodeRemembered` wrote. Throws if it is malformed.
+    /// Decodes the output of `encodeRemembered`. Throws if it is malformed.
     package static func remembered(_ bytes: RawSpan) throws(DecodeError) -> [Member] {
         var cursor = ByteCursor(bytes)
         var members: [Member] = []
@@ -137,14 +137,14 @@ extension Membership {
         var updated = claim
         updated.since = claim.state == was.state ? was.since : now
         records[at].member = updated
-        if claim.gossip != was.gossip { records[at].isProven = false }
+        if claim.gossip != was.gossip { records[at].isVerified = false }
         if claim.nonce != was.nonce { records[at].cookie = 0 }
         records[at].accuser = accuser
         applyState(claim.replica, wasPresent: was.isPresent, ageMs: ageMs, now: now)
         rumors.add(claim.replica, accuser: accuser)
         effects.list.append(.changed(updated, was: was.state))
         if claim.protocols != was.protocols {
-            complain(claim.replica, claim.protocols, at: claim.gossip, now: now, into: &effects)
+            warnIfIncompatible(claim.replica, claim.protocols, at: claim.gossip, now: now, into: &effects)
         }
         guard claim.state != was.state else { return }
         let by = accuser == me.replica ? "this node" : member(accuser)?.name ?? accuser.description
@@ -156,7 +156,7 @@ extension Membership {
         case .removed: effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) is removed, says \(by)"))
         }
         if claim.state == .dead { counters.deaths += 1 }
-        if claim.state >= .dead { keepGoneBounded(now: now, into: &effects) }
+        if claim.state >= .dead { enforceDepartedLimit(now: now, into: &effects) }
     }
 
     /// Updates the probe ring, the suspicions and the expiry time after a member's state has changed.
@@ -171,22 +171,22 @@ extension Membership {
             if probe?.target == replica { probe = nil }
             let lifetime = lifetimeMs(of: member)
             records[at].forgetAt = now.advanced(milliseconds: lifetime - min(ageMs, lifetime))
-            records[at].isDeafToDatagrams = false
+            records[at].isUDPBlocked = false
         }
     }
 
     /// Marks a member's address as verified, and removes the members that it replaces there. Only one process can
     /// listen at an address, so an in-memory node that restarts under a new id causes no suspicion.
-    mutating func prove(_ replica: ReplicaID, now: Instant, into effects: inout Effects) {
-        guard let at = index(of: replica), !records[at].isProven else { return }
-        records[at].isProven = true
-        for i in seeds.indices where seeds[i].address == records[at].member.gossip { seeds[i].answeredBy = replica }
-        effects.list.append(.proven(replica))
+    mutating func verify(_ replica: ReplicaID, now: Instant, into effects: inout Effects) {
+        guard let at = index(of: replica), !records[at].isVerified else { return }
+        records[at].isVerified = true
+        for i in seeds.indices where seeds[i].address == records[at].member.gossip { seeds[i].respondedBy = replica }
+        effects.list.append(.verified(replica))
         let member = records[at].member
         replaceOthers(at: member, now: now, into: &effects)
         if me.name == member.name
             || records.all(named: member.name).contains(where: {
-                $0.isProven && $0.member.replica != replica && $0.member.isPresent
+                $0.isVerified && $0.member.replica != replica && $0.member.isPresent
             })
         {
             effects.list.append(
@@ -216,7 +216,7 @@ extension Membership {
     }
 
     /// Handles a claim about this node.
-    private mutating func answerClaim(_ claim: Member, now: Instant, into effects: inout Effects) {
+    private mutating func handleClaimAboutSelf(_ claim: Member, now: Instant, into effects: inout Effects) {
         guard phase == .present else { return }
         guard claim.isCredible(after: me) else { return counters.refused += 1 }
         let epoch = claim.incarnation.epoch
@@ -233,7 +233,7 @@ extension Membership {
         }
         if claim.incarnation.epoch < me.incarnation.epoch {
             // The claim is about an earlier start of this node. Gossip the current incarnation.
-            return spreadMyself()
+            return gossipSelf()
         }
         // This node can refute only claims about its own epoch.
         guard claim.incarnation.epoch == me.incarnation.epoch, claim.state != .alive,
@@ -242,23 +242,23 @@ extension Membership {
         counters.refutations += 1
         guard claim.incarnation.counter < .max else {
             return outlive(
-                epoch: claim.incarnation.epoch, "it is called \(claim.state) in its last incarnation", into: &effects)
+                epoch: claim.incarnation.epoch, "it was reported \(claim.state) at the highest incarnation number", into: &effects)
         }
         localHealth.worsen()
         me.incarnation.counter = claim.incarnation.counter + 1
-        spreadMyself()
+        gossipSelf()
         effects.list.append(.changed(me, was: me.state))
-        effects.list.append(.log(.info, "refuting that this node is \(claim.state)"))
+        effects.list.append(.log(.info, "refuting a rumor that this node is \(claim.state)"))
     }
 
     /// Moves this node to the epoch after `epoch`, which supersedes all claims up to that epoch.
     mutating func outlive(epoch: UInt64, _ why: String, into effects: inout Effects) {
         guard phase == .present, epoch >= me.incarnation.epoch, epoch < .max else { return }
         me.incarnation = Incarnation(epoch: epoch + 1)
-        spreadMyself()
+        gossipSelf()
         effects.list.append(.changed(me, was: me.state))
         effects.list.append(
-            .log(.info, "this node goes on in epoch \(epoch + 1): \(why)"))
+            .log(.info, "this node continues in epoch \(epoch + 1): \(why)"))
     }
 
     /// Reports another process with this node's id. The report repeats until one of the two takes a new id, because the
@@ -287,8 +287,8 @@ extension Membership {
         claim.state = .alive
         learn(Rumor(member: claim, accuser: claim.replica), .handshake, now: now, into: &effects)
         // The table may hold a clone of the peer, whose address may now belong to another member.
-        if member(peer.replica)?.nonce == peer.nonce { prove(claim.replica, now: now, into: &effects) }
-        if probe?.target == peer.replica { answered(viaLink: true, now: now, into: &effects) }
+        if member(peer.replica)?.nonce == peer.nonce { verify(claim.replica, now: now, into: &effects) }
+        if probe?.target == peer.replica { completeProbe(viaLink: true, now: now, into: &effects) }
         guard let at = index(of: peer.replica), records[at].member.state != .alive else { return }
         announce(to: records[at].member.gossip, now: now, into: &effects)
     }
@@ -334,11 +334,11 @@ extension Membership {
     }
 
     /// Removes the dead and left members that expire first until they are within their limit.
-    private mutating func keepGoneBounded(now: Instant, into effects: inout Effects) {
-        while records.count - census.present > limits.gone { _ = dropFirstGone(into: &effects) }
+    private mutating func enforceDepartedLimit(now: Instant, into effects: inout Effects) {
+        while records.count - census.present > limits.gone { _ = evictDeparted(into: &effects) }
     }
 
-    private mutating func dropFirstGone(into effects: inout Effects) -> Bool {
+    private mutating func evictDeparted(into effects: inout Effects) -> Bool {
         let gone = records.filter { $0.member.state >= .dead }
         guard let first = gone.min(by: { ($0.forgetAt, $0.member.replica) < ($1.forgetAt, $1.member.replica) }) else {
             return false
@@ -347,10 +347,10 @@ extension Membership {
         return true
     }
 
-    private mutating func makeRoom(for claim: Member, now: Instant, into effects: inout Effects) -> Bool {
+    private mutating func reserveRecord(for claim: Member, now: Instant, into effects: inout Effects) -> Bool {
         if claim.state >= .dead, records.count - census.present >= limits.gone { return false }
         if records.count + 1 < limits.members { return true }
-        return claim.isPresent && dropFirstGone(into: &effects)
+        return claim.isPresent && evictDeparted(into: &effects)
     }
 
     /// The rumor about a record: the member, its accuser, and how long it has been gone.
@@ -398,7 +398,7 @@ extension Membership {
             }
         } catch {
             counters.malformed += 1
-            effects.list.append(.log(.warning, "a member table over a link was not readable: \(error)"))
+            effects.list.append(.log(.warning, "a member table over a link is malformed: \(error)"))
         }
     }
 }

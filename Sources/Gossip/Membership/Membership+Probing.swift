@@ -7,17 +7,17 @@ struct Probe: Sendable {
     /// When the direct ping was sent, for measuring the round-trip time.
     let sentAt: Instant
     /// When indirect probes start; nil once they have.
-    var askOthersAt: Instant?
+    var indirectProbesAt: Instant?
     /// When the target becomes a suspect unless it has responded.
     var endsAt: Instant
     /// The number of ping requests sent.
-    var asked = 0
+    var helperCount = 0
     var nacks: Set<ReplicaID> = []
 
-    var nextStep: Instant { askOthersAt ?? endsAt }
+    var nextStep: Instant { indirectProbesAt ?? endsAt }
 
     mutating func shift(byMs lateMs: UInt64) {
-        askOthersAt = askOthersAt?.advanced(milliseconds: lateMs)
+        indirectProbesAt = indirectProbesAt?.advanced(milliseconds: lateMs)
         endsAt = endsAt.advanced(milliseconds: lateMs)
     }
 }
@@ -27,7 +27,7 @@ struct Relay: Sendable {
     /// The sequence number of this node's ping. `theirs` is the one in the ping request.
     let sequence: UInt32
     let theirs: UInt32
-    let asker: Address
+    let requester: Address
     let target: ReplicaID
     /// When to send a nack if the target has not responded.
     var nackAt: Instant
@@ -81,7 +81,7 @@ struct ProbeRing: Sendable {
 extension Membership {
     /// Returns a sequence number for a new ping. It is derived from secret values, so that an off-path sender cannot
     /// guess it.
-    private mutating func drawSequence() -> UInt32 {
+    private mutating func nextSequence() -> UInt32 {
         pingCount &+= 1
         return UInt32(truncatingIfNeeded: XXH64.avalanche(cookie &+ pingCount))
     }
@@ -89,12 +89,12 @@ extension Membership {
     /// Advances the current probe, and starts a new one every probe interval times the local health multiplier.
     mutating func advanceProbe(now: Instant, into effects: inout Effects) {
         if var current = probe {
-            if let askAt = current.askOthersAt, now >= askAt {
-                askOthers(&current, now: now, into: &effects)
+            if let askAt = current.indirectProbesAt, now >= askAt {
+                startIndirectProbes(&current, now: now, into: &effects)
                 probe = current
-            } else if current.askOthersAt == nil, now >= current.endsAt {
+            } else if current.indirectProbesAt == nil, now >= current.endsAt {
                 probe = nil
-                unanswered(current, now: now, into: &effects)
+                failProbe(current, now: now, into: &effects)
             }
         }
         guard probe == nil, now >= nextProbe else { return }
@@ -105,10 +105,10 @@ extension Membership {
             return
         }
         counters.probes += 1
-        let sequence = drawSequence()
+        let sequence = nextSequence()
         probe = Probe(
             target: target, sequence: sequence, sentAt: now,
-            askOthersAt: now.advanced(milliseconds: profile.probeTimeoutMs * multiplier), endsAt: nextProbe)
+            indirectProbesAt: now.advanced(milliseconds: profile.probeTimeoutMs * multiplier), endsAt: nextProbe)
         send(
             .ping(sequence: sequence, target: target, table: tableHash, summary), to: record.member.gossip,
             now: now, into: &effects)
@@ -122,8 +122,8 @@ extension Membership {
             into: &effects)
     }
 
-    private mutating func askOthers(_ current: inout Probe, now: Instant, into effects: inout Effects) {
-        guard let at = index(of: current.target) else { return current.askOthersAt = nil }
+    private mutating func startIndirectProbes(_ current: inout Probe, now: Instant, into effects: inout Effects) {
+        guard let at = index(of: current.target) else { return current.indirectProbesAt = nil }
         let target = records[at].member
         let helpers = records.draw(profile.indirectProbes, &dice) { [records] in
             $0 != at && records.beliefs[$0].state == .alive
@@ -131,40 +131,40 @@ extension Membership {
         // A late tick must not shorten the time for the indirect probes.
         let graceMs = (profile.probeIntervalMs - min(profile.probeTimeoutMs, profile.probeIntervalMs))
         current.endsAt = max(current.endsAt, now.advanced(milliseconds: graceMs * localHealth.multiplier))
-        current.askOthersAt = nil
-        current.asked = helpers.count
-        effects.list.append(.askLink(target.replica))
+        current.indirectProbesAt = nil
+        current.helperCount = helpers.count
+        effects.list.append(.pingOverLink(target.replica))
         for helper in helpers {
             send(
-                .ask(sequence: current.sequence, target: target.replica, at: target.gossip), to: helper.gossip,
+                .pingRequest(sequence: current.sequence, target: target.replica, at: target.gossip), to: helper.gossip,
                 now: now, into: &effects)
         }
     }
 
-    private mutating func unanswered(_ failed: Probe, now: Instant, into effects: inout Effects) {
+    private mutating func failProbe(_ failed: Probe, now: Instant, into effects: inout Effects) {
         counters.probesFailed += 1
         // Lifeguard, IV-A: each helper that did not even send a nack suggests a local problem. Without helpers, the
         // failed probe itself counts as one symptom.
-        localHealth.worsen(by: failed.asked == 0 ? 1 : failed.asked - failed.nacks.count)
+        localHealth.worsen(by: failed.helperCount == 0 ? 1 : failed.helperCount - failed.nacks.count)
         guard let at = index(of: failed.target) else { return }
         accuse(records[at].member, by: me.replica, now: now, into: &effects)
     }
 
     /// Ends the current probe successfully.
-    mutating func answered(viaLink: Bool, now: Instant, into effects: inout Effects) {
+    mutating func completeProbe(viaLink: Bool, now: Instant, into effects: inout Effects) {
         guard let current = probe else { return }
         probe = nil
         localHealth.improve()
         guard let at = index(of: current.target) else { return }
         // A frame that arrived before the ping timed out is no evidence that UDP is blocked.
-        guard !viaLink || current.askOthersAt == nil else { return }
-        if viaLink, !records[at].isDeafToDatagrams {
+        guard !viaLink || current.indirectProbesAt == nil else { return }
+        if viaLink, !records[at].isUDPBlocked {
             let member = records[at].member
             effects.list.append(
                 .log(
-                    .warning, "\(member.name) (\(member.gossip)) answers over TCP but not over UDP; is UDP blocked?"))
+                    .warning, "\(member.name) (\(member.gossip)) responds over TCP but not over UDP; is UDP blocked?"))
         }
-        if records[at].isDeafToDatagrams != viaLink { records[at].isDeafToDatagrams = viaLink }
+        if records[at].isUDPBlocked != viaLink { records[at].isUDPBlocked = viaLink }
     }
 
     /// The time since the current probe began; nil if the ack belongs to another probe.
@@ -183,19 +183,19 @@ extension Membership {
         if let at = checks.firstIndex(where: { $0.sequence == ackSequence && $0.replica == replica }) {
             let check = checks.remove(at: at)
             guard sender == replica, member(replica)?.gossip == from else { return }
-            prove(replica, now: now, into: &effects)
-            answering = nil
+            verify(replica, now: now, into: &effects)
+            responding = nil
             if let you = check.you, adoptAddress(you, now: now, into: &effects) {
                 announce(to: from, now: now, into: &effects)
             }
-            if check.wantsTable { welcome(from, everybody: true, now: now, into: &effects) }
+            if check.wantsTable { welcome(from, includesTable: true, now: now, into: &effects) }
         } else if isProbe(ackSequence, of: replica) {
-            answered(viaLink: false, now: now, into: &effects)
-            if sender == replica, member(replica)?.gossip == from { prove(replica, now: now, into: &effects) }
+            completeProbe(viaLink: false, now: now, into: &effects)
+            if sender == replica, member(replica)?.gossip == from { verify(replica, now: now, into: &effects) }
         } else if let at = relays.firstIndex(where: { $0.sequence == ackSequence && $0.target == replica }) {
             let relay = relays.remove(at: at)
             send(
-                .ack(sequence: relay.theirs, of: replica, table: table, theirs), to: relay.asker, now: now,
+                .ack(sequence: relay.theirs, of: replica, table: table, theirs), to: relay.requester, now: now,
                 into: &effects)
         } else {
             counters.stale += 1
@@ -205,18 +205,18 @@ extension Membership {
     /// Starts an address check for an unverified member that has introduced itself, or that shares its address with
     /// another present member.
     mutating func checkAddress(of sender: ReplicaID, _ message: Message, now: Instant, into effects: inout Effects) {
-        guard let at = index(of: sender), !records[at].isProven, records[at].member.isPresent else { return }
+        guard let at = index(of: sender), !records[at].isVerified, records[at].member.isPresent else { return }
         checks.removeAll { now.milliseconds(since: $0.sentAt) >= profile.probeTimeoutMs }
         guard checks.count < limits.relays, !checks.contains(where: { $0.replica == sender }) else { return }
         var (you, wantsTable): (Address?, Bool) = (nil, false)
         switch message {
         case .announce(let address, let wants, _): (you, wantsTable) = (address, wants)
         case .welcome(let address, _): you = address
-        case .ping, .ack, .ask, .nack, .gossip, .rollCall, .recorded:
+        case .ping, .ack, .pingRequest, .nack, .gossip, .rollCall, .recorded:
             let there = records.all(at: records[at].member.gossip)
             guard there.contains(where: { $0.member.isPresent && $0.member.replica != sender }) else { return }
         }
-        let sequence = drawSequence()
+        let sequence = nextSequence()
         checks.append(
             AddressCheck(sequence: sequence, replica: sender, sentAt: now, you: you, wantsTable: wantsTable))
         send(
@@ -224,36 +224,36 @@ extension Membership {
             now: now, into: &effects)
     }
 
-    mutating func receiveAsk(
-        _ theirs: UInt32, target: ReplicaID, asker: Address, now: Instant,
+    mutating func receivePingRequest(
+        _ theirs: UInt32, target: ReplicaID, requester: Address, now: Instant,
         into effects: inout Effects
     ) {
         guard target != me.replica else {
             return send(
-                .ack(sequence: theirs, of: target, table: tableHash, summary), to: asker, now: now, into: &effects)
+                .ack(sequence: theirs, of: target, table: tableHash, summary), to: requester, now: now, into: &effects)
         }
         // Ping the address in the table, not the one in the request, so that requests cannot direct traffic at third
         // parties.
         guard relays.count < limits.relays, let known = member(target)?.gossip else { return counters.refused += 1 }
-        let sequence = drawSequence()
+        let sequence = nextSequence()
         // The nack must arrive before the requester's probe interval ends. Like HashiCorp's memberlist, send it after
         // 80 % of the probe timeout.
         relays.append(
             Relay(
-                sequence: sequence, theirs: theirs, asker: asker, target: target,
+                sequence: sequence, theirs: theirs, requester: requester, target: target,
                 nackAt: now.advanced(milliseconds: profile.probeTimeoutMs * 4 / 5)))
         send(
             .ping(sequence: sequence, target: target, table: tableHash, summary), to: known, now: now, into: &effects)
     }
 
     mutating func receiveNack(_ theirs: UInt32, from sender: ReplicaID) {
-        guard probe?.sequence == theirs, (probe?.nacks.count ?? 0) < (probe?.asked ?? 0) else { return }
+        guard probe?.sequence == theirs, (probe?.nacks.count ?? 0) < (probe?.helperCount ?? 0) else { return }
         probe?.nacks.insert(sender)
     }
 
     mutating func sendNacks(now: Instant, into effects: inout Effects) {
         for relay in relays where now >= relay.nackAt {
-            send(.nack(sequence: relay.theirs), to: relay.asker, now: now, into: &effects)
+            send(.nack(sequence: relay.theirs), to: relay.requester, now: now, into: &effects)
         }
         relays.removeAll { now >= $0.nackAt }
     }

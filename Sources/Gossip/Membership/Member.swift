@@ -3,8 +3,8 @@ import CRDT
 /// Orders the claims about one member: `epoch` counts the starts of its log, `counter` its refutations since then.
 ///
 /// Only the member itself raises them, so a claim with a higher incarnation is newer. This is the incarnation number of
-/// SWIM (Das et al., DSN 2002, section 4.2). The epoch comes first, so that a restarted process need not remember what
-/// it refuted before.
+/// SWIM (Das et al., DSN 2002, section 4.2). The epoch comes first, so that a restarted process need not remember its
+/// earlier refutations.
 package struct Incarnation: Hashable, Comparable, Sendable, CustomStringConvertible {
     /// Increases with every start of the member.
     package var epoch: UInt64

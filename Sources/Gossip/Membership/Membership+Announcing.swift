@@ -5,21 +5,21 @@ extension Membership {
     /// Announces this node to unresponsive seeds and to dead members that have not been removed. The rounds never stop,
     /// so partitions heal automatically.
     mutating func announceRound(now: Instant, into effects: inout Effects) {
-        let unanswered = seeds.filter { !$0.isMe && !isPresent($0.answeredBy) }.map(\.address)
+        let unanswered = seeds.filter { !$0.isMe && !isPresent($0.respondedBy) }.map(\.address)
         if !unanswered.isEmpty { effects.list.append(.seek) }
         // Unverified addresses may be forged, so they are contacted less often.
-        let isUnprovenDue = now >= nextVisit
+        let isUnverifiedDue = now >= nextVisit
         var dead: [Address] = []
         if census.present < records.count {
-            dead = sample(limits.announces * 4) { $0.state == .dead && ($0.isProven || isUnprovenDue) }.map(
+            dead = sample(limits.announces * 4) { $0.state == .dead && ($0.isVerified || isUnverifiedDue) }.map(
                 \.member.gossip)
         }
-        if isUnprovenDue {
+        if isUnverifiedDue {
             dead += absentMembers.map(\.gossip)
             nextVisit = now.advanced(milliseconds: profile.visitIntervalMs)
             // Skip seeds that have responded before. Their death is already logged.
             for seed in seeds
-            where announceRounds > 0 && !seed.isMe && seed.address != me.gossip && seed.answeredBy == nil
+            where announceRounds > 0 && !seed.isMe && seed.address != me.gossip && seed.respondedBy == nil
                 && !isPresent(at: seed.address)
             {
                 effects.list.append(.visit(seed.address))
@@ -101,12 +101,12 @@ extension Membership {
     /// Responds to an announcement. With `includesTable`, also sends the member table, in up to
     /// `Limits.welcomeDatagrams` datagrams.
     mutating func welcome(
-        _ address: Address, first: [Rumor] = [], everybody: Bool = false, now: Instant, into effects: inout Effects
+        _ address: Address, first: [Rumor] = [], includesTable: Bool = false, now: Instant, into effects: inout Effects
     ) {
         var rumors = myRumor + first
-        if everybody {
+        if includesTable {
             let included = Set(rumors.map(\.member.replica))
-            rumors += sample(limits.welcomeDatagrams * datagramBytes / Rumor.leastSize) { $0.state != .left }.filter {
+            rumors += sample(limits.welcomeDatagrams * datagramBytes / Rumor.minimumSize) { $0.state != .left }.filter {
                 !included.contains($0.member.replica)
             }
             .shuffled(using: &dice).map { rumor($0, now: now) }
@@ -115,8 +115,8 @@ extension Membership {
         var datagrams = 0
         repeat {
             scratch.removeAll(keepingCapacity: true)
-            let fitting = rumors.prefix { word in
-                word.encode(into: &scratch)
+            let fitting = rumors.prefix { rumor in
+                rumor.encode(into: &scratch)
                 return scratch.count <= datagramBytes - Datagram.headLimit
             }
             send(.welcome(you: address, summary), to: address, first: Array(fitting), now: now, into: &effects)
@@ -134,16 +134,16 @@ extension Membership {
         me.gossip = Address(
             high: hasHost ? me.gossip.high : seen.high, low: hasHost ? me.gossip.low : seen.low,
             port: me.gossip.port != 0 ? me.gossip.port : seen.port)
-        spreadMyself()
+        gossipSelf()
         effects.list.append(.changed(me, was: me.state))
-        effects.list.append(.log(.info, "others reach this node at \(me.gossip), which it advertises from now on"))
+        effects.list.append(.log(.info, "peers reach this node at \(me.gossip); advertising that address"))
         return true
     }
 
     /// The rumor about this node; empty while it does not know its own address.
     var myRumor: [Rumor] { me.gossip.isSpecific ? [Rumor(member: me, accuser: me.replica, cookie: cookie)] : [] }
 
-    mutating func spreadMyself() {
+    mutating func gossipSelf() {
         if me.gossip.isSpecific { rumors.add(me.replica, accuser: me.replica) }
     }
 }
@@ -152,7 +152,7 @@ extension Membership {
 
 extension Incarnation {
     /// A hash of a member's id and incarnation, which is one term of `Membership.tableHash`.
-    func lifeHash(of replica: ReplicaID) -> UInt64 {
+    func memberHash(of replica: ReplicaID) -> UInt64 {
         let life = epoch << 32 ^ UInt64(counter)
         return XXH64.avalanche(replica.rawValue ^ XXH64.avalanche(life &+ 1))
     }
@@ -164,7 +164,7 @@ extension Membership {
     /// Each rumor is retransmitted a limited number of times, so it occasionally misses a member, especially when many
     /// nodes join at once. Pings and acks carry this hash to detect that.
     var tableHash: UInt32 {
-        UInt32(truncatingIfNeeded: census.lives &+ me.incarnation.lifeHash(of: me.replica))
+        UInt32(truncatingIfNeeded: census.lives &+ me.incarnation.memberHash(of: me.replica))
     }
 
     /// Compares a peer's table hash with the local one. They differ briefly while a rumor spreads. If they still differ
@@ -193,9 +193,9 @@ extension Membership {
     mutating func gossip(now: Instant, into effects: inout Effects) {
         guard now >= nextGossip, !rumors.isEmpty else { return }
         nextGossip = now.advanced(milliseconds: profile.gossipIntervalMs)
-        var rolled = dice
-        let receivers = records.draw(profile.gossipFanout, &rolled) { receivesGossip($0, now: now) }
-        dice = rolled
+        var generator = dice
+        let receivers = records.draw(profile.gossipFanout, &generator) { receivesGossip($0, now: now) }
+        dice = generator
         for at in receivers where !rumors.isEmpty {
             send(.gossip, to: records[at].member.gossip, now: now, into: &effects)
         }
@@ -206,8 +206,8 @@ extension Membership {
 
 extension Membership {
     /// The number of members that receive the leave message in each round. Gossip spreads it from there.
-    private static let goodbyes = 10
-    private static let goodbyeRounds = 3
+    private static let leaveFanout = 10
+    private static let leaveRounds = 3
 
     /// Starts a graceful leave under a new incarnation, which overrides all earlier rumors about this node.
     mutating func startLeaving(now: Instant, into effects: inout Effects) {
@@ -215,18 +215,18 @@ extension Membership {
         if me.incarnation.counter < .max { me.incarnation.counter += 1 }
         me.state = .left
         me.since = now
-        phase = .leaving(rounds: Self.goodbyeRounds)
+        phase = .leaving(rounds: Self.leaveRounds)
         probe = nil
         suspicions = Suspicions()
         relays = []
         nextGossip = now
         effects.list.append(.changed(me, was: .alive))
-        sayGoodbye(now: now, into: &effects)
+        sendLeaveMessages(now: now, into: &effects)
     }
 
-    mutating func sayGoodbye(now: Instant, into effects: inout Effects) {
+    mutating func sendLeaveMessages(now: Instant, into effects: inout Effects) {
         guard case .leaving(let rounds) = phase, now >= nextGossip else { return }
-        let peers = records.draw(Self.goodbyes, &dice) { [records] in records.beliefs[$0].isPresent }.map {
+        let peers = records.draw(Self.leaveFanout, &dice) { [records] in records.beliefs[$0].isPresent }.map {
             records[$0].member
         }
         for peer in peers { send(.gossip, to: peer.gossip, first: myRumor, now: now, into: &effects) }

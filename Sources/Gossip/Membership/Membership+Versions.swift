@@ -9,7 +9,7 @@ extension Membership {
     /// if there is no common version.
     func version(for address: Address) -> UInt8? {
         let mine = me.protocols
-        if let answering, answering.from == address { return mine.highestCommon(with: answering.protocols) }
+        if let responding, responding.from == address { return mine.highestCommon(with: responding.protocols) }
         // Fast path: all members support the same single version.
         guard census.foreign > 0 || mine.count > 1 else { return mine.lowerBound }
         let there = records.all(at: address).map(\.member)
@@ -20,31 +20,31 @@ extension Membership {
     /// Handles a datagram in an unsupported version. If there is a common version, the sender does not know this node
     /// yet, so this node introduces itself in that version. Otherwise it logs a warning and responds once per warning,
     /// so that the sender logs one too.
-    mutating func answerForeign(
+    mutating func handleUnsupportedVersion(
         _ sender: ReplicaID, _ theirs: Versions, at address: Address, now: Instant, into effects: inout Effects
     ) {
         guard sender != me.replica else { return }
         if me.protocols.overlaps(theirs) {
             introduce(to: address, now: now, into: &effects)
-        } else if complain(sender, theirs, at: address, now: now, into: &effects) {
+        } else if warnIfIncompatible(sender, theirs, at: address, now: now, into: &effects) {
             // The peer cannot decode this datagram, but it can read the range of versions, which has the same offset in
             // every version.
-            answering?.protocols = me.protocols
+            responding?.protocols = me.protocols
             announce(to: address, now: now, into: &effects)
         }
     }
 
     /// Logs that this node and a peer have no version in common, unless it did so lately. Returns whether it did.
     @discardableResult
-    mutating func complain(
+    mutating func warnIfIncompatible(
         _ replica: ReplicaID, _ theirs: Versions, at address: Address, now: Instant, into effects: inout Effects
     ) -> Bool {
-        guard !me.protocols.overlaps(theirs), complaints.isDue(replica, now: now) else { return false }
+        guard !me.protocols.overlaps(theirs), logThrottle.isDue(replica, now: now) else { return false }
         effects.list.append(
             .log(
                 .warning,
                 "\(replica) at \(address) speaks protocol \(theirs), this node \(me.protocols); "
-                    + "they cannot talk: upgrade the older one"))
+                    + "they have no version in common, so upgrade the older one"))
         return true
     }
 }

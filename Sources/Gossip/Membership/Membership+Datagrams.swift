@@ -19,18 +19,18 @@ extension Membership {
     mutating func send(
         _ message: Message, to address: Address, first: [Rumor] = [], now: Instant, into effects: inout Effects
     ) {
-        guard let version = version(for: address) else { return counters.unspeakable += 1 }
+        guard let version = version(for: address) else { return counters.noCommonVersion += 1 }
         let start = effects.bytes.count
-        let budget = answering.flatMap { $0.from == address ? $0.budget : nil }
+        let budget = responding.flatMap { $0.from == address ? $0.budget : nil }
         sizeLimit = min(budget ?? .max, datagramBytes)
         let cookie = cookie(for: address)
-        tellsCookies = cookie != 0 && cookie != echo
+        includesCookies = cookie != 0 && cookie != echo
         Datagram.open(
             message, from: me, cluster: clusterHash, version: version, cookie: cookie, into: &effects.bytes)
         var included = first.map(\.member.replica)
         for rumor in first { append(rumor, from: start, to: &effects.bytes) }
         appendAccusation(at: address, &included, from: start, now: now, to: &effects.bytes)
-        appendNews(&included, from: start, now: now, to: &effects.bytes)
+        appendQueuedRumors(&included, from: start, now: now, to: &effects.bytes)
         repeatSuspicions(besides: included, from: start, now: now, to: &effects.bytes)
         let size = effects.bytes.count - start
         guard size <= sizeLimit else {
@@ -38,7 +38,7 @@ extension Membership {
             return counters.refused += 1
         }
         Datagram.seal(from: start, &effects.bytes)
-        if answering?.from == address { answering?.budget -= size }
+        if responding?.from == address { responding?.budget -= size }
         counters.datagramsSent += 1
         counters.bytesSent += size
         effects.list.append(.datagram(to: address, start..<effects.bytes.count))
@@ -46,7 +46,7 @@ extension Membership {
 
     /// The cookie of the node at this address, or `echo` if it is unknown.
     private func cookie(for address: Address) -> UInt64 {
-        if let answering, answering.from == address { return answering.cookie }
+        if let responding, responding.from == address { return responding.cookie }
         let there = records.all(at: address).filter { $0.cookie != 0 }
         // If several members have had this address, prefer the one in the best state, and then the most recent one. A
         // dead member may still be running.
@@ -65,7 +65,7 @@ extension Membership {
     }
 
     /// Appends queued rumors until the datagram is full.
-    private mutating func appendNews(
+    private mutating func appendQueuedRumors(
         _ included: inout [ReplicaID], from start: Int, now: Instant, to bytes: inout [UInt8]
     ) {
         guard !rumors.isEmpty else { return }
@@ -111,7 +111,7 @@ extension Membership {
     private func append(_ rumor: Rumor, from start: Int, to bytes: inout [UInt8]) -> Bool {
         let before = bytes.count
         var rumor = rumor
-        if !tellsCookies { rumor.cookie = 0 }
+        if !includesCookies { rumor.cookie = 0 }
         rumor.encode(into: &bytes)
         guard bytes.count - start <= sizeLimit else {
             bytes.removeLast(bytes.count - before)
@@ -134,33 +134,33 @@ extension Membership {
         case .datagram(let datagram):
             let sender = index(of: datagram.sender).map { records[$0] }
             let isSameStart = sender?.member.nonce == datagram.start
-            let isGenuine = datagram.cookie == cookie
-            let isKnown = isGenuine && isSameStart && sender?.isProven ?? false && sender?.member.gossip == from
+            let isAuthenticated = datagram.cookie == cookie
+            let isKnown = isAuthenticated && isSameStart && sender?.isVerified ?? false && sender?.member.gossip == from
             // Use the sender's cookie in responses only if the datagram is authenticated. Otherwise anyone could obtain
             // it by forging the sender's id.
-            answering = (
-                from, datagram.protocols, isGenuine ? sender?.cookie ?? 0 : 0,
-                isKnown ? .max : bytes.byteCount * limits.answerFactor
+            responding = (
+                from, datagram.protocols, isAuthenticated ? sender?.cookie ?? 0 : 0,
+                isKnown ? .max : bytes.byteCount * limits.amplificationFactor
             )
-            if isGenuine || datagram.sender == me.replica {
+            if isAuthenticated || datagram.sender == me.replica {
                 act(on: datagram, from: from, now: now, into: &effects)
             } else {
                 let isLinked = isSameStart && sender?.cookie ?? 0 != 0
-                answerStranger(datagram, from: from, isLinked: isLinked, now: now, into: &effects)
+                handleUnauthenticated(datagram, from: from, isLinked: isLinked, now: now, into: &effects)
             }
         case .foreignVersion(let sender, let protocols):
             counters.foreignVersion += 1
-            answering = (from, protocols, 0, bytes.byteCount * limits.answerFactor)
-            answerForeign(sender, protocols, at: from, now: now, into: &effects)
+            responding = (from, protocols, 0, bytes.byteCount * limits.amplificationFactor)
+            handleUnsupportedVersion(sender, protocols, at: from, now: now, into: &effects)
         case .foreignCluster: counters.foreignCluster += 1
         case .unknownType: counters.unknownType += 1
         }
-        answering = nil
+        responding = nil
     }
 
     /// Handles a datagram that lacks this node's cookie. Its rumors are ignored. Pings and announcements get a
     /// response, and the node may open a link to identify the sender.
-    private mutating func answerStranger(
+    private mutating func handleUnauthenticated(
         _ datagram: Datagram, from: Address, isLinked: Bool, now: Instant, into effects: inout Effects
     ) {
         switch datagram.message {
@@ -170,7 +170,7 @@ extension Membership {
         case .ack(let theirs, let replica, _, _):
             // The sequence number is unpredictable, so a matching ack comes from the receiver of the ping.
             if isProbe(theirs, of: replica), member(replica)?.gossip == from {
-                answered(viaLink: false, now: now, into: &effects)
+                completeProbe(viaLink: false, now: now, into: &effects)
             }
         case .announce:
             send(.welcome(you: from, summary), to: from, first: myRumor, now: now, into: &effects)
@@ -179,7 +179,7 @@ extension Membership {
             for i in seeds.indices where seeds[i].address == from { seeds[i].claimedBy = datagram.sender }
             // Only the node with the lower id connects, to avoid duplicate links.
             if !isLinked, me.replica < datagram.sender { effects.list.append(.meet(from)) }
-        case .ping, .ask, .nack, .gossip, .rollCall, .recorded: counters.stale += 1
+        case .ping, .pingRequest, .nack, .gossip, .rollCall, .recorded: counters.stale += 1
         }
     }
 
@@ -192,7 +192,7 @@ extension Membership {
             // The datagram is from an earlier start of its sender, and is no evidence about the current one. It may
             // also be from the original of a copied data directory, which must be informed of the copy.
             counters.stale += 1
-            if datagram.message.wantsAnswer, let at = index(of: sender), records[at].member.gossip != from {
+            if datagram.message.expectsResponse, let at = index(of: sender), records[at].member.gossip != from {
                 welcome(from, first: [rumor(records[at], now: now)], now: now, into: &effects)
             }
             return
@@ -205,14 +205,14 @@ extension Membership {
             learn(rumor, source, now: now, into: &effects)
             if isOutdated(rumor.member) { outdated.append(rumor.member.replica) }
         }
-        let isStranger = index(of: sender).map { records[$0].member.incarnation.epoch < datagram.epoch } ?? true
+        let isUnknownSender = index(of: sender).map { records[$0].member.incarnation.epoch < datagram.epoch } ?? true
         // If two processes share an id, accept summaries only from the one in the table.
         let isSameStart = index(of: sender).map { records[$0].member.nonce == datagram.start } ?? false
         if let (about, theirs) = datagram.message.summary(from: sender), isSameStart, index(of: about) != nil {
             let ageMs = datagram.message.answers.flatMap { probeAgeMs(sequence: $0, of: about, now: now) }
             effects.list.append(.summary(of: about, theirs, ageMs: ageMs))
         }
-        if !isStranger, let theirs = datagram.message.table {
+        if !isUnknownSender, let theirs = datagram.message.table {
             compareTables(theirs, with: from, now: now, into: &effects)
         }
         // Send the address check first, because the response may use up the amplification budget.
@@ -231,26 +231,26 @@ extension Membership {
         case .ack(let theirs, let of, let table, let summary):
             receiveAck(
                 theirs, of: of, table: table, summary, from: from, sender: sender, now: now, into: &effects)
-        case .ask(let theirs, let target, _):
-            receiveAsk(theirs, target: target, asker: from, now: now, into: &effects)
+        case .pingRequest(let theirs, let target, _):
+            receivePingRequest(theirs, target: target, requester: from, now: now, into: &effects)
         case .nack(let theirs):
             receiveNack(theirs, from: sender)
         case .announce(let you, let wantsTable, _):
             if isTrusted(sender, at: from) { adoptAddress(you, now: now, into: &effects) }
-            welcome(from, first: correction, everybody: wantsTable && isProven(sender), now: now, into: &effects)
+            welcome(from, first: correction, includesTable: wantsTable && isVerified(sender), now: now, into: &effects)
             isCorrected = true
         case .welcome(let you, _):
-            for i in seeds.indices where seeds[i].address == from { seeds[i].answeredBy = sender }
+            for i in seeds.indices where seeds[i].address == from { seeds[i].respondedBy = sender }
             if isTrusted(sender, at: from), adoptAddress(you, now: now, into: &effects) {
                 announce(to: from, now: now, into: &effects)
             }
         case .rollCall(let roster), .recorded(let roster):
             guard isSameStart, member(sender)?.gossip == from else { break }
-            effects.list.append(.roll(sender, roster: roster, isAnswer: datagram.message == .recorded(roster: roster)))
+            effects.list.append(.roll(sender, roster: roster, isResponse: datagram.message == .recorded(roster: roster)))
         case .gossip:
             break
         }
-        if isStranger {
+        if isUnknownSender {
             query(datagram.message, from, now: now, into: &effects)
         } else if !isCorrected {
             correct(sender, with: correction, now: now, into: &effects)
@@ -260,7 +260,7 @@ extension Membership {
     /// Whether to believe the sender's observation of this node's address. Only seeds and verified members are
     /// believed.
     private func isTrusted(_ sender: ReplicaID, at address: Address) -> Bool {
-        seeds.contains { $0.address == address } || index(of: sender).map { records[$0].isProven } ?? false
+        seeds.contains { $0.address == address } || index(of: sender).map { records[$0].isVerified } ?? false
     }
 
     /// Returns the rumors that correct the sender's view: an accusation for it to refute, a clone under its id, and
@@ -303,7 +303,7 @@ extension Membership {
     private mutating func query(_ message: Message, _ address: Address, now: Instant, into effects: inout Effects) {
         switch message {
         case .announce, .welcome: return  // the sender has introduced itself already
-        case .ping, .ack, .ask, .nack, .gossip, .rollCall, .recorded: break
+        case .ping, .ack, .pingRequest, .nack, .gossip, .rollCall, .recorded: break
         }
         introduce(to: address, now: now, into: &effects)
     }
@@ -340,7 +340,7 @@ extension Message {
         switch self {
         case .ping(_, _, _, let summary), .announce(_, _, let summary), .welcome(_, let summary): (sender, summary)
         case .ack(_, let of, _, let summary): (of, summary)
-        case .ask, .nack, .gossip, .rollCall, .recorded: nil
+        case .pingRequest, .nack, .gossip, .rollCall, .recorded: nil
         }
     }
 
@@ -348,22 +348,22 @@ extension Message {
     fileprivate var answers: UInt32? {
         switch self {
         case .ack(let sequence, _, _, _): sequence
-        case .ping, .announce, .welcome, .ask, .nack, .gossip, .rollCall, .recorded: nil
+        case .ping, .announce, .welcome, .pingRequest, .nack, .gossip, .rollCall, .recorded: nil
         }
     }
 
     /// Whether the message expects a direct response from this node.
-    fileprivate var wantsAnswer: Bool {
+    fileprivate var expectsResponse: Bool {
         switch self {
         case .ping, .announce: true
-        case .ack, .welcome, .ask, .nack, .gossip, .rollCall, .recorded: false
+        case .ack, .welcome, .pingRequest, .nack, .gossip, .rollCall, .recorded: false
         }
     }
 
     fileprivate var table: UInt32? {
         switch self {
         case .ping(_, _, let table, _), .ack(_, _, let table, _): table
-        case .ask, .nack, .announce, .welcome, .gossip, .rollCall, .recorded: nil
+        case .pingRequest, .nack, .announce, .welcome, .gossip, .rollCall, .recorded: nil
         }
     }
 }

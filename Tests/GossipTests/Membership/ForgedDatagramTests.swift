@@ -4,8 +4,8 @@ import Testing
 @testable import Gossip
 
 /// An attacker who can send datagrams to a node can forge any sender, rumor or clock in them.
-@Suite("A stranger on the network")
-struct StrangerTests {
+@Suite("An attacker who forges datagrams")
+struct ForgedDatagramTests {
     @Test(
         "cannot exclude a live member for longer than a suspicion, move a clock or force a new identity",
         arguments: UInt64(1)...12)
@@ -128,7 +128,7 @@ private struct Forger {
         let message: Message = pick([
             .gossip, .gossip, .ping(sequence: sequence, target: about, table: 1, clock),
             .ack(sequence: sequence, of: about, table: 1, clock), .nack(sequence: sequence),
-            .ask(sequence: sequence, target: about, at: stranger.gossip),
+            .pingRequest(sequence: sequence, target: about, at: stranger.gossip),
             .announce(you: stranger.gossip, wantsTable: true, clock), .welcome(you: stranger.gossip, clock),
         ])
         var bytes: [UInt8] = []
