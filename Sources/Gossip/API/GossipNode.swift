@@ -1,31 +1,14 @@
 import CRDT
 
-/// A state-based CRDT that a ``GossipNode`` can replicate.
-///
-/// The state travels as fragments that each fit into one datagram. Fragments may be lost, duplicated or reordered, so
-/// each one must be mergeable by itself, and merging must be commutative, associative and idempotent.
-public protocol GossipState {
-    /// Encodes the whole state as fragments of at most `maxBytes` each.
-    ///
-    /// Equal states must produce equal fragments in the same order, because nodes compare a hash of them. If one item
-    /// exceeds `maxBytes`, return it as a larger fragment. IP fragmentation then carries it, up to UDP's limit of 64 KB.
-    func fragments(maxBytes: Int) -> [[UInt8]]
-
-    /// Merges one fragment from another node, and returns whether the state changed.
-    ///
-    /// - Throws: `DecodeError` if the fragment is malformed. The node then drops it.
-    mutating func merge(fragment: RawSpan) throws(DecodeError) -> Bool
-}
-
 /// A ``SWIM`` node that also replicates a CRDT to all members, as a value that performs no I/O.
 ///
 /// Drive it like ``SWIM``, and read and write ``state`` at any time. Once writes stop, all nodes that can reach each
 /// other converge to the same state, including nodes that join later or return from a partition.
 ///
 /// Replication is pull-based anti-entropy (Demers et al., "Epidemic Algorithms for Replicated Database Maintenance",
-/// PODC 1987). In every gossip interval, the node sends a hash of its state to one random member. A member whose hash
-/// differs responds with its own state, or with a random sample of 32 fragments (about 44 KB) if it has more. This
-/// suits small states such as configuration or service discovery. Larger ones converge slowly.
+/// PODC 1987). In every gossip interval, the node sends the digest of its state to one random member. A member whose
+/// digest differs responds with its own state, or with a random sample of 32 fragments (about 44 KB) if it has more.
+/// This suits small states such as configuration or service discovery. Larger ones converge slowly.
 ///
 /// Replication shares the socket with SWIM. Its datagrams have this layout, little-endian:
 ///
@@ -34,7 +17,7 @@ public protocol GossipState {
 /// | 4 | checksum: the low half of XXH64 over the rest |
 /// | 2 | "Hd" for a digest or "Hs" for state, where a SWIM datagram has "Hy" |
 /// | 8 | XXH64 of the cluster's name |
-/// | the rest | the state's hash (8 bytes), or one fragment |
+/// | the rest | the state's digest (8 bytes), or one fragment |
 public struct GossipNode<State: GossipState> {
     /// An action for the caller to perform, or a change for it to observe.
     public typealias Effect = SWIM.Effect
@@ -49,16 +32,11 @@ public struct GossipNode<State: GossipState> {
     private static var fragmentsPerResponse: Int { 32 }
 
     /// The local replica. Modify it in place; other nodes fetch the change in their next rounds.
-    public var state: State { didSet { encoded = nil } }
-
-    /// The number of received fragments that changed ``state``. Compare it with an earlier value to detect updates.
-    public private(set) var remoteChanges = 0
+    public var state: State
 
     private var swim: SWIM
     private var dice: Dice
     private var nextRound: Instant
-    /// The fragments of `state` and their hash, cached until the state changes.
-    private var encoded: (fragments: [[UInt8]], digest: UInt64)?
 
     /// Creates a node that knows only itself. Its first tick contacts the seeds.
     ///
@@ -88,7 +66,7 @@ public struct GossipNode<State: GossipState> {
         let records = swim.membership.records
         for index in records.draw(1, &dice, where: { records.beliefs[$0].isPresent }) {
             var digest: [UInt8] = []
-            digest.append(littleEndian: encodeState().digest)
+            digest.append(littleEndian: state.digest)
             effects.append(.send(datagram(.digest, digest), to: records[index].member.gossip))
         }
         return effects
@@ -107,28 +85,18 @@ public struct GossipNode<State: GossipState> {
         else { return [] }
         switch kind {
         case .digest:
-            var (fragments, digest) = encodeState()
-            guard let theirs = try? cursor.u64(datagram), theirs != digest else { return [] }
+            guard let digest = try? cursor.u64(datagram), digest != state.digest else { return [] }
+            var fragments = state.fragments(maxBytes: Datagram.sizeLimit - Self.headerBytes)
             fragments.shuffle(using: &dice)
             return fragments.prefix(Self.fragmentsPerResponse).map { .send(self.datagram(.fragment, $0), to: sender) }
         case .fragment:
-            if (try? state.merge(fragment: datagram.extracting(cursor.offset..<cursor.end))) == true {
-                remoteChanges += 1
-            }
+            try? state.merge(fragment: datagram.extracting(cursor.offset..<cursor.end))
             return []
         }
     }
 
     /// Starts a graceful departure, as ``SWIM/leave(now:)`` does. Writes that no other node has fetched are lost.
     public mutating func leave(now: Instant) -> [Effect] { swim.leave(now: now) }
-
-    private mutating func encodeState() -> (fragments: [[UInt8]], digest: UInt64) {
-        if let encoded { return encoded }
-        let fragments = state.fragments(maxBytes: Datagram.sizeLimit - Self.headerBytes)
-        let digest = fragments.reduce(UInt64(0)) { XXH64.hash($1.span.bytes, seed: $0) }
-        encoded = (fragments, digest)
-        return (fragments, digest)
-    }
 
     private func datagram(_ kind: Kind, _ payload: [UInt8]) -> [UInt8] {
         var bytes: [UInt8] = []
