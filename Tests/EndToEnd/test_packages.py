@@ -13,9 +13,13 @@ import requests
 import yaml
 
 from cluster import LOOPBACK, ROOT, clean_environment, free_ports, hypha_binary, poll
-from pages import commands
 
 MONITORING = ROOT / "Packaging" / "monitoring"
+
+# The commands of docs/guides/install.md. test_docs.py checks that the page shows them exactly as they are here.
+BUILD = "bash Packaging/build.sh"
+UNPACK_AND_START = """tar xf hypha-0.2.0-dev-linux-x86_64.tar.xz
+./hypha-0.2.0-dev-linux-x86_64/hypha cluster"""
 
 
 def run(*command, **options) -> subprocess.CompletedProcess:
@@ -35,7 +39,7 @@ def passed(*command, **options) -> str:
 def packages(tmp_path_factory):
     """The folder with both packages."""
     made = tmp_path_factory.mktemp("packages")
-    passed("bash", ROOT / "Packaging" / "build.sh", made)
+    passed(*BUILD.split(), made, cwd=ROOT)
     return made
 
 
@@ -66,7 +70,7 @@ def test_the_program_needs_nothing_that_the_package_does_not_name(packages, inst
 def test_the_archive_runs_as_the_guide_says(packages):
     with tarfile.open(next(packages.glob("*.tar.xz"))) as archive:
         assert all(member.uid == member.gid == 0 for member in archive)
-    unpack, start = (command for command in commands(ROOT / "docs/guides/install.md") if "-linux-x86_64" in command)
+    unpack, start = UNPACK_AND_START.splitlines()
     subprocess.run(unpack.split(), cwd=packages, check=True)
     http, gossip = free_ports(3), free_ports(3)
     with subprocess.Popen([*start.split(), "--http-port", str(http), "--gossip-port", str(gossip)], cwd=packages,

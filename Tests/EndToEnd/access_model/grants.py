@@ -1,4 +1,4 @@
-"""An independent model of grants, written from docs/operations/access.md. It is the oracle of the test.
+"""An independent model of grants, written from docs/reference/access.md. It is the oracle of the test.
 
 The model is an upper limit: a node may refuse more than the model does, for example because of a role in a chat, but it
 must never allow more.

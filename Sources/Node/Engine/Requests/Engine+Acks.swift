@@ -3,7 +3,7 @@ import JSON
 import Gossip
 
 /// Acknowledgement levels (`?ack=` and `Hypha-Ack`): the response to a write waits until enough nodes have the write.
-/// See `docs/operations/durability.md`.
+/// See `docs/reference/storage.md`.
 ///
 /// A level that the known members could never reach is refused before anything is written. Otherwise the write is
 /// appended to the local log as usual, and the response is held until enough peers confirm it (`Replication+Confirm`).

@@ -31,7 +31,7 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case memory
         /// Agents, by id. To write to an agent is to send it messages.
         case agent
-        /// Parts of the cluster, such as `status`, `audit`, `budgets` and `gateway` (docs/operations/access.md).
+        /// Parts of the cluster, such as `status`, `audit`, `budgets` and `gateway` (docs/reference/access.md).
         case cluster
     }
 

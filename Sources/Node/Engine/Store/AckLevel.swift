@@ -1,4 +1,4 @@
-/// How many nodes must have a write before it is acknowledged. See `docs/operations/durability.md`.
+/// How many nodes must have a write before it is acknowledged. See `docs/reference/storage.md`.
 package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
     /// This node: on its disk, if it has one.
     case local

@@ -2,7 +2,7 @@ import CRDT
 import JSON
 import Gossip
 
-/// Conflict reports (docs/operations/partitions.md). Once lost members are back and all their writes have been read,
+/// Conflict reports (docs/reference/conflicts.md). Once lost members are back and all their writes have been read,
 /// one node publishes the conflicts between the sides in a `cluster.healed` event.
 extension Engine {
     /// The most bytes of a value that a conflict shows.

@@ -100,7 +100,7 @@ extension Access {
     // MARK: - Shapes
 
     private static let grantForm = "`[not] VERB KIND PATTERN`, as in `write topic jobs.>`."
-    /// `Grant.init` checks the form. docs/operations/access.md explains the words.
+    /// `Grant.init` checks the form. docs/reference/access.md explains the words.
     private static let grantText = JSONType.text(
         bytes: 1...Name.maximumBytes,
         pattern: "^(not )?(read|write|act|manage|relay) (scope|topic|context|chat|task|group|memory|agent|cluster) "

@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Authenticates callers and determines their rights (docs/operations/access.md).
+/// Authenticates callers and determines their rights (docs/reference/access.md).
 ///
 /// Tokens and roles are documents, so they are replicated and persisted like all other data. A change takes effect on
 /// each node as soon as the node reads it. Open streams and waiting requests are then checked again.
