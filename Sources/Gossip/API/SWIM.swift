@@ -27,7 +27,7 @@ public struct SWIM: Sendable {
         /// The protocol's intervals and timeouts. Use the same profile on all nodes.
         public var profile: Profile
 
-        /// Creates a configuration. The parameters are described at the properties of the same names.
+        /// Creates a configuration. Each parameter sets the property of the same name.
         public init(
             id: ReplicaID, name: String, address: Address, seeds: [Address], cluster: String, profile: Profile = .lan
         ) {

@@ -3,11 +3,12 @@ import CRDT
 /// The two clocks of a node. The wall clock dates events and ends leases. The stamp clock orders writes; it runs ahead
 /// of the wall clock by this node's lead (`Leads`), which is zero unless some writer's clock was far ahead.
 extension Cluster {
-    /// The stamp time at which signals are read, in milliseconds. It is never before a stamp that this node has applied.
+    /// The stamp time at which signals are read, in milliseconds. It is never before a stamp that this node has
+    /// applied.
     package func stampMs(_ now: Instant) -> UInt64 { hybrid.milliseconds(physicalMilliseconds: stampClockMs(now)) }
 
-    /// The wall time, in milliseconds since the Unix epoch. It may run up to `--max-skew` ahead of the wall clock, so that
-    /// a write is not dated before one that it follows.
+    /// The wall time, in milliseconds since the Unix epoch. It may run up to `--max-skew` ahead of the wall clock, so
+    /// that a write is not dated before one that it follows.
     package func nowMs(_ now: Instant) -> UInt64 { stampMs(now) - replication.log.leadMs }
 
     /// How far the stamp clock runs ahead of the wall clock, in milliseconds.
@@ -62,7 +63,7 @@ extension Cluster {
     }
 }
 
-/// A lower bound for a node's own stamps: all it writes from now on is stamped later than `time`.
+/// A lower bound for a node's future stamps: all of its later writes have a time above `time`.
 package struct StampFloor: Sendable {
     /// A packed time.
     package let time: UInt64

@@ -16,8 +16,8 @@ extension Cluster {
     /// skip traffic that may be lost.
     package func unsentBytes(to peer: ReplicaID) -> Int { mesh.link(to: peer).flatMap { sentBytes[$0] } ?? 0 }
 
-    /// Sends a frame of the engine to a peer. Returns false if there is no link to it. In a large cluster, the frame waits for a
-    /// link. It is lost if the link closes.
+    /// Sends a frame of the engine to a peer. Returns false if there is no link to it. In a large cluster, the frame
+    /// waits for a link. It is lost if the link closes.
     package mutating func send(
         _ type: Frame.FrameType, to peer: ReplicaID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8],
         _ body: (inout [UInt8]) -> Void
@@ -94,8 +94,8 @@ extension Cluster {
         flushReplication(now: now, into: &effects, &out)
     }
 
-    /// Returns whether all linked peers have reported their vectors at `since` or later. Polls those that have not, so call
-    /// it again after later inputs.
+    /// Returns whether all linked peers have reported their vectors at `since` or later. Polls those that have not, so
+    /// call it again after later inputs.
     package mutating func poll(since: Instant, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) -> Bool
     {
         let isCurrent = replication.poll(

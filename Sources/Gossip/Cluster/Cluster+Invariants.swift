@@ -4,8 +4,8 @@ extension Cluster {
     /// Traps if the parts of this value contradict themselves or each other. That is always a bug here: no input of a
     /// client or peer, however hostile, may cause it.
     ///
-    /// Tests and the simulator call it after every input. It visits each member, link and log a few times, with at most a
-    /// lookup each, and reads only the oldest and the newest record of a log. It allocates one set.
+    /// Tests and the simulator call it after every input. It visits each member, link and log a few times, with at most
+    /// a lookup each, and reads only the oldest and the newest record of a log. It allocates one set.
     package func checkInvariants() {
         membership.checkInvariants()
         mesh.checkInvariants()

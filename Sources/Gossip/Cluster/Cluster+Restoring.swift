@@ -8,7 +8,7 @@ extension Cluster {
         case at(Int)
         /// The entry was read before.
         case known
-        /// The entry was not appended, because earlier entries of its log or its causes are missing.
+        /// The entry was not appended, because earlier entries of its log or its dependencies are missing.
         case blocked
     }
 

@@ -528,7 +528,8 @@ package struct Cluster: Sendable {
                 // A peer's clock alone gives this node no lead; only its writes do.
                 if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
                 noteName(of: hello.member)
-                forwardToMembership(.linked(hello.member, cookie: hello.cookie), RawSpan(), now: now, into: &effects, &out)
+                forwardToMembership(
+                    .linked(hello.member, cookie: hello.cookie), RawSpan(), now: now, into: &effects, &out)
                 replication.linkUp(
                     link, hello: hello, sent: sent, clockMs: stampFloor(now).clockMs, now: now,
                     into: &replicationEffects,

@@ -201,7 +201,8 @@ struct Notices: Sendable {
         }
     }
 
-    /// Moves this node's series to its present epoch. Returns the notices that repeat them there; none if they were current.
+    /// Moves this node's series to its present epoch. Returns the notices that repeat them there; none if they were
+    /// current.
     ///
     /// Peers may hold a series that a copy of this node wrote in an epoch in between, and they ignore earlier epochs.
     mutating func followEpoch(of me: Member) -> [Notice] {

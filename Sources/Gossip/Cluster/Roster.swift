@@ -37,8 +37,8 @@ package struct Roster: Sendable {
 
     /// The nodes among the holders of a write whose copies count towards `ack=majority`.
     ///
-    /// Pending members hold copies too, but they must not make up for voters that this side lacks. So they count only once
-    /// the holders have a majority of the votes.
+    /// Pending members hold copies too, but they must not make up for voters that this side lacks. So they count only
+    /// once the holders have a majority of the votes.
     package func countedCopies(at holders: [ReplicaID]) -> [ReplicaID] {
         let all = Set(holders)
         let (reachable, needed) = votes { all.contains($0.replica) }

@@ -130,7 +130,8 @@ extension Cluster {
         guard var secrets, secrets.ring.merge(theirs) else { return }
         secrets.ring.prepareContents(secrets.cipher)
         guard !secrets.ring.live.isEmpty else {
-            return effects.append(.log(.error, "ignoring a key update from a peer that would drop all keys of this node"))
+            return effects.append(
+                .log(.error, "ignoring a key update from a peer that would drop all keys of this node"))
         }
         self.secrets = secrets
         if secrets.ring[secrets.sealing]?.isDropped ?? true { self.secrets?.sealing = secrets.ring.live[0].id }

@@ -11,8 +11,8 @@ package protocol DatagramCipher: Sendable {
 
 /// Seals the datagrams of one sender, or opens them.
 package protocol SenderKey: Sendable {
-    /// Encrypts the bytes from `start + DatagramSeal.headBytes` to the end in place, authenticates them and the head, and appends
-    /// 16 bytes. Each counter is used once.
+    /// Encrypts the bytes from `start + DatagramSeal.headBytes` to the end in place, authenticates them and the head,
+    /// and appends 16 bytes. Each counter is used once.
     func seal(_ bytes: inout [UInt8], from start: Int, counter: UInt64)
     /// Decrypts a whole datagram; nil if authentication fails.
     func open(_ datagram: RawSpan, counter: UInt64) -> [UInt8]?

@@ -2,8 +2,8 @@ import CRDT
 
 /// The causal context: for every log that ever existed, its node and how far the state includes it. It is never pruned.
 ///
-/// After a snapshot was merged, the context is ahead of the logs for a while. The entries in between are *history*: they
-/// are appended, so that clients can read them, but their effects are in the state already.
+/// After a snapshot was merged, the context is ahead of the logs for a while. The entries in between are *history*:
+/// they are appended, so that clients can read them, but their effects are in the state already.
 extension ReplicatedLog {
     /// The end of a log.
     struct Tip: Equatable, Sendable {

@@ -30,8 +30,8 @@ extension ReplicatedLog {
             }
             seen.advance(log, to: head(of: log, through: position))
         }
-        // A merge can move a floor past a retirement before it appends the retired log. A cursor that covered the retirement
-        // would imply those entries.
+        // A merge can move a floor past a retirement before it appends the retired log. A cursor that covered the
+        // retirement would imply those entries.
         for retirement in retirements.all.suffix(position + 1 < end ? Retirements.maximumUnstable : 0) {
             let (log, by) = (retirement.log, retirement.by)
             guard seen[by.replica] >= by.sequence else { continue }
@@ -90,8 +90,8 @@ extension ReplicatedLog {
         return max(first, min(start, end))
     }
 
-    /// The entries that an expanded vector does not include and that the logs no longer hold: per replica, the first and the
-    /// last number.
+    /// The entries that an expanded vector does not include and that the logs no longer hold: per replica, the first
+    /// and the last number.
     package func gaps(behind covered: VersionVector) -> [(replica: ReplicaID, from: UInt64, to: UInt64)] {
         var gaps: [(replica: ReplicaID, from: UInt64, to: UInt64)] = []
         for log in logs where log.replica.rawValue != 0 {

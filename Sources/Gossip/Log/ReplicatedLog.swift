@@ -180,7 +180,8 @@ import CRDT
     package func hash(of slot: Int) -> UInt64 { logs[slot].hash }
     /// The oldest number still held of the log in a slot; one past the head if there is none.
     package func floor(of slot: Int) -> UInt64 { UInt64(logs[slot].positions.start) }
-    /// The first number from which the log in a slot is held without a hole. A peer that has read less needs a snapshot.
+    /// The first number from which the log in a slot is held without a hole. A peer that has read less needs a
+    /// snapshot.
     func firstUnbroken(of slot: Int) -> UInt64 { max(floor(of: slot), (logs[slot].holes.last?.upperBound ?? 0) + 1) }
     /// The running hash just before `floor(of:)`.
     package func floorHash(of slot: Int) -> UInt64 { logs[slot].floorHash }

@@ -64,7 +64,7 @@ extension ReplicatedLog {
     /// Whether this node has read an entry of a log.
     package func hasRead(_ replica: ReplicaID, _ sequence: UInt64) -> Bool { head(of: replica) >= sequence }
 
-    /// Whether this node has read everything that `vector` names.
+    /// Whether this node has read everything that `vector` lists.
     package func hasRead(_ vector: VersionVector) -> Bool {
         self.vector.covers(vector) || vector.entries.allSatisfy { hasRead($0.replica, $0.sequence) }
     }
@@ -91,7 +91,7 @@ extension ReplicatedLog {
         return false
     }
 
-    /// Whether a node with this vector has read everything that `other` names.
+    /// Whether a node with this vector has read everything that `other` lists.
     package func covers(_ vector: VersionVector, _ other: VersionVector) -> Bool {
         other.entries.allSatisfy { covers(vector, $0) }
     }

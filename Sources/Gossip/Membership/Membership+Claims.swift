@@ -242,7 +242,8 @@ extension Membership {
         counters.refutations += 1
         guard claim.incarnation.counter < .max else {
             return outlive(
-                epoch: claim.incarnation.epoch, "it was reported \(claim.state) at the highest incarnation number", into: &effects)
+                epoch: claim.incarnation.epoch, "it was reported \(claim.state) at the highest incarnation number",
+                into: &effects)
         }
         localHealth.worsen()
         me.incarnation.counter = claim.incarnation.counter + 1

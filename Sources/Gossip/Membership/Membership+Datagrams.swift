@@ -246,7 +246,8 @@ extension Membership {
             }
         case .rollCall(let roster), .recorded(let roster):
             guard isSameStart, member(sender)?.gossip == from else { break }
-            effects.list.append(.roll(sender, roster: roster, isResponse: datagram.message == .recorded(roster: roster)))
+            effects.list.append(
+                .roll(sender, roster: roster, isResponse: datagram.message == .recorded(roster: roster)))
         case .gossip:
             break
         }

@@ -32,7 +32,8 @@ extension Membership {
         guard let probe else { return }
         precondition(phase == .present, "\(probe.target) is probed in phase \(phase)")
         precondition(state(of: probe.target) ?? .removed <= .suspect, "\(probe.target) is probed, but not present")
-        precondition(probe.nacks.count <= probe.helperCount, "\(probe.nacks.count) nacks from \(probe.helperCount) members")
+        precondition(
+            probe.nacks.count <= probe.helperCount, "\(probe.nacks.count) nacks from \(probe.helperCount) members")
     }
 
     /// Each suspect has one suspicion, except that a leaving node drops them.

@@ -375,7 +375,8 @@ package struct Membership: Sendable {
         self.requestedWake = now
         effects.list.append(
             .log(
-                .warning, "the event loop was \(lateMs) ms late; no member is suspected because of it (is the machine overloaded?)"
+                .warning,
+                "the event loop was \(lateMs) ms late; no member is suspected because of it (is the machine overloaded?)"
             )
         )
     }
@@ -433,7 +434,9 @@ extension Membership {
     /// How this node learned of a member; nil for itself and for unknown ids. A seed always counts as `join`.
     package func finding(_ replica: ReplicaID) -> Finding? {
         guard let record = index(of: replica).map({ records[$0] }) else { return nil }
-        let isSeed = seeds.contains { $0.address == record.member.gossip || ($0.respondedBy ?? $0.claimedBy) == replica }
+        let isSeed = seeds.contains {
+            $0.address == record.member.gossip || ($0.respondedBy ?? $0.claimedBy) == replica
+        }
         return isSeed ? .join : record.finding
     }
 
@@ -462,7 +465,8 @@ extension Membership {
             if !records.beliefs[at].isPresent {
                 let member = records[at].member
                 mayWrite = member.state != .left || member.isDurable
-                // If another process runs at a dead member's address, the member is gone for good, or returns elsewhere.
+                // If another process runs at a dead member's address, the member is gone for good, or returns
+                // elsewhere.
                 if mayWrite, member.gossip == me.gossip || isPresent(at: member.gossip) { continue }
             }
             known.append(records.replica(at))

@@ -101,9 +101,9 @@ package enum Frame {
 
 /// The first frame on a link, from both sides.
 ///
-/// It holds the running hash of each log, so that both sides notice a fork before they exchange entries. Fields that a newer version appends are
-/// skipped. Magic, protocol range, cluster and replica come first in every version. If the peer shares no version with
-/// this node, nothing else is read.
+/// It holds the running hash of each log, so that both sides notice a fork before they exchange entries. Fields that a
+/// newer version appends are skipped. Magic, protocol range, cluster and replica come first in every version. If the
+/// peer shares no version with this node, nothing else is read.
 package struct Hello: Sendable {
     /// "HYPH" as a little-endian number.
     static let magic: UInt32 = 0x4850_5948

@@ -168,7 +168,7 @@ package struct Mesh: Sendable {
     /// The peer at the other end of a link; nil until its hello has arrived.
     package func peer(on link: LinkID) -> ReplicaID? { links.first { $0.id == link }?.peer }
 
-    /// The protocol version on a link, the highest that both sides speak; nil until the peer's hello has arrived.
+    /// The protocol version on a link, the highest that both sides support; nil until the peer's hello has arrived.
     package func version(on link: LinkID) -> UInt8? { links.first { $0.id == link }?.established?.version }
 
     /// When `tick` is due; nil if nothing is pending.
@@ -296,8 +296,8 @@ package struct Mesh: Sendable {
             effects.append(.down(id, peer))
         } else if let dialled = link.dialled, case .awaitingHello = link.handshake {
             let why =
-                "it closed the connection without a handshake; either its cluster needs a key (HYPHA_KEY or --key-file), or this is "
-                + "its client port, and --join needs the peer port (--gossip)"
+                "it closed the connection without a handshake; either its cluster needs a key (HYPHA_KEY or "
+                + "--key-file), or this is its client port, and --join needs the peer port (--gossip)"
             logJoinFailure(dialled, why, now: now, into: &effects)
         }
         let isAffected = { (target: Target) in
@@ -393,7 +393,8 @@ package struct Mesh: Sendable {
         where link.peer == nil
             && now.milliseconds(since: link.openedAt) >= profile.dialIntervalMs * Self.helloTimeoutIntervals
         {
-            refuse(link.id, "the handshake timed out", link.dialled == nil ? .warning : .debug, now: now, into: &effects)
+            refuse(
+                link.id, "the handshake timed out", link.dialled == nil ? .warning : .debug, now: now, into: &effects)
         }
     }
 

@@ -52,7 +52,9 @@ extension Replication {
             // Only a clone of this process can have written more of its log.
             guard slot != log.mine else { return fork(slot, seenAt: i, into: &effects) }
             var canApply = first.sequence == head + 1 && !isMerging
-            for entry in request where canApply { canApply = hasDependencies(entry.header, bytes.extracting(entry.range)) }
+            for entry in request where canApply {
+                canApply = hasDependencies(entry.header, bytes.extracting(entry.range))
+            }
             if canApply {
                 for entry in request {
                     append(slot: slot, sequence: entry.sequence, entry.header, entry: bytes.extracting(entry.range))

@@ -25,7 +25,9 @@ extension Replication {
     /// retired log, which no vector lists.
     private mutating func lacksDependency() -> Bool {
         for slot in reorderBuffer.slots {
-            for cause in missingDependencies(slot) where !hasWaiting(cause.replica, through: cause.sequence) { return true }
+            for cause in missingDependencies(slot) where !hasWaiting(cause.replica, through: cause.sequence) {
+                return true
+            }
         }
         return false
     }
@@ -102,7 +104,9 @@ extension Replication {
         }
         let wantsState = links[i].stateDue.map { $0 <= now } ?? false
         // Schedule a retry in case the snapshot does not arrive.
-        if wantsState { links[i].stateDue = now.advanced(milliseconds: profile.repairDelayMs * Self.snapshotTimeoutDelays) }
+        if wantsState {
+            links[i].stateDue = now.advanced(milliseconds: profile.repairDelayMs * Self.snapshotTimeoutDelays)
+        }
         let start = Frame.begin(.want, into: &out)
         out.append(wantsState ? 1 : 0)
         log.vector.encode(into: &out)

@@ -75,8 +75,8 @@ package struct Replication: Sendable {
         package var pruned = 0
     }
 
-    /// A peer with an open link. Apart from `phase`, its flags and optionals are independent: each records a pending task
-    /// or a timer, and any of them can be set in any phase.
+    /// A peer with an open link. Apart from `phase`, its flags and optionals are independent: each records a pending
+    /// task or a timer, and any of them can be set in any phase.
     struct Link: Sendable {
         let id: LinkID
         let peer: ReplicaID
@@ -476,7 +476,9 @@ package struct Replication: Sendable {
     package mutating func tick(
         clock: StampFloor, _ others: Others?, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        if let link = incoming.link, let progress = incoming.progress, now.milliseconds(since: progress) >= repairTimeoutMs {
+        if let link = incoming.link, let progress = incoming.progress,
+            now.milliseconds(since: progress) >= repairTimeoutMs
+        {
             incoming = .idle
             effects.append(.gaveUp(link))
         }
@@ -547,8 +549,8 @@ package struct Replication: Sendable {
     }
 
     /// Returns whether every linked peer's vector is known to date from `since` or later, and polls the peers for which
-    /// it is not. An ordinary report proves no such thing: it may have waited behind other frames, or its sender may have
-    /// restarted unnoticed. Each link has at most one open poll.
+    /// it is not. An ordinary report proves no such thing: it may have waited behind other frames, or its sender may
+    /// have restarted unnoticed. Each link has at most one open poll.
     mutating func poll(
         since: Instant, clock: StampFloor, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) -> Bool {
@@ -567,7 +569,7 @@ package struct Replication: Sendable {
     private var reportsTime: Bool { log.leadMs > 0 && !isRelaying }
 
     /// Reports to a peer how far this node has read: the changes since the last report, or with `whole` everything. The
-    /// peer answers a whole report with its own, and compares the running hashes.
+    /// peer responds to a full report with its own, and compares the running hashes.
     mutating func sendReport(
         _ i: Int, whole: Bool, evenIfSame: Bool = false, flags: ReportFlags = [], _ clock: StampFloor,
         into effects: inout [Effect],

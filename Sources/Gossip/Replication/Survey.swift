@@ -161,7 +161,8 @@ extension Replication {
         guard others.present.allSatisfy({ node < $0 }) else { return survey.reset() }
         let spacingMs = profile.probeIntervalMs * Self.surveyIntervals
         let areAllPresent = others.present.count == others.known.count
-        guard var result = survey.next(others.known, areAllPresent: areAllPresent, spacingMs: spacingMs, now: now) else {
+        guard var result = survey.next(others.known, areAllPresent: areAllPresent, spacingMs: spacingMs, now: now)
+        else {
             return
         }
         result.isPartial = others.hasAbsent
@@ -188,7 +189,8 @@ extension Replication {
 
     /// Forwards the pending responses towards the initiator.
     mutating func forwardSurveyResponses(into effects: inout [Effect], _ out: inout [UInt8]) {
-        guard let last = survey.last, !survey.passing.entries.isEmpty, let i = survey.returnLink.flatMap({ index(of: $0) })
+        guard let last = survey.last, !survey.passing.entries.isEmpty,
+            let i = survey.returnLink.flatMap({ index(of: $0) })
         else { return }
         let start = Frame.begin(.answers, into: &out)
         out.append(replica: last.replica)

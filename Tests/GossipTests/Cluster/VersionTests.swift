@@ -51,7 +51,8 @@ struct VersionTests {
             }
         }
         #expect(world.nodes[0].membership.counters.foreignVersion > 300, "every announcement counts")
-        #expect((1...3).contains(world.nodes[1].membership.counters.foreignVersion), "there is one response per warning")
+        #expect(
+            (1...3).contains(world.nodes[1].membership.counters.foreignVersion), "there is one response per warning")
     }
 
     @Test("Members without a common version know each other through a third that supports both and vouches for them")

@@ -16,7 +16,7 @@ private func key(_ number: UInt8) -> ClusterKey {
     ClusterKey(random: [UInt8](repeating: number, count: 36), createdMs: UInt64(number))
 }
 
-/// The transport of these tests accepts dropped keys, as a real one does until it is told of them.
+/// The transport of these tests accepts dropped keys, as a real one does until it is notified of the drop.
 @Suite("Eviction")
 struct EvictionTests {
     /// Nodes 0 to 2 are linked. Node 3 has the key, too.

@@ -146,7 +146,8 @@ struct ConfirmTests {
         var body: [UInt8] = []
         many.encode(into: &body)
         for _ in 0..<2 { world.give(.linkFrame(link), confirm(body), to: 1) }
-        #expect(world.clusters[1].replication.links.map { $0.toConfirm.entries.count } == [Replication.maximumConfirmLogs])
+        #expect(
+            world.clusters[1].replication.links.map { $0.toConfirm.entries.count } == [Replication.maximumConfirmLogs])
         // A request for a log that is already tracked can still be raised.
         body = []
         vector((1_000, 7)).encode(into: &body)

@@ -284,7 +284,8 @@ struct LinkWorld {
     /// Makes a node request confirmation of these entries from its peers.
     mutating func ask(_ i: Int, for wanted: VersionVector, durableOnly: Bool) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
-        clusters[i].requestConfirmation(for: wanted, durableOnly: durableOnly, copies: 2, now: now, into: &effects, &out)
+        clusters[i].requestConfirmation(
+            for: wanted, durableOnly: durableOnly, copies: 2, now: now, into: &effects, &out)
         perform(effects, out, from: i)
     }
 
@@ -361,7 +362,8 @@ struct LinkWorld {
                 forks[i].append(log)
                 if log == clusters[i].log.me { clusters[i].beginLog(newID()) }
             case .cloned: return rename(i)
-            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .notice, .frame, .left, .resumed: break
+            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .notice, .frame, .left, .resumed:
+                break
             }
         }
     }

@@ -111,7 +111,8 @@ struct DatagramSealTests {
         ends.now = ends.now.advanced(milliseconds: 4_000)
         a.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: stopped, into: &bytes)
         guard
-            case .response(let challenge, isProof: false) = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now),
+            case .response(let challenge, isProof: false) = b.open(
+                bytes.span.bytes, from: Ends.address(1), now: ends.now),
             case .response(let proof, isProof: true) = a.open(challenge.span.bytes, from: Ends.address(2), now: stopped)
         else {
             Issue.record("no challenge, or no proof")
@@ -129,8 +130,10 @@ struct DatagramSealTests {
         var (a, b, bytes) = (ends.seal(), ends.seal(), [UInt8]())
         a.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: ends.now, into: &bytes)
         guard
-            case .response(let challenge, isProof: false) = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now),
-            case .response(let proof, isProof: true) = a.open(challenge.span.bytes, from: Ends.address(2), now: ends.now)
+            case .response(let challenge, isProof: false) = b.open(
+                bytes.span.bytes, from: Ends.address(1), now: ends.now),
+            case .response(let proof, isProof: true) = a.open(
+                challenge.span.bytes, from: Ends.address(2), now: ends.now)
         else {
             Issue.record("no challenge, or no proof")
             return
