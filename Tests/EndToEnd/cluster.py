@@ -200,7 +200,7 @@ class Node(Process):
     def emit(self, event: dict, expected: int = 201) -> dict:
         """Posts an event, asserts the status, and returns the event from the response."""
         reply = self.post("/api/events", event)
-        assert reply.status_code == expected, f"{self.name} answered {reply.status_code} {reply.text!r} to {event!r}"
+        assert reply.status_code == expected, f"{self.name} returned {reply.status_code} {reply.text!r} to {event!r}"
         return reply.json()
 
     def pages(self, path: str, **options) -> list[list]:
@@ -208,7 +208,7 @@ class Node(Process):
         found = []
         while path:
             reply = self.get(path, **options)
-            assert reply.status_code == 200, f"{self.name} answered {reply.status_code} {reply.text!r}"
+            assert reply.status_code == 200, f"{self.name} returned {reply.status_code} {reply.text!r}"
             found.append(reply.json())
             path = reply.links.get("next", {}).get("url")
         return found

@@ -145,7 +145,7 @@ DENIED = ",".join(f"not read {kind} {pattern}" for kind, pattern in [
     ("agent", "secret-agent"), ("agent", "secret-friend"), ("memory", "graph"), ("memory", "*.secret-user")])
 
 
-def test_what_is_denied_is_denied_by_every_way(guarded):
+def test_a_denial_holds_on_every_route(guarded):
     names = plant(guarded)
     document = guarded[0].get("/openapi.json").json()
     eve = guarded.token("eve", "--role", "agent", "--can", DENIED)
@@ -155,7 +155,7 @@ def test_what_is_denied_is_denied_by_every_way(guarded):
     for path, target, query in ways(document, names):
         node = guarded[asked % 3]
         asked += 1
-        assert ask(node, "GET", target, {}, query)[0] in (401, 400, 422), f"{target} answers nobody"
+        assert ask(node, "GET", target, {}, query)[0] in (401, 400, 422), f"{target} responds without a token"
         user = {"X-User-ID": "secret-user"} if path.startswith("/v1") else {}
         status, text = ask(node, "GET", target, eve | user, query)
         # Skip errors, which echo the request, and /api/access/me, which lists the caller's own denials.
@@ -169,7 +169,7 @@ def test_what_is_denied_is_denied_by_every_way(guarded):
     print(f"{asked} ways asked, {len(seen)} routes that show the secret to the operator")
 
 
-def test_nobody_and_readers_change_nothing(guarded):
+def test_anonymous_callers_and_readers_cannot_write(guarded):
     names = plant(guarded) if not guarded[0].get("/api/graph/nodes").json() else {"chat": "x"}
     document = guarded[0].get("/openapi.json").json()
     reader = guarded.token("rita", "--role", "reader")
@@ -203,7 +203,7 @@ def test_nobody_and_readers_change_nothing(guarded):
     assert count > 60
 
 
-def test_a_revoked_token_ends_everywhere_at_once(guarded):
+def test_a_revoked_token_stops_working_at_all_nodes(guarded):
     token = guarded.token("tom")
     guarded[0].request("PUT", "/api/agents/tom", json={}, headers=token)
     waiting = []
@@ -236,11 +236,11 @@ def test_a_revoked_token_ends_everywhere_at_once(guarded):
     guarded[2].kill()
     guarded[2].start()
     guarded.wait_ready()
-    poll(lambda: "was revoked" in ask(guarded[2], "GET", "/api/tasks", token)[1], 5, "the node has read who was revoked")
+    poll(lambda: "was revoked" in ask(guarded[2], "GET", "/api/tasks", token)[1], 5, "the node has read the revocation")
     assert ask(guarded[2], "GET", "/api/tasks", token)[0] == 401
 
 
-def test_an_agent_is_nobody_else(guarded):
+def test_an_agent_cannot_act_as_another_agent(guarded):
     ada, bob = guarded.token("ada"), guarded.token("bob")
     node = guarded[1]
     for name, token in (("ada", ada), ("bob", bob)):
@@ -262,7 +262,7 @@ def test_an_agent_is_nobody_else(guarded):
         assert "act agent ada" in response["message"]
 
 
-def test_commands_say_who_may_do_what(guarded):
+def test_commands_report_permissions(guarded):
     guarded.operate("role", "set", "auditor", "--can", "read topic >,not read topic pay.>", "--requests", "5")
     token = guarded.token("ann", "--role", "auditor", "--for", "1h")
     assert "yes" in guarded.operate("can", "ann", "read topic jobs")
@@ -282,7 +282,7 @@ def test_commands_say_who_may_do_what(guarded):
     ("Basic YTpi", "expected Bearer"), ("Bearer x", "not a token of this cluster"),
     ("Bearer hyt_0123456789ab_x", "is unknown here"), ("Bearer hyo_" + "0" * 64, "not the operator token of this cluster"),
 ])
-def test_a_false_token_is_refused_with_its_reason(guarded, header, reason):
+def test_an_invalid_token_is_refused_with_the_reason(guarded, header, reason):
     status, text = ask(guarded[0], "GET", "/api/events", {"Authorization": header})
     assert status == 401 and reason in text
 
@@ -311,7 +311,7 @@ def claims(**more) -> dict:
 
 
 @pytest.mark.parametrize("algorithm", ["HS256", "RS256", "ES256", "EdDSA"])
-def test_tokens_of_others_are_accepted(trusting, algorithm):
+def test_externally_signed_tokens_are_accepted(trusting, algorithm):
     for headers in ({"kid": algorithm}, {}):
         token = jwt.encode(claims(roles=["reader"]), trusting.keys[algorithm], algorithm, headers=headers)
         status, text = ask(trusting[0], "GET", "/api/access/me", bearer(token))
@@ -324,7 +324,7 @@ def part(value: dict | str) -> str:
     return base64.urlsafe_b64encode(text.encode()).rstrip(b"=").decode()
 
 
-def test_known_attacks_with_tokens_fail_each_for_its_reason(trusting):
+def test_known_token_attacks_are_each_refused_with_their_reason(trusting):
     keys = trusting.keys
 
     def signed(head: str, body: str) -> str:
@@ -357,7 +357,7 @@ def test_known_attacks_with_tokens_fail_each_for_its_reason(trusting):
         assert status == 401 and reason in text, (reason, status, text)
 
 
-def test_a_key_that_is_taken_out_ends_its_tokens(trusting):
+def test_removing_a_key_invalidates_its_tokens(trusting):
     token = bearer(jwt.encode(claims(), trusting.keys["EdDSA"], "EdDSA"))
     assert ask(trusting[0], "GET", "/api/access/me", token)[0] == 200
     keys = json.loads(trusting.path.read_text())
@@ -382,7 +382,7 @@ def test_a_ticket_opens_one_stream_at_any_node(guarded):
     assert ask(guarded[1], "GET", "/api/stream", {}, {"ticket": ticket})[0] == 401
 
 
-def test_a_living_socket_takes_a_new_token(guarded):
+def test_an_open_socket_accepts_a_new_token(guarded):
     old, new = guarded.token("nora", "--can", "act agent nora,read topic a"), guarded.token("nora")
     with connect(guarded[0].ws_url, additional_headers=old, proxy=None) as socket:
         def say(message, wanted):
@@ -402,7 +402,7 @@ def test_a_living_socket_takes_a_new_token(guarded):
 def test_the_console_asks_for_a_token(guarded):
     token = guarded.token("olga", "--role", "operator")["Authorization"].split()[1]
     with contextlib.closing(Page(guarded.url(0) + "/")) as page:
-        poll(lambda: page.run("document.getElementById('login').open"), 10, "it asks")
+        poll(lambda: page.run("document.getElementById('login').open"), 10, "the login dialog opens")
         page.run(f"document.getElementById('token').value = {json.dumps(token)}; document.querySelector('#login button').click()")
         poll(lambda: "3 nodes agree" in page.run("document.getElementById('state').textContent"), 15, "it shows the cluster")
         event = {"topic": "seen.here", "type": "t", "source": "olga"}
@@ -410,9 +410,9 @@ def test_the_console_asks_for_a_token(guarded):
         poll(lambda: "seen.here" in page.run("document.getElementById('log').textContent"), 10, "it shows events")
 
 
-def test_the_operator_reads_who_changed_what(guarded):
+def test_the_audit_log_shows_changes_and_their_authors(guarded):
     guarded.operate("key", "rotate")
     guarded.operate("tenant", "create", "seen")
     poll(lambda: {"key.created", "tenant.created"} <= {event["type"] for event in guarded[2].get("/api/events/topic/hypha.audit").json()},
-         10, "the other nodes tell it, too")
+         10, "the other nodes report it too")
     assert ask(guarded[0], "GET", "/api/events/topic/hypha.audit", guarded.token("curt"))[1] == "[]"

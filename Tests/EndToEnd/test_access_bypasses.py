@@ -33,7 +33,7 @@ def listen(node, headers, *commands, query="", seconds=1.0) -> list[dict]:
             return heard
 
 
-def test_a_reader_is_no_agent(cluster):
+def test_a_reader_cannot_act_as_an_agent(cluster):
     bob = cluster.token("bob", "--role", "reader")
     message = {"sender": "ada", "receiver": "bob", "content": "for bob alone", "message_type": "request"}
     assert cluster[0].post("/api/bus/messages", message).status_code == 201
@@ -43,7 +43,7 @@ def test_a_reader_is_no_agent(cluster):
     assert ask(cluster[0], "POST", "/api/bus/mailbox/bob/take", bob)[0] == 403
 
 
-def test_a_tenant_gives_no_names_that_are_taken(cluster):
+def test_a_tenant_cannot_issue_names_that_are_in_use(cluster):
     cluster.token("ada")
     node, operator = cluster[1], dict(cluster[0].session.headers)
     made = ask(node, "POST", "/v1/identity/onboarding", operator, None, {"tenantName": "acme"})
@@ -77,14 +77,14 @@ def test_a_user_of_a_tenant_sees_only_its_own_memory(cluster):
     assert status in (403, 405, 422)
 
 
-def test_nobody_shares_the_stream_of_another_agent(cluster):
+def test_a_caller_cannot_share_the_stream_of_another_agent(cluster):
     eve = cluster.token("eve")
     path = "/v1/events/stream?topics=action-requests&agent_id=eve"
     assert ask(cluster[0], "GET", path + "&agent_name=ada", eve)[0] == 403
     assert ask(cluster[0], "GET", path, eve)[0] == 200
 
 
-def test_a_reader_takes_and_settles_no_work(cluster):
+def test_a_reader_cannot_take_or_settle_work(cluster):
     node = cluster[0]
     with connect(node.ws_url + "?agent=ada", additional_headers=dict(node.session.headers), proxy=None) as worker:
         worker.send(json.dumps({"type": "subscribe", "group": "crew", "filter": {"topic": "jobs.>"}, "ref": 1}))
@@ -118,7 +118,7 @@ def test_a_stream_ends_with_its_last_grant(cluster):
         assert closed.value.rcvd.code == 1008
 
 
-def test_what_is_hidden_stays_hidden_in_what_tells_of_it(cluster):
+def test_hidden_data_stays_hidden_in_events_and_responses_that_refer_to_it(cluster):
     node = cluster[0]
     hidden = {"topic": "pay.out", "type": "t", "source": "ada", "data": "salaries", "correlation_id": "c-77"}
     inner = node.emit(hidden)
@@ -136,7 +136,7 @@ def test_what_is_hidden_stays_hidden_in_what_tells_of_it(cluster):
         assert "gold" not in text, (scope, status, text)
 
 
-def test_chats_are_made_only_where_that_is_granted(cluster):
+def test_creating_a_chat_requires_a_grant(cluster):
     tina = cluster.token("tina", "--can", "act agent tina,read chat >,write chat team.>")
 
     def make(name: str) -> tuple[int, str]:
@@ -166,7 +166,7 @@ def test_a_hidden_chat_is_hidden_everywhere(cluster):
         assert "board" not in ask(node, "GET", path, carl)[1].replace("chat board", "").replace('"board"}', ""), path
 
 
-def test_a_consumer_with_a_weaker_token_is_sent_away(cluster):
+def test_a_consumer_with_a_weaker_token_is_removed(cluster):
     strong = cluster.token("nora", "--can", "act agent nora,read topic >,write group g1,write topic hypha.dead_letters.g1")
     weak = cluster.token("nora", "--can", "act agent nora,read topic open.>,write group g1")
     with connect(cluster[0].ws_url, additional_headers=strong, proxy=None) as socket:
@@ -190,7 +190,7 @@ def test_a_list_with_a_forbidden_event_writes_nothing(cluster):
     assert ask(cluster[0], "POST", "/api/events", lisa, None, events[:1])[0] == 200
 
 
-def test_a_dropped_key_ends_its_operators_token(cluster):
+def test_dropping_a_key_invalidates_its_operator_token(cluster):
     node, event = cluster[1], {"topic": "a", "type": "t", "source": "ada"}
     with requests.Session() as session:
         session.trust_env = False

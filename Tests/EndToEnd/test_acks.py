@@ -54,7 +54,7 @@ def whole(cluster, size=3):
         poll(lambda: node.reachable() == size, 20, f"{node.name} reaches all")
 
 
-def test_what_is_acknowledged_by_three_nodes_is_at_each_of_them_at_once(three):
+def test_a_write_acknowledged_by_three_nodes_is_readable_at_each_immediately(three):
     for number in range(60):
         writer, sent = three[number % 3], event(payload={"action": f"p{number}"})
         posted = writer.post("/api/events?ack=mem:3", sent)
@@ -63,7 +63,7 @@ def test_what_is_acknowledged_by_three_nodes_is_at_each_of_them_at_once(three):
             assert node.get("/api/events/" + posted.json()["id"]).json() == posted.json()
 
 
-def test_every_kind_of_write_waits_and_is_answered_as_it_would_be_without(three):
+def test_every_kind_of_write_waits_for_its_level_and_returns_its_usual_response(three):
     a, b, c = three
     ids = [str(uuid.uuid4()) for _ in range(2)]
     writes = [
@@ -97,7 +97,7 @@ def test_every_kind_of_write_waits_and_is_answered_as_it_would_be_without(three)
     assert c.get("/api/events/" + sent["id"]).status_code == 200
 
 
-def test_what_cannot_be_reached_is_refused_and_not_written(three):
+def test_an_unreachable_level_is_refused_and_nothing_is_written(three):
     node = three[0]
     refused = metrics(node)["ack_refused_total"]
     levels = [
@@ -115,7 +115,7 @@ def test_what_cannot_be_reached_is_refused_and_not_written(three):
     assert metrics(node)["ack_refused_total"] == refused + len(levels)
 
 
-def test_the_size_that_the_cluster_should_have_counts_for_a_majority(make_cluster):
+def test_a_majority_is_based_on_the_configured_cluster_size(make_cluster):
     (alone,) = make_cluster(1, extra=("--cluster-size", "5")).start()
     reply = alone.post("/api/events?ack=majority", event())
     assert reply.status_code == 409
@@ -125,7 +125,7 @@ def test_the_size_that_the_cluster_should_have_counts_for_a_majority(make_cluste
     assert "Hypha-Ack" not in alone.post("/api/events?ack=local", event()).headers
 
 
-def test_the_parameter_is_stronger_than_the_header_and_reads_have_no_level(three):
+def test_the_parameter_overrides_the_header_and_reads_ignore_the_level(three):
     node = three[0]
     strong = node.post("/api/events?ack=mem:3", event(), headers={"Hypha-Ack": "mem:99"})
     assert strong.status_code == 201 and strong.headers["Hypha-Ack"] == "mem:3"
@@ -138,7 +138,7 @@ def test_the_parameter_is_stronger_than_the_header_and_reads_have_no_level(three
 
 
 @pytest.mark.parametrize("bad", ["", "0", "-1", "two", "mem", "mem:", "mem:0", "mem:1025", "1025", "2,3", "2.0"])
-def test_what_is_no_level_is_refused_with_the_choices(three, bad):
+def test_an_invalid_level_is_refused_with_the_valid_choices(three, bad):
     node = three[0]
     ways = [(f"?ack={bad}", {})] + ([("", {"Hypha-Ack": bad})] if bad != "" else [])
     for query, headers in ways:
@@ -148,7 +148,7 @@ def test_what_is_no_level_is_refused_with_the_choices(three, bad):
             assert choice in reply.json()["message"]
 
 
-def test_a_level_that_is_not_reached_in_time_says_what_was_and_the_write_stays(three):
+def test_a_timeout_reports_the_level_reached_and_keeps_the_write(three):
     a, b, c = three
     sent, graph = event(id=str(uuid.uuid4())), {"type": "idea", "id": str(uuid.uuid4())}
     with stopped(c):
@@ -195,7 +195,7 @@ def test_messages_on_the_socket_are_acknowledged_one_by_one(three):
     whole(three)
 
 
-def test_clients_that_go_away_while_they_wait_leave_nothing_behind(make_cluster):
+def test_clients_that_disconnect_while_waiting_leak_nothing(make_cluster):
     three = make_cluster(3, extra=("--ack-timeout", "60s")).start()
     a, _, c = three
     with stopped(c):
@@ -211,10 +211,10 @@ def test_clients_that_go_away_while_they_wait_leave_nothing_behind(make_cluster)
     with wires[0] as wire:
         assert wire.response().status == 201
     for id in ids:
-        assert a.get("/api/events/" + id).status_code == 200, "what was written stays"
+        assert a.get("/api/events/" + id).status_code == 200, "the write is kept"
 
 
-def test_a_node_that_leaves_says_how_far_a_write_has_come(make_cluster):
+def test_a_leaving_node_reports_the_level_that_a_write_has_reached(make_cluster):
     three = make_cluster(3, extra=("--ack-timeout", "60s")).start()
     a, b, c = three
     sent = event(id=str(uuid.uuid4()))

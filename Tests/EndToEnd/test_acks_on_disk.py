@@ -42,7 +42,7 @@ def test_a_number_and_a_majority_count_disks(durable):
     assert beyond.status_code == 409 and "knows 3 among 3 members" in beyond.json()["message"]
 
 
-def test_what_two_disks_have_survives_the_loss_of_either(durable):
+def test_a_write_on_two_disks_survives_the_loss_of_either(durable):
     three = durable(3)
     ids = {n: [] for n in range(3)}
     for number in range(60):
@@ -61,7 +61,7 @@ def test_what_two_disks_have_survives_the_loss_of_either(durable):
             poll(lambda: node.get("/api/events/" + id).status_code == 200, 20, f"{node.name} has {id}")
 
 
-def test_what_three_disks_have_survives_the_loss_of_two(durable):
+def test_a_write_on_three_disks_survives_the_loss_of_two(durable):
     three = durable(3)
     kept = [three[0].post("/api/events?ack=3", event()) for _ in range(20)]
     assert [reply.status_code for reply in kept] == [201] * 20
@@ -75,7 +75,7 @@ def test_what_three_disks_have_survives_the_loss_of_two(durable):
         assert three[2].get("/api/events/" + reply.json()["id"]).json() == reply.json()
 
 
-def test_a_node_in_memory_takes_writes_for_the_disks_of_others(durable):
+def test_an_in_memory_node_accepts_writes_with_a_durable_level(durable):
     three = durable(3, on_disk=[1, 2])
     memory = three[0]
     for level, reached in ("2", "2"), ("majority", "2"), ("mem:3", "mem:3"):
@@ -90,7 +90,7 @@ def test_a_node_in_memory_takes_writes_for_the_disks_of_others(durable):
     whole(three)
 
 
-def test_a_majority_is_of_the_size_that_the_cluster_should_have(durable):
+def test_a_majority_is_based_on_the_configured_cluster_size(durable):
     two = durable(2, extra=("--cluster-size", "3"))
     assert two[0].post("/api/events?ack=majority", event()).headers["Hypha-Ack"] == "2"
     larger = durable(2, extra=("--cluster-size", "5"))
@@ -98,7 +98,7 @@ def test_a_majority_is_of_the_size_that_the_cluster_should_have(durable):
     assert refused.status_code == 409 and "3 nodes with --data (more than half of 5)" in refused.json()["message"]
 
 
-def test_a_disk_that_does_not_answer_is_named_by_its_absence(durable):
+def test_an_unresponsive_durable_node_is_missing_from_the_level_reached(durable):
     a, _, c = three = durable(3)
     sent = event(id=str(uuid.uuid4()))
     with stopped(c):
@@ -117,7 +117,7 @@ def test_a_disk_that_does_not_answer_is_named_by_its_absence(durable):
     whole(three)
 
 
-def test_a_dead_disk_counts_as_known_and_confirms_when_it_is_back(durable):
+def test_a_dead_durable_node_still_counts_and_confirms_after_its_restart(durable):
     a, _, c = three = durable(3)
     c.kill()
     sent = event(id=str(uuid.uuid4()))

@@ -1,4 +1,4 @@
-"""MCP and A2A let nobody do more than the API does: no header, method or name passes by its checks."""
+"""The MCP and A2A adapters allow no more than the API does: no header, method or name bypasses its checks."""
 
 import json
 
@@ -32,17 +32,17 @@ def mcp(node, method: str, params: dict, headers: dict, query="") -> requests.Re
                {"MCP-Protocol-Version": MODERN, "Mcp-Method": method} | name | headers)
 
 
-def test_without_a_token_there_is_nothing(guarded):
+def test_adapters_require_a_token(guarded):
     for path, method in [("/mcp", "tools/list"), ("/a2a", "SendMessage"), ("/a2a/secret-agent", "GetTask")]:
         for headers in ({}, {"Authorization": "Bearer hypha_nonsense"}, {"Hypha-Agent": "ada"}):
             reply = rpc(guarded[0], path, method, {}, headers)
             assert reply.status_code == 401 and "Bearer" in reply.headers["WWW-Authenticate"], (path, headers, reply.text)
-    # Clients of MCP find out here whose tokens are taken (RFC 9728).
+    # MCP clients discover the accepted token issuers here (RFC 9728).
     shown = requests.get(guarded[0].url + "/.well-known/oauth-protected-resource/mcp", timeout=5)
     assert shown.json()["resource"] == guarded[0].url + "/mcp"
 
 
-def test_what_is_denied_is_denied_at_both_doors(guarded):
+def test_a_denial_holds_for_mcp_and_a2a(guarded):
     names = plant(guarded)
     eve = guarded.token("eve", "--role", "agent", "--can", DENIED)
     guarded[1].request("PUT", "/api/agents/eve", json={}, headers=eve)
@@ -58,7 +58,7 @@ def test_what_is_denied_is_denied_at_both_doors(guarded):
     for method, params in asked:
         text = mcp(guarded[1], method, params, eve).text
         assert SECRET not in text and (method == "resources/read" or "secret-friend" not in text), (params, text)
-        # The operator sees it there, so the test looks where there is something.
+        # As a control, the operator must find the secret through the same requests.
         if method == "resources/read":
             seen += SECRET in mcp(guarded[1], method, params, operator).text
     assert seen >= 5, seen
@@ -69,7 +69,7 @@ def test_what_is_denied_is_denied_at_both_doors(guarded):
     assert guarded[0].get(f"/api/tasks/{names['task']}").json()["status"] == "open"
 
 
-def test_nobody_speaks_for_another_agent(guarded):
+def test_a_caller_cannot_act_as_another_agent(guarded):
     guarded[0].request("PUT", "/api/agents/ada", json={})
     eve = guarded.token("eva", "--role", "agent")
     say = {"name": "send_message", "arguments": {"to": "ada", "text": "hi"}}
@@ -79,8 +79,8 @@ def test_nobody_speaks_for_another_agent(guarded):
     assert guarded[0].post("/api/bus/mailbox/ada/take", None).json() == []
 
 
-def test_pages_and_names_of_others_are_refused(one):
-    """DNS rebinding reaches a node on the loopback (MCP, Transports, Security Warning)."""
+def test_foreign_origins_and_host_names_are_refused(one):
+    """DNS rebinding lets a web page reach a node on the loopback (MCP specification, Transports, Security Warning)."""
     def tools(headers):
         return mcp(one, "tools/call", {"name": "remember", "arguments": {"key": "evil", "value": "1"}}, headers)
     for headers in ({"Origin": "https://evil.example"}, {"Origin": "null"}, {"Host": "evil.example"},
@@ -90,6 +90,6 @@ def test_pages_and_names_of_others_are_refused(one):
     assert one.get("/api/context/global/evil").status_code == 404
     assert tools({"Origin": one.url}).status_code == 200
     assert one.get("/api/context/global/evil").json()["value"] == "1"
-    # Headers that say something else than the body are an attempt to get past a proxy.
+    # Headers that contradict the body could be used to bypass a proxy.
     reply = mcp(one, "tools/call", {"name": "overview", "arguments": {}}, {"Mcp-Name": "recall"})
     assert json.loads(reply.text)["error"]["code"] == -32_020 and reply.status_code == 400

@@ -1,6 +1,6 @@
-"""Unmodified clients of MCP, A2A and NATS at three nodes, one of which is killed on the way.
+"""Unmodified MCP, A2A and NATS clients against three nodes, one of which is killed during the test.
 
-With HYPHA_FRAMEWORKS=1 also those whose packages take gigabytes.
+HYPHA_FRAMEWORKS=1 adds the agent frameworks whose packages take gigabytes.
 """
 
 import importlib.util
@@ -21,7 +21,7 @@ CLIENTS_SCRIPT = Path(__file__).with_name("third_party_clients.py")
 
 
 class ThirdPartyClient:
-    """A program of a client in an environment of its own."""
+    """A process of third_party_clients.py in the client's own virtual environment."""
 
     def __init__(self, environment: str, role: str, *arguments: str, log: Path, **more: str):
         self.log = log
@@ -36,7 +36,7 @@ class ThirdPartyClient:
         return line.strip()
 
     def wait(self, word: str):
-        """Some frameworks print more than that."""
+        """Skips to the expected line, because some frameworks print additional output."""
         while self.hear() != word:
             pass
 
@@ -50,7 +50,7 @@ class ThirdPartyClient:
 
 
 def library(node, directory: Path):
-    """The client for Python that a node serves."""
+    """Downloads and imports the Python client that a node serves."""
     path = directory / "hypha.py"
     path.write_text(node.get("/clients/hypha.py").text)
     spec = importlib.util.spec_from_file_location("served_hypha", path)
@@ -72,7 +72,7 @@ def paint(task):
 
 @pytest.fixture
 def cluster(make_cluster, tmp_path):
-    """Three nodes; `painter` works at the last one."""
+    """Three nodes, with the agent `painter` connected to the last."""
     cluster = make_cluster(3)
     for node in cluster:
         node.nats = f"nats://{node.host}:{free_ports(1)}"
@@ -88,13 +88,13 @@ def cluster(make_cluster, tmp_path):
     ("newer", "mcp"), ("older", "mcp-1"), ("newer", "stdio"), ("older", "langgraph"), ("newer", "a2a"), ("older", "a2a-0.3"),
     ("newer", "nats"),
 ])
-def test_a_client_goes_on_at_another_node(cluster, tmp_path, environment, role):
+def test_a_client_fails_over(cluster, tmp_path, environment, role):
     go_on(cluster, tmp_path, environment, role)
 
 
 @pytest.mark.skipif(not os.environ.get("HYPHA_FRAMEWORKS"), reason="takes gigabytes; set HYPHA_FRAMEWORKS=1")
 @pytest.mark.parametrize("framework", ["agent-framework", "autogen", "crewai"])
-def test_a_framework_goes_on_at_another_node(cluster, tmp_path, framework):
+def test_a_framework_fails_over(cluster, tmp_path, framework):
     go_on(cluster, tmp_path, f"large/{framework}", framework)
 
 
@@ -112,7 +112,7 @@ def go_on(cluster, tmp_path, environment, role):
         client.end()
 
 
-def test_agents_of_synadia_and_all_others_ask_each_other(cluster, tmp_path):
+def test_synadia_agents_and_hypha_agents_call_each_other(cluster, tmp_path):
     client = ThirdPartyClient("newer", "synadia", *[node.nats for node in cluster], log=tmp_path / "client.txt")
     try:
         assert client.hear() == "lose"
@@ -128,8 +128,9 @@ def test_agents_of_synadia_and_all_others_ask_each_other(cluster, tmp_path):
         client.end()
 
 
-def test_one_conversation_goes_through_four_doors(cluster, tmp_path):
-    """An agent of LangGraph (MCP) lets a worker of Soorma write, which asks `painter` (A2A), whose question a client of NATS answers."""
+def test_one_conversation_crosses_four_adapters(cluster, tmp_path):
+    """A LangGraph agent (MCP) calls a Soorma worker, which calls `painter` (A2A), whose question a NATS client answers.
+    """
     programs = [
         ThirdPartyClient("soorma-0.9.1", "soorma", cluster[1].url, environments.require("newer"), log=tmp_path / "soorma.txt"),
         ThirdPartyClient("newer", "answer", cluster[2].nats, log=tmp_path / "answer.txt"),

@@ -33,7 +33,7 @@ def everywhere(three, path: str, check, what: str):
 # Registration
 
 
-def test_an_agent_is_introduced_at_one_peer_and_known_at_all(three, scenario):
+def test_an_agent_registered_at_one_node_is_known_at_all(three, scenario):
     id = unique("agent ü")
     path = f"/api/agents/{segment(id)}"
     manifest = {"status": "active", "current_activities": ["task_001", "dialogue_010"],
@@ -60,7 +60,7 @@ def test_an_agent_is_introduced_at_one_peer_and_known_at_all(three, scenario):
     assert scenario.get("/api/agents", status="active", resource=f"translation-{id}") == []
 
 
-def test_what_is_refused_has_not_happened(three, scenario):
+def test_a_refused_request_has_no_effect(three, scenario):
     """A request has no partial effect: the events that it publishes are subject to the same limits as its writes."""
     def deep(levels: int):
         return [deep(levels - 1)] if levels else []
@@ -74,7 +74,7 @@ def test_what_is_refused_has_not_happened(three, scenario):
         assert found == (200 if reply.status_code == 201 else 404), f"{levels} levels: {reply.status_code}, then {found}"
 
 
-def test_a_public_profile_is_a_page_for_people_and_json_for_programs(three, scenario):
+def test_a_public_profile_is_served_as_html_and_as_json(three, scenario):
     id = scenario.agent("ada", public_profile={"name": "Ada <script>alert(1)</script>", "bio": "counts"},
                      available_resources=["data_analysis"], metadata={"key": "inner"})
     page = scenario.get(f"/agents/{segment(id)}", headers={"Accept": "text/html,application/xhtml+xml"})
@@ -84,7 +84,7 @@ def test_a_public_profile_is_a_page_for_people_and_json_for_programs(three, scen
     assert profile["public_profile"]["bio"] == "counts" and "inner" not in str(profile)
 
 
-def test_fields_changed_at_two_peers_at_once_both_stay(three, scenario):
+def test_concurrent_changes_to_different_fields_both_survive(three, scenario):
     id = scenario.agent("ada", available_resources=["a"])
     path = f"/api/agents/{segment(id)}"
     for node in three:
@@ -97,7 +97,7 @@ def test_fields_changed_at_two_peers_at_once_both_stay(three, scenario):
                and m["public_profile"] == {"name": "Ada"}, "all three changes")
 
 
-def test_whether_an_agent_is_online_is_seen_everywhere(three, scenario):
+def test_every_node_reports_whether_an_agent_is_online(three, scenario):
     id = scenario.agent("ada")
     path = f"/api/agents/{segment(id)}"
     with Client(three[1]) as client:
@@ -107,7 +107,7 @@ def test_whether_an_agent_is_online_is_seen_everywhere(three, scenario):
     everywhere(three, path, lambda m: m["online_status"] == "offline" and m["last_seen_at"], "offline again")
 
 
-def test_who_is_not_introduced_is_told_how(three, scenario):
+def test_an_unregistered_agent_gets_an_error_that_explains_registration(three, scenario):
     nobody, ada = unique("nobody"), scenario.agent("ada")
     bob = scenario.agent("bob")
     chat = scenario.chat(ada, bob)["id"]
@@ -133,7 +133,7 @@ def test_who_is_not_introduced_is_told_how(three, scenario):
 # Retirement
 
 
-def test_a_retired_agent_leaves_everything_behind_in_order(three, scenario):
+def test_retiring_an_agent_cleans_up_its_state(three, scenario):
     ada, bob = scenario.agent("ada"), scenario.agent("bob", available_resources=["cook"])
     chat = scenario.chat(ada, bob)
     room = f"/api/chats/{chat['id']}"
@@ -170,7 +170,7 @@ def test_a_retired_agent_leaves_everything_behind_in_order(three, scenario):
 # One-to-one chats
 
 
-def test_two_agents_talk_in_a_chat_of_their_own(three, scenario):
+def test_two_agents_exchange_messages_in_a_one_to_one_chat(three, scenario):
     ada, bob, eve = (scenario.agent(name) for name in ("ada", "bob", "eve"))
     with EventObserver(three, "ChatEvents") as chats, EventObserver(three, "Messages", agent=bob) as inbox:
         chat = scenario.post("/api/chats", {"chat_type": "private", "participants": [bob], "topic": "us"}, by=ada,
@@ -197,7 +197,7 @@ def test_two_agents_talk_in_a_chat_of_their_own(three, scenario):
 # Group chats
 
 
-def test_a_group_has_roles_and_tells_who_comes_and_goes(three, scenario):
+def test_a_group_chat_has_roles_and_reports_membership_changes(three, scenario):
     ada, bob, eve, kim = (scenario.agent(name) for name in ("ada", "bob", "eve", "kim"))
     with EventObserver(three, "ChatEvents") as chats:
         chat = scenario.chat(ada, bob, topic="plans", join="invite")
@@ -271,7 +271,7 @@ def test_messages_are_sent_delivered_read_and_counted(three, scenario):
         assert bobs.expect_event("MessageSent", message_id=secret["id"])["to"] == bob
         bobs.expect_event("MessageSent", message_id=own)
         heard = [eves.expect_event("MessageSent")["message_id"] for _ in range(2)]
-        assert heard == [first["id"], own], "a private message is nobody else's"
+        assert heard == [first["id"], own], "a private message reaches only its participants"
     ids = [first["id"], secret["id"], own]
     assert [m["id"] for m in scenario.get(f"{room}/messages", by=bob)] == ids
     assert [m["id"] for m in scenario.get(f"{room}/messages", by=eve)] == [first["id"], own]
@@ -296,7 +296,7 @@ def test_messages_are_sent_delivered_read_and_counted(three, scenario):
     scenario.refused(400, "content", path=f"{room}/messages", by=bob, body={"message_type": "text"})
 
 
-def test_a_reader_of_messages_goes_on_where_it_was_at_another_peer(three, scenario):
+def test_a_message_subscriber_resumes_at_another_node(three, scenario):
     ada, bob = scenario.agent("ada"), scenario.agent("bob")
     chat = scenario.chat(ada, bob)
     for form in ("stream", "socket"):
@@ -310,14 +310,14 @@ def test_a_reader_of_messages_goes_on_where_it_was_at_another_peer(three, scenar
             assert [reader.event()["data"]["message_id"] for _ in range(3)] == sent[1:]
 
 
-def test_nobody_listens_to_the_messages_of_others(three, scenario):
+def test_an_agent_cannot_subscribe_to_the_messages_of_others(three, scenario):
     ada, bob, eve = (scenario.agent(name) for name in ("ada", "bob", "eve"))
     chat, open_to_eve = scenario.chat(ada, bob), scenario.chat(ada, eve)
     with open_reader("socket", three[1], {"topic": "Messages"}, agent=eve) as reader:
         scenario.send_message(chat, ada, "not for eve")
         sent = scenario.send_message(open_to_eve, ada, "for eve")
         assert reader.event()["data"]["message_id"] == sent["id"]
-    assert three[0].get("/api/stream?topic=Messages").status_code in (400, 401, 403), "who are you?"
+    assert three[0].get("/api/stream?topic=Messages").status_code in (400, 401, 403), "the stream requires an agent"
     reply = three[0].post("/api/events", {"topic": "Messages", "type": "MessageSent", "source": eve, "data": {}})
     assert reply.status_code == 400 and "only nodes" in reply.json()["message"]
 
@@ -366,7 +366,7 @@ def test_agents_take_turns_to_speak(three, scenario):
         scenario.send_message(chat, eve, "the floor is free")
 
 
-def test_a_moderator_grants_and_slots_end(three, scenario):
+def test_a_moderator_grants_turns_and_time_slots_expire(three, scenario):
     ada, bob, eve = (scenario.agent(name) for name in ("ada", "bob", "eve"))
     chat = scenario.chat(ada, bob, eve)
     room = f"/api/chats/{chat['id']}"
@@ -376,7 +376,7 @@ def test_a_moderator_grants_and_slots_end(three, scenario):
     scenario.refused(409, "turn", path=f"{room}/messages", by=bob, body=TEXT)
     scenario.post(f"{room}/speaker/request", {"priority": 2}, by=bob)
     asked = scenario.post(f"{room}/speaker/request", {"priority": 9}, by=eve)
-    assert asked["current_speaker"] is None, "with a moderator nobody is granted by itself"
+    assert asked["current_speaker"] is None, "a moderated chat grants no turn automatically"
     scenario.refused(403, bob, "moderator", path=f"{room}/speaker/grant", by=bob)
     with EventObserver(three, "ChatEvents") as chats:
         granted = scenario.post(f"{room}/speaker/grant", by=ada)
@@ -391,7 +391,7 @@ def test_a_moderator_grants_and_slots_end(three, scenario):
 # Attention
 
 
-def test_attention_goes_to_what_matters_most_and_finds_its_state_again(three, scenario):
+def test_attention_follows_priority_and_restores_dialogue_state(three, scenario):
     ada, bob = scenario.agent("ada"), scenario.agent("bob")
     place = f"/api/agents/{ada}/attention"
     chat = scenario.chat(bob, ada)
@@ -422,7 +422,7 @@ def test_attention_goes_to_what_matters_most_and_finds_its_state_again(three, sc
 # Registry
 
 
-def test_the_registry_finds_who_can_and_who_is_least_busy(three, scenario):
+def test_the_registry_finds_agents_by_capability_and_load(three, scenario):
     skill, names = unique("skill"), [unique(name) for name in ("ada", "bob", "eve")]
     for name in names:
         body = {"name": name, "agent_type": "react", "capabilities": [skill, {"name": "plan", "metadata": {"cost": 2}}],
@@ -472,7 +472,7 @@ def test_shared_context_is_set_at_one_peer_and_watched_at_others(three, scenario
         scenario.request("PUT", f"{place}/late", {"value": 0}, expect=201)
     with EventStream(three[2], path=f"{place}/watch", last_event_id=cursor) as watch:
         watch.next("resumed")
-        assert watch.event()["data"]["key"] == "late", "a watcher goes on at another peer"
+        assert watch.event()["data"]["key"] == "late", "a watcher resumes at another node"
     history = scenario.get(f"{place}/history", key="goal/1")
     assert [change["action"] for change in history] == ["delete", "update", "set"]
     assert [(change["old_value"], change["new_value"]) for change in history] == [
@@ -524,7 +524,7 @@ def test_a_task_is_claimed_once_and_done(three, scenario):
     scenario.refused(404, "task", path=f"/api/tasks/{uuid.uuid4()}/claim", by=bob)
 
 
-def test_of_all_who_claim_a_task_at_once_one_gets_it(three, scenario):
+def test_one_of_several_concurrent_claims_wins(three, scenario):
     agents = [scenario.agent(f"a{n}") for n in range(9)]
     task = scenario.post("/api/tasks", {"description": "race"}, by=agents[0], expect=201)["id"]
     for node in three:
@@ -538,7 +538,7 @@ def test_of_all_who_claim_a_task_at_once_one_gets_it(three, scenario):
     assert responses == [200] + [409] * 8, responses
 
 
-def test_a_claim_whose_lease_ends_is_open_again(three, scenario):
+def test_a_task_reopens_when_its_lease_expires(three, scenario):
     ada, bob = scenario.agent("ada"), scenario.agent("bob")
     task = scenario.post("/api/tasks", {"description": "slow", "retry_ms": 10}, by=ada, expect=201)["id"]
     with EventObserver(three, "hypha.tasks") as tasks:
@@ -552,7 +552,7 @@ def test_a_claim_whose_lease_ends_is_open_again(three, scenario):
 # A partition
 
 
-def test_what_two_sides_of_a_partition_did_comes_together_visibly(hosts, make_cluster):
+def test_both_sides_of_a_partition_merge_and_report_conflicts(hosts, make_cluster):
     """n3 is partitioned from the other nodes.
 
     In strict mode it rejects decisions, and reports how many nodes it reaches and needs. Otherwise both sides continue.

@@ -46,7 +46,7 @@ def text(**changes) -> str:
     ("PUT", "/api/context/bad/k", {"If-Match": ""}, {"value": 1}, 400),
     ("PUT", "/api/context/bad/k", {"Content-Encoding": "identity, gzip"}, {"value": 1}, 415),
 ])
-def test_what_has_no_effect_is_refused(one, method, path, headers, body, status):
+def test_input_that_would_have_no_effect_is_refused(one, method, path, headers, body, status):
     reply = one.session.request(method, one.url + path, headers=headers, json=body, timeout=10)
     assert reply.status_code == status, reply.text
     assert reply.json()["message"]
@@ -68,7 +68,7 @@ def test_invalid_json_is_refused_with_its_position(one, body, position):
     numbers = [int(number) for number in re.findall(r"\d+", reply.message)]
     # Allow for positions that count from 0 or 1, and that point to the start of a token or to its first invalid byte.
     near = range(position, position + 5)
-    assert any(number in near for number in numbers), f"{reply.message!r} does not say where, about {position}"
+    assert any(number in near for number in numbers), f"{reply.message!r} does not name a position near {position}"
     assert "json" in reply.message.lower()
 
 
@@ -82,7 +82,7 @@ def test_the_position_counts_lines_or_bytes_past_the_first_line(one):
 
 
 @pytest.mark.parametrize("body", ["[5]", '"text"', "5", "null", "true"])
-def test_a_body_that_is_no_object_is_refused(one, body):
+def test_a_body_that_is_not_an_object_is_refused(one, body):
     reply = post(one, body.encode())
     assert reply.status == 400 and "object" in reply.message, reply
 
@@ -93,12 +93,12 @@ def nested(levels: int) -> str:
     return text(payload={"action": "a", "deep": "@"}).replace('"@"', "[" * arrays + "]" * arrays)
 
 
-def test_a_depth_of_128_is_the_last_that_passes(one):
+def test_the_maximum_nesting_depth_is_128(one):
     refused = post(one, nested(129).encode())
     assert refused.status == 400 and "128" in refused.message, refused
 
 
-def test_a_depth_of_100_000_costs_a_message_only(one):
+def test_a_depth_of_100_000_only_causes_an_error_response(one):
     assert post(one, b"[" * 100_000).status == 400
     assert post(one, nested(100_000).encode()).status == 400
     assert post(one, b'{"a":' * 100_000).status == 400
@@ -138,7 +138,7 @@ def test_a_number_that_does_not_fit_is_refused(one, number):
     (text(payload={"@": 1}).replace('"@": 1', '"action": "a", "action": "b"'), "action"),
     (text(type="reward", payload={"@": 1}).replace('"@": 1', '"value": 1, "α": 1, "α": 2'), "α"),
 ])
-def test_a_field_that_stands_twice_is_refused(one, body, key):
+def test_a_duplicate_field_is_refused(one, body, key):
     reply = post(one, body.encode())
     assert reply.status == 400 and "twice" in reply.message, reply
     second = len(body[: body.rindex(f'"{key}"')].encode())
@@ -171,7 +171,7 @@ def test_a_missing_field_is_named(one, field):
     assert reply.status == 400 and reply.message.startswith("Validation error: ") and field in reply.message, reply
 
 
-def test_an_unknown_type_is_answered_with_the_known_ones(one):
+def test_an_unknown_type_is_refused_with_the_known_types(one):
     reply = post(one, text(type="rumour").encode())
     assert reply.status == 400 and reply.message.startswith("Validation error: "), reply
     for kind in ("proposal", "ready", "test", "reward", "penalty"):
@@ -211,7 +211,7 @@ def test_a_body_over_1_mib_is_refused(one):
     assert reply.status == 413 and ("1 MiB" in reply.message or "1048576" in reply.message), reply
 
 
-def test_a_body_over_1_mib_is_refused_before_it_comes(one):
+def test_a_body_over_1_mib_is_refused_before_it_arrives(one):
     reply = response_to(one, HEAD + b"Content-Length: 999999999999\r\n\r\n")
     assert reply.status == 413, reply
 
@@ -233,7 +233,7 @@ def test_an_unknown_route_is_not_found(one, path):
     ("DELETE", f"/api/events/{uuid.UUID(int=1)}", {"GET"}), ("BREW", "/api/events", {"GET", "POST"}),
     ("GET", f"/api/graph/nodes/{uuid.UUID(int=1)}/edges", {"POST"}), ("POST", "/ws", {"GET"}),
 ])
-def test_a_wrong_method_is_told_the_right_ones(one, method, path, allowed):
+def test_a_wrong_method_is_refused_with_the_allowed_methods(one, method, path, allowed):
     reply = response_to(one, request(method, path, b"{}" if method in ("POST", "PUT", "PATCH") else b""))
     assert reply.status == 405 and reply.message, reply
     offered = {name.strip() for name in reply.headers["allow"].split(",")}
@@ -278,13 +278,13 @@ SIZE = str(len(BODY)).encode()
         "chunk-longer-than-said", "bare-lf", "bare-lf-inside", "folded", "space-before-colon",
         "no-colon", "no-name", "nul", "bare-cr", "leading-space", "no-version", "two-spaces", "four-words",
         "no-slash", "nul-in-method", "control-in-path", "no-host", "two-hosts", "tls"])
-def test_a_request_that_two_readers_could_read_differently_is_refused(one, data):
+def test_an_ambiguous_request_is_refused(one, data):
     reply = response_to(one, data, then_ends=True)
     assert reply.status == 400 and reply.message, reply
 
 
 @pytest.mark.parametrize("coding", ["gzip", "identity", "gzip, chunked", "chunked, chunked"])
-def test_a_transfer_coding_we_do_not_speak_is_refused(one, coding):
+def test_an_unsupported_transfer_coding_is_refused(one, coding):
     reply = response_to(one, HEAD + f"Transfer-Encoding: {coding}\r\n\r\n0\r\n\r\n".encode(), then_ends=True)
     assert reply.status in (400, 501) and reply.message, reply
 
@@ -295,7 +295,7 @@ def test_a_chunk_over_1_mib_is_refused_by_its_size(one, size):
     assert reply.status in (400, 413) and reply.message, reply
 
 
-def test_a_version_we_do_not_speak_is_refused(one):
+def test_an_unsupported_http_version_is_refused(one):
     assert response_to(one, b"GET /health HTTP/3.0\r\nHost: localhost\r\n\r\n", then_ends=True).status in (400, 505)
 
 
@@ -315,12 +315,12 @@ def test_a_path_over_16_kib_is_refused(one):
 
 
 @pytest.mark.parametrize("path", ["/api/events/%", "/api/events/%zz", "/api/events/scope/%ff", "/api/events?limit=%4"])
-def test_a_percent_that_decodes_to_nothing_is_refused(one, path):
+def test_an_invalid_percent_encoding_is_refused(one, path):
     reply = response_to(one, request("GET", path))
     assert reply.status == 400 and reply.message, reply
 
 
-def test_headers_that_never_end_are_answered_after_ten_seconds(one):
+def test_incomplete_headers_time_out_after_ten_seconds(one):
     with Wire(one.host, one.http, seconds=20) as wire:
         wire.send(b"GET /health HTTP/1.1\r\nHost: localhost\r\n")
         reply = wire.response()

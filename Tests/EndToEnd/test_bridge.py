@@ -62,7 +62,7 @@ def test_three_clusters_in_a_ring_share_each_event_once_also_after_an_outage(cel
     a, b, c = cells.values()
     shared = ("--topic", "jobs.>", "--scope", "ui.>")
     bridges = [Bridge(a, b, *shared), Bridge(b, c, *shared), Bridge(c, a, *shared)]
-    poll(lambda: all(len(cluster[0].get("/api/context/bridges").json()) == 2 for cluster in cells.values()), 10, "all bridges stand")
+    poll(lambda: all(len(cluster[0].get("/api/context/bridges").json()) == 2 for cluster in cells.values()), 10, "all bridges are connected")
     write(cells, 10, "before")
     all_have(cells, 30, 20)
     # Stop all bridges, one of them with SIGKILL, while the clusters keep writing.
@@ -86,7 +86,7 @@ def test_three_clusters_in_a_ring_share_each_event_once_also_after_an_outage(cel
         assert "left out" not in bridge.stop()
 
 
-def test_bridges_without_a_network_go_on_where_they_were(hosts, make_cluster):  # noqa: F811
+def test_bridges_resume_after_a_network_outage(hosts, make_cluster):  # noqa: F811
     """The bridges keep running while the network between the clusters is down for HYPHA_BRIDGE_CUT_SECONDS."""
     nodes, bridges = [], []
     for index, name in enumerate("abc"):
@@ -99,7 +99,7 @@ def test_bridges_without_a_network_go_on_where_they_were(hosts, make_cluster):  
         far = SimpleNamespace(url=f"http://{hosts.peer_addresses[other]}:{nodes[other].http}")
         near = SimpleNamespace(url=f"http://127.0.0.1:{node.http}")
         bridges.append(Bridge([near], [far], "--topic", "jobs.>", wrap=hosts.on(index)))
-    poll(lambda: all(len(node.get("/api/context/bridges").json()) == 2 for node in nodes), 10, "all bridges stand")
+    poll(lambda: all(len(node.get("/api/context/bridges").json()) == 2 for node in nodes), 10, "all bridges are connected")
     written = 0
 
     def write_for(seconds: float):
@@ -127,11 +127,11 @@ def test_bridges_without_a_network_go_on_where_they_were(hosts, make_cluster):  
         assert "left out" not in bridge.stop()
 
 
-def test_a_bridge_goes_one_way_and_says_what_is_refused(cells):
+def test_a_one_way_bridge_reports_refused_events(cells):
     a, b = cells["a"], cells["b"]
     a[0].post("/api/events", {"topic": "jobs.build", "type": "old", "source": "ada"})
     bridge = Bridge(a, b, "--topic", "jobs.>,hypha.tasks", "--only", "send", "--all")
-    poll(lambda: len(jobs(b[0])) == 1, 10, "what was kept is shared")
+    poll(lambda: len(jobs(b[0])) == 1, 10, "the retained event is shared")
     b[0].post("/api/events", {"topic": "jobs.build", "type": "theirs", "source": "bob"})
     a[0].post("/api/tasks", {"created_by": "ada", "description": "x"})
     a[0].post("/api/events", {"topic": "jobs.build", "type": "new", "source": "ada"})
@@ -142,7 +142,7 @@ def test_a_bridge_goes_one_way_and_says_what_is_refused(cells):
     assert same.returncode == 1 and "both clusters are called a" in same.stderr
 
 
-def test_a_bridge_speaks_tls_and_has_rights_of_its_own(edge, make_cluster, tmp_path):  # noqa: F811
+def test_a_bridge_uses_tls_and_its_own_grants(edge, make_cluster, tmp_path):  # noqa: F811
     grants = "read topic jobs.>,relay topic jobs.>,read cluster status,read context bridges,write context bridges"
     token = edge.operate("token", "create", "bridge", "--can", grants).strip()
     done = subprocess.run([hypha_binary(), "login", edge.url], env=environment(tmp_path, HYPHA_TOKEN=token), capture_output=True, text=True)
@@ -154,7 +154,7 @@ def test_a_bridge_speaks_tls_and_has_rights_of_its_own(edge, make_cluster, tmp_p
 
     variables = {"HOME": str(tmp_path), "XDG_CONFIG_HOME": str(tmp_path / ".config")}
     bridge = Bridge(here, [edge], "--topic", "jobs.>", **variables)
-    poll(lambda: len(here[0].get("/api/context/bridges").json()) == 1, 10, "the bridge stands")
+    poll(lambda: len(here[0].get("/api/context/bridges").json()) == 1, 10, "the bridge is connected")
     poll(lambda: len(far("/api/context/bridges")) == 1, 10, "also there")
     here[0].emit({"topic": "jobs.build", "type": "ours", "source": "ada"})
     poll(lambda: len(far("/api/events/topic/jobs.build")) == 1, 10, "they have it")
@@ -164,7 +164,7 @@ def test_a_bridge_speaks_tls_and_has_rights_of_its_own(edge, make_cluster, tmp_p
     poll(lambda: len(jobs(here[0])) == 2, 10, "we have theirs")
     bridge.stop()
     narrow = Bridge(here, [edge], "--topic", "pay.>", **variables)
-    poll(lambda: len(here[0].get("/api/context/bridges").json()) == 2, 10, "the other bridge stands")
+    poll(lambda: len(here[0].get("/api/context/bridges").json()) == 2, 10, "the other bridge is connected")
     time.sleep(0.5)
     here[0].emit({"topic": "pay.in", "type": "ours", "source": "ada"})
     time.sleep(1)

@@ -57,7 +57,7 @@ def other_address() -> str | None:
 
 
 @pytest.mark.parametrize("place", ["loopback", "lan"])
-def test_a_foreign_page_reads_writes_and_steals_nothing(tmp_path, place):
+def test_a_cross_origin_page_cannot_read_write_or_consume(tmp_path, place):
     host = LOOPBACK if place == "loopback" else other_address()
     if not host:
         pytest.skip("this machine has no other address than the loopback")
@@ -69,7 +69,7 @@ def test_a_foreign_page_reads_writes_and_steals_nothing(tmp_path, place):
         jobs, group = topic(), "workers"
         # The group exists, its consumer has left, and a job waits in it.
         node.get(f"/api/stream?group={group}&topic={jobs}", stream=True).close()
-        poll(lambda: node.get(f"/api/groups/{group}").json()["consumers"] == 0, 10, "nobody is there")
+        poll(lambda: node.get(f"/api/groups/{group}").json()["consumers"] == 0, 10, "the group has no consumers")
         job = node.emit(bus(jobs))
         with Site(tmp_path / "site") as site:
             page = Page(f"{site.url}/index.html")

@@ -83,7 +83,7 @@ def test_help_names_every_command(flag):
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_each_command_explains_itself(command):
+def test_each_command_has_help(command):
     text = succeeded(hypha(*command.split(), "--help"))
     assert f"usage: hypha {command}" in text and "examples:" in text
     assert max(len(line) for line in text.splitlines()) <= 140, "too wide for a terminal"
@@ -114,7 +114,7 @@ def test_the_version_is_that_of_the_node(one):
     (["bench"], ["post", "fanout"]),
     (["bench", "post", "--connections", "many"], ["--connections", "many"]),
 ], ids=lambda value: " ".join(value) or "nothing" if isinstance(value, list) else None)
-def test_a_mistake_is_answered_with_what_was_expected(arguments, words):
+def test_a_usage_error_names_the_expected_input(arguments, words):
     done = hypha(*arguments)
     assert done.returncode == 2 and done.stdout == "", done
     for word in words:
@@ -139,12 +139,12 @@ def test_a_bad_line_in_a_config_file_is_named(tmp_path):
     assert done.returncode == 2 and f"{file}:3" in done.stderr and "http" in done.stderr
 
 
-def test_a_port_that_is_taken_ends_the_start(one):
+def test_the_node_does_not_start_if_its_port_is_in_use(one):
     done = hypha("serve", "--http", f"{one.host}:{one.http}", "--gossip", f"{one.host}:{free_ports(1)}")
     assert done.returncode == 1 and str(one.http) in done.stderr, done
 
 
-def test_a_node_that_is_not_there_is_said_to_be_not_there():
+def test_an_unreachable_node_is_reported():
     url = f"http://127.0.0.1:{free_ports(1)}"
     for command in (["members"], ["signals"], ["events"], ["emit", "--type", "ready", "--scope", "a", "--agent", "b"]):
         done = hypha(*command, "--node", url)
@@ -154,13 +154,13 @@ def test_a_node_that_is_not_there_is_said_to_be_not_there():
 # Settings
 
 
-def test_flags_variables_and_file_in_this_order(tmp_path):
+def test_flags_override_variables_which_override_the_config_file(tmp_path):
     http, gossip = free_ports(1), free_ports(1)
     file = tmp_path / "node.conf"
     file.write_text(f"name = from-file\nhttp = 127.0.0.1:1\ngossip = 127.0.0.1:{gossip} # for peers\nprofile = fast\n")
     with Terminal("serve", "--config", str(file), HYPHA_HTTP=f"127.0.0.1:{http}", HYPHA_NAME="from-variable"):
         shown = poll(lambda: json.loads(succeeded(hypha("members", "--json", HYPHA_NODE=f"http://127.0.0.1:{http}"))
-                                        .splitlines()[0]), 20, "the node answers")
+                                        .splitlines()[0]), 20, "the node responds")
     assert f"127.0.0.1:{gossip}" in json.dumps(shown) and "from-variable" in json.dumps(shown)
 
 
@@ -169,7 +169,7 @@ def test_a_node_may_listen_on_more_than_one_address():
     flags = [word for port in ports for word in ("--http", f"127.0.0.1:{port}")]
     with Terminal("serve", *flags, "--gossip", f"127.0.0.1:{free_ports(1)}"):
         for port in ports:
-            poll(lambda: hypha("members", "--node", f"127.0.0.1:{port}").returncode == 0, 20, f"port {port} answers")
+            poll(lambda: hypha("members", "--node", f"127.0.0.1:{port}").returncode == 0, 20, f"port {port} responds")
 
 
 def test_listening_beyond_loopback_takes_a_flag():
@@ -255,7 +255,7 @@ def test_emit_and_events_on_topics(one):
     assert line.split()[1:] == ["requested", f"{topic}.a", "ada", '{"target":"docs"}', first]
 
 
-def test_what_the_node_refuses_is_shown(one):
+def test_errors_from_the_node_are_printed(one):
     own = str(uuid.uuid4())
     flags = ["emit", "--node", one.url, "--scope", "a", "--agent", "ada", "--id", own, "--type", "ready"]
     succeeded(hypha(*flags, "--trace", "t"))
@@ -303,17 +303,17 @@ def test_the_lists_show_what_agents_do(one):
     assert listed(one, "groups") == one.get("/api/groups").json()
 
 
-def test_health_tells_by_its_exit_code(one):
+def test_health_reports_through_its_exit_code(one):
     assert "n1 is ready" in succeeded(hypha("health", "--node", one.url))
     nobody = hypha("health", "--alive", "--node", f"127.0.0.1:{free_ports(1)}")
     assert nobody.returncode == 1 and "no node answers" in nobody.stderr
 
 
-def test_the_demo_gives_something_to_see(one):
+def test_the_demo_generates_activity(one):
     with Terminal("demo", "--node", one.url, "--agents", "12") as demo:
         poll(lambda: len(one.get("/api/presence").json()) >= 12, 20, "twelve agents are connected")
         poll(lambda: one.get("/api/signals?scope=kitchen.bread").json() + one.get("/api/signals?scope=kitchen.sauce").json(),
-             20, "they reward what works")
+             20, "the demo agents post rewards")
         demo.child.terminate()
         demo.child.wait(5)
 
@@ -422,7 +422,7 @@ def children_of(parent: int) -> list[int]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_node_that_is_asked_to_end_says_goodbye(make_cluster, number):
+def test_a_node_leaves_the_cluster_on_shutdown(make_cluster, number):
     cluster = make_cluster(3).start()
     leaver = cluster[2]
     subscriber = WebSocketWire(leaver.host, leaver.http)

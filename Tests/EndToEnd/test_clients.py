@@ -53,7 +53,7 @@ def test_python(cluster, tmp_path):
         heard.append(event["data"])
     for number in range(3):
         bob.publish("jobs.a", "t", number)
-    poll(lambda: heard == [0, 1, 2], 10, "ada has heard all")
+    poll(lambda: heard == [0, 1, 2], 10, "ada has received all events")
     assert ada.delegate("ask it", skill="paint", answer=lambda question: "red", wait_s=20) == "ASK IT RED"
     ada.create_event(type="reward", scope="ui", payload={"pattern": "fast", "value": 1})
     ada.set_state("plan", "grow slowly")
@@ -62,7 +62,7 @@ def test_python(cluster, tmp_path):
     # Nothing is lost between the nodes, and nothing comes twice.
     for number in range(3, 6):
         bob.publish("jobs.a", "t", number)
-    poll(lambda: len(heard) >= 6, 20, "ada goes on elsewhere")
+    poll(lambda: len(heard) >= 6, 20, "ada fails over")
     assert heard == list(range(6))
     assert ada.delegate("go on", to="painter", wait_s=20) == "GO ON"
     ada.send("bob", {"a": 1})

@@ -51,7 +51,7 @@ def metrics(node) -> dict[str, int]:
 
 
 @pytest.mark.soak
-def test_a_write_is_read_at_any_peer_that_is_shown_its_clock_while_load_runs(make_cluster):
+def test_a_client_with_a_clock_reads_its_write_at_any_node_under_load(make_cluster):
     three = make_cluster(3, extra=("--clock-wait", "30s")).start()
     rng = random.Random(17)
     load = Load(three.nodes, 12_000, agents=6, seed="clock")
@@ -92,7 +92,7 @@ def test_a_write_is_read_at_any_peer_that_is_shown_its_clock_while_load_runs(mak
         assert metrics(node)["clock_timeouts_total"] == 0
 
 
-def test_a_request_waits_until_what_its_client_saw_has_come(make_cluster):
+def test_a_request_waits_until_the_node_has_reached_its_clock(make_cluster):
     a, b, _ = make_cluster(3, extra=("--clock-wait", "30s")).start()
     last = a.emit(event())
     with Wire(b.host, b.http) as reader, Wire(b.host, b.http) as writer:
@@ -109,7 +109,7 @@ def test_a_request_waits_until_what_its_client_saw_has_come(make_cluster):
     assert metrics(b)["clock_waits_total"] == 2 and metrics(b)["clock_timeouts_total"] == 0
 
 
-def test_several_clocks_count_together(three):
+def test_several_clocks_are_combined(three):
     a, b, c = three
     first, second = (node.post("/api/events", event()) for node in (a, b))
     clocks = [reply.headers["Hypha-Clock"] for reply in (first, second)]
@@ -128,7 +128,7 @@ def test_several_clocks_count_together(three):
 
 
 @pytest.mark.parametrize("bad", ["x", "AQ==", "AQ ", "AR", "é", "AgQBAgMEBQ", "AQQBAgMEBQ,!", "null", "A" * 8_193, "*"])
-def test_what_is_no_clock_is_refused_with_a_reason(three, bad):
+def test_an_invalid_clock_is_refused_with_a_reason(three, bad):
     if bad == "AQ ":
         bad = "AQ AQ"
     for method, path, body in [("GET", "/api/signals", b""), ("POST", "/api/events", json.dumps(event()).encode())]:
@@ -136,7 +136,7 @@ def test_what_is_no_clock_is_refused_with_a_reason(three, bad):
             wire.send(request(method, path, body, headers=(f"Hypha-Clock: {bad}",)) + request("GET", "/health"))
             reply = wire.response()
             assert reply.status == 400 and "Hypha-Clock" in reply.message and "leave the header out" in reply.message
-            assert wire.response().status == 200, "the connection goes on"
+            assert wire.response().status == 200, "the connection stays usable"
 
 
 def test_an_empty_clock_and_no_clock_are_the_same(three):
@@ -144,7 +144,7 @@ def test_an_empty_clock_and_no_clock_are_the_same(three):
         assert three[0].get("/api/signals", headers={"Hypha-Clock": clock}).status_code == 200
 
 
-def test_what_does_not_come_ends_a_read_and_lets_a_write_through(three):
+def test_an_unreached_clock_fails_a_read_but_lets_a_write_proceed(three):
     a, b, _ = three
     far = token((replica(a), 1 << 40))
     read = b.get("/api/events", headers={"Hypha-Clock": far})
@@ -156,7 +156,7 @@ def test_what_does_not_come_ends_a_read_and_lets_a_write_through(three):
     assert a.get("/api/events/" + written.json()["id"], headers={"Hypha-Clock": written.headers["Hypha-Clock"]}).ok
     for path in "/health", "/api/cluster", "/metrics":
         reply = b.get(path, headers={"Hypha-Clock": far})
-        assert reply.status_code == 200 and "Hypha-Clock" not in reply.headers, "what shows no state never waits"
+        assert reply.status_code == 200 and "Hypha-Clock" not in reply.headers, "a route that returns no state never waits"
 
 
 def test_the_log_of_a_restarted_peer_is_not_reported_as_lost(make_cluster):
@@ -170,7 +170,7 @@ def test_the_log_of_a_restarted_peer_is_not_reported_as_lost(make_cluster):
     assert read.status_code == 503 and "Hypha-Clock-Lost" not in read.headers
 
 
-def test_what_only_a_dead_log_held_is_named_and_dropped(three):
+def test_entries_lost_with_a_dead_log_are_reported_and_dropped_from_the_clock(three):
     gone = token(("00000000deadbeef", 9))
     known = three[0].emit(event())
     both = token(("00000000deadbeef", 9), (known["replica"], known["seq"]))
@@ -182,7 +182,7 @@ def test_what_only_a_dead_log_held_is_named_and_dropped(three):
     assert written.status_code == 201 and written.headers["Hypha-Clock-Lost"] == gone
 
 
-def test_requests_behind_one_that_waits_keep_their_order(three):
+def test_requests_pipelined_after_a_waiting_one_keep_their_order(three):
     node = three[0]
     gone = token(("00000000deadbeef", 9))
     bodies = [json.dumps(event(payload={"action": f"{n}"})).encode() for n in range(4)]
@@ -194,7 +194,7 @@ def test_requests_behind_one_that_waits_keep_their_order(three):
     assert [one["seq"] for one in stored] == sorted(one["seq"] for one in stored)
 
 
-def test_clients_that_go_away_while_they_wait_leave_nothing_behind(three):
+def test_clients_that_disconnect_while_waiting_leak_nothing(three):
     node = three[0]
     far = token((replica(three[1]), 1 << 40))
     wires = [Wire(node.host, node.http) for _ in range(50)]
@@ -204,7 +204,7 @@ def test_clients_that_go_away_while_they_wait_leave_nothing_behind(three):
         # Reset the connection. After a normal close, the client might still be waiting for the response.
         wire.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         wire.socket.close()
-    poll(lambda: metrics(node)["clock_waiting"] == 0, 10, "nobody waits any more")
+    poll(lambda: metrics(node)["clock_waiting"] == 0, 10, "no request is waiting")
     assert node.alive()
 
 

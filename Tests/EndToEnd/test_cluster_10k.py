@@ -55,7 +55,7 @@ def check_doubles(stored, outcome):
         statuses.setdefault(ack.id, []).append(ack.status)
     for id, found in statuses.items():
         expected = 2 if id in outcome.twice else 1
-        assert len(found) == expected and 201 in found, f"{id} was answered with {found}"
+        assert len(found) == expected and 201 in found, f"{id} got the statuses {found}"
     doubled = sum(found == [201, 201] for found in statuses.values())
     print(f"{doubled} of {len(outcome.twice)} ids were accepted by two peers at once")
     assert outcome.twice <= stored.keys()

@@ -127,7 +127,7 @@ def test_keys_part_and_heal_the_cluster_of_one_command(tmp_path):
         os.close(keyboard)
 
 
-def test_the_page_goes_on_when_its_own_node_is_killed(console):
+def test_the_page_fails_over_when_its_node_is_killed(console):
     page, cluster = console
     poll(lambda: any("3 nodes agree" in text for text in page.heard("status")), 10, "all agree")
     cluster[1].emit(event(scope="before.the.kill"))

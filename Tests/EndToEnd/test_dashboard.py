@@ -142,7 +142,7 @@ def test_the_settings_of_an_agent_have_an_effect_or_are_refused(cluster):
 def test_the_websocket_of_dashboards_pushes_without_a_subscription(make_cluster):
     node = make_cluster(1).start()[0]
     with connect(node.url.replace("http", "ws") + f"{BASE}/ws", proxy=None) as page:
-        poll(lambda: node.metric("hypha_execution_watchers") == 1, 5, "the node knows who watches")
+        poll(lambda: node.metric("hypha_execution_watchers") == 1, 5, "the node has registered the watcher")
         ada = Agent(node, "ada", lambda task: task["input"])
         run = node.post("/api/executions", {"name": "one", "steps": [{"id": "only", "agent_id": "ada"}], "input": 5}).json()
         assert run["output"] == 5
@@ -185,7 +185,7 @@ def test_an_orchestrator_has_its_three_strategies(cluster):
         agent.close()
 
 
-def test_an_execution_can_begin_anew_from_a_step(cluster):
+def test_an_execution_can_restart_from_a_step(cluster):
     one = cluster[0]
     seen = []
 
@@ -206,7 +206,7 @@ def test_an_execution_can_begin_anew_from_a_step(cluster):
     ada.close()
 
 
-def test_the_next_attempt_is_given_what_the_last_one_noted(cluster):
+def test_the_next_attempt_receives_the_last_checkpoint(cluster):
     one, two, _ = cluster
     run = one.post("/api/executions?wait_ms=0", {"steps": [{"id": "read", "agent_id": "reader", "retry": {"delays_ms": [10]}}]}).json()
     first = one.post("/api/tasks/claim", {"agent_id": "reader", "wait_ms": 5000}).json()[0]

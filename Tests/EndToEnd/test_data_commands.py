@@ -42,7 +42,7 @@ def refused(done: subprocess.CompletedProcess) -> str:
 # Check and show
 
 
-def test_check_finds_a_whole_directory_whole(filled):
+def test_check_accepts_an_intact_directory(filled):
     """With the node running or stopped, `check` prints one line per file and "whole", exits with 0, and changes
     nothing.
     """
@@ -69,7 +69,7 @@ def test_check_names_the_damaged_file(filled, which):
     assert any(victim.name in line and "damaged" in line for line in done.stdout.splitlines()), done.stdout
 
 
-def test_show_tells_whose_data_it_is_and_how_much(filled):
+def test_show_reports_the_identity_and_size_of_the_data(filled):
     """`show` reports the same id, cluster, starts, log positions and counts as the node, whether it is running or not.
     """
     me, now, read = replica(filled), shown(filled), own_read(filled)
@@ -87,7 +87,7 @@ def test_show_tells_whose_data_it_is_and_how_much(filled):
 
 
 @pytest.mark.parametrize("verb", ["check", "show"])
-def test_there_must_be_something_to_look_at(tmp_path, verb):
+def test_a_path_without_data_is_refused(tmp_path, verb):
     """An empty directory, a missing one and a file are refused with their path."""
     (tmp_path / "file").write_text("x")
     (tmp_path / "empty").mkdir()
@@ -98,7 +98,7 @@ def test_there_must_be_something_to_look_at(tmp_path, verb):
 # Backup and restore
 
 
-def test_a_backup_of_a_running_node_holds_all_that_was_acknowledged(make_cluster, tmp_path):
+def test_a_backup_of_a_running_node_has_every_acknowledged_write(make_cluster, tmp_path):
     """One of three nodes is backed up repeatedly under load.
 
     The last backup, once restored, has a new id and every write that was acknowledged before the backup began. The
@@ -155,7 +155,7 @@ def test_a_backup_of_a_running_node_holds_all_that_was_acknowledged(make_cluster
         assert (now.signals, now.graph) == (first.signals, first.graph), f"{peer.name} differs from {node.name}"
 
 
-def test_a_restored_directory_shows_what_the_node_showed(filled, tmp_path):
+def test_a_restored_directory_has_the_same_data_as_the_original(filled, tmp_path):
     """Restoring the backup of a stopped node gives the same events, signals and graph under a new, stable id."""
     me, before = replica(filled), shown(filled)
     filled.end()
@@ -172,7 +172,7 @@ def test_a_restored_directory_shows_what_the_node_showed(filled, tmp_path):
     assert replica(filled) == fresh and shown(filled, before.at) == before
 
 
-def test_a_backup_is_not_run(filled, tmp_path):
+def test_a_node_refuses_to_start_on_a_backup(filled, tmp_path):
     """A node refuses to start on a backup, and prints the command that restores it."""
     filled.end()
     backup = tmp_path / "backup"
@@ -200,7 +200,7 @@ def test_a_target_that_is_not_empty_is_refused(filled, tmp_path, verb):
     assert "is intact" in succeeded(data_command("check", target))
 
 
-def test_a_damaged_source_is_not_copied_as_if_it_were_whole(filled, tmp_path):
+def test_a_damaged_source_is_not_copied_silently(filled, tmp_path):
     """Backup and restore both refuse a damaged source, name the file, and leave no output.
 
     The intact part can be restored on request, with a report of the loss.
@@ -219,13 +219,13 @@ def test_a_damaged_source_is_not_copied_as_if_it_were_whole(filled, tmp_path):
     filled.command[filled.command.index("--data") + 1] = str(tmp_path / "left")
     filled.command.append("--accept-loss")
     filled.start()
-    poll(filled.alive, 20, "it serves what is left")
+    poll(filled.alive, 20, "the node serves the remaining data")
     now, whole = shown(filled).events, before.by_id()
     assert len(whole) - 1 <= len(now) <= len(whole)
     assert all(event == whole[event["id"]] for event in now)
 
 
-def test_a_copy_that_broke_off_is_not_taken_for_a_whole_one(filled, tmp_path):
+def test_an_interrupted_backup_is_not_mistaken_for_a_complete_one(filled, tmp_path):
     """A backup that is killed at any point is either complete, or refused by both `restore` and `serve`."""
     fill(filled, 400, "large", padding=20_000)
     filled.end()

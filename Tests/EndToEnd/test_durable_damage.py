@@ -42,7 +42,7 @@ def populated(cluster):
         for index, node in enumerate(cluster):
             fill(node, 25, f"{node.name}-{round}")
             draw_graph(node, 6, f"{node.name}-{round}")
-            poll(lambda: len({len(peer.events()) for peer in cluster}) == 1, 20, "all have what there is")
+            poll(lambda: len({len(peer.events()) for peer in cluster}) == 1, 20, "all nodes have all events")
             node.end()
             node.start()
             cluster.wait_ready(30)
@@ -130,7 +130,7 @@ def make_snapshots(node):
 @pytest.mark.parametrize("make, options, share", [
     (make_segments, (), 0.4), (make_segments_in_good_order, (), 0.3), (make_snapshots, SNAPSHOTS, 0.3),
 ], ids=["killed", "ended", "with snapshots"])
-def test_a_flipped_bit_is_harmless_or_said(make_cluster, make, options, share):
+def test_a_flipped_bit_is_harmless_or_reported(make_cluster, make, options, share):
     """After a random bit flip, a node either returns exactly the same data or reports the damage.
 
     It may refuse to start, but it never crashes and never silently returns different data.
@@ -162,7 +162,7 @@ def outcome(node, before, where: str) -> str:
     if not node.running:
         text = node.refused()
         # The files are named, the lock file by its path.
-        assert re.search(r"(log|state)-[0-9a-f]{16}|lock|copy", text), f"{where}: refused without a word of what\n{text}"
+        assert re.search(r"(log|state)-[0-9a-f]{16}|lock|copy", text), f"{where}: the refusal names no file\n{text}"
         return "refused"
     now = shown(node, before.at)
     node.kill()
@@ -171,7 +171,7 @@ def outcome(node, before, where: str) -> str:
     said = [line for line in node.output().splitlines() if " warn " in line or " error " in line]
     assert any(re.search(r"(log|state)-[0-9a-f]{16}", line) for line in said), (
         f"{where}: {len(now.events)} events instead of {len(before.events)}, the same signals: "
-        f"{now.signals == before.signals}, the same graph: {now.graph == before.graph}, and nothing was said:\n"
+        f"{now.signals == before.signals}, the same graph: {now.graph == before.graph}, and nothing was reported:\n"
         f"{node.output()}")
     # The remaining events must be unchanged.
     whole = before.by_id()
@@ -180,7 +180,7 @@ def outcome(node, before, where: str) -> str:
     return "said"
 
 
-def test_with_peers_a_flipped_bit_costs_nothing(trio):
+def test_peers_repair_a_flipped_bit(trio):
     """A stopped node repeatedly gets a random bit flip, and recovers all its data from its two peers each time."""
     rng = random.Random(seed_of("HYPHA_FLIP_SEED"))
     cluster = trio
@@ -204,7 +204,7 @@ def test_with_peers_a_flipped_bit_costs_nothing(trio):
 # Damage in the middle
 
 
-def test_damage_in_the_middle_is_mended_by_peers(trio):
+def test_peers_repair_damage_in_the_middle_of_a_log(trio):
     """A node with damage in the middle of its log reports it, quarantines the file, and recovers from its peers under a
     new id.
     """
@@ -233,7 +233,7 @@ def test_damage_in_the_middle_is_mended_by_peers(trio):
     check_as_before(cluster, before)
 
 
-def test_damage_in_the_middle_without_peers_is_refused_with_the_way_on(alone):
+def test_a_single_node_refuses_a_damaged_log_and_suggests_a_recovery_command(alone):
     """A single node with damage in the middle of its log refuses to start, and prints the file and a recovery command.
 
     With that command, it serves the remaining data under a new id and accepts writes.
@@ -254,7 +254,7 @@ def test_damage_in_the_middle_without_peers_is_refused_with_the_way_on(alone):
     node.command = command
     add_missing(node)
     node.start()
-    poll(node.alive, 20, "the peer goes on without what is lost")
+    poll(node.alive, 20, "the node starts without the lost data")
     node.wait_for_output(segment.name)
     assert replica(node) != me
     now, whole = shown(node, before.at), before.by_id()
@@ -279,7 +279,7 @@ def add_missing(node):
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_a_missing_segment_is_refused_alone(alone, which):
+def test_a_single_node_refuses_to_start_without_a_segment(alone, which):
     """A single node refuses to start if the first or a middle segment of its log is missing."""
     fill_segments(alone)
     alone.kill()
@@ -296,7 +296,7 @@ def test_a_missing_segment_is_refused_alone(alone, which):
 
 
 @pytest.mark.parametrize("which", [0, 1, -1])
-def test_with_peers_a_missing_segment_costs_nothing(trio, which):
+def test_peers_repair_a_missing_segment(trio, which):
     """A node recovers any missing segment from its peers, including the newest."""
     cluster, victim = trio, trio[2]
     before = shown(cluster[0])
@@ -338,7 +338,7 @@ def test_an_older_snapshot_takes_the_place_of_a_missing_or_damaged_one(make_clus
     assert newest.name in node.output(), node.output()
 
 
-def test_without_any_snapshot_what_left_the_log_is_missed(make_cluster):
+def test_a_trimmed_log_without_a_snapshot_is_refused(make_cluster):
     """A single node refuses to start if its log was trimmed and no snapshot remains."""
     node = make_cluster(1, durable=True, extra=("--log-bytes", "1MiB")).start()[0]
     fill(node, 500, "large", padding=8_000)
@@ -431,7 +431,7 @@ def test_a_copied_directory_is_refused_and_restored(trio, tmp_path):
     check_as_before(cluster, before)
 
 
-def test_a_file_is_no_directory(alone):
+def test_a_file_is_refused_as_a_data_directory(alone):
     """`--data` that names a file is refused with the path and what to do."""
     alone.kill()
     shutil.rmtree(alone.data)

@@ -55,7 +55,7 @@ def is_full(node, writers) -> bool:
     return writers.refused[node.name, 507] > 0
 
 
-def test_a_full_disk_makes_read_only_until_there_is_room(make_cluster_there, small_disk):
+def test_a_full_disk_makes_the_node_read_only_until_space_is_free(make_cluster_there, small_disk):
     """On a full disk, writes get 507 and /health reports read-only, while reads and /ws keep working.
 
     Writes resume without a restart once the ballast is deleted. Every acknowledged event was delivered once over /ws
@@ -66,7 +66,7 @@ def test_a_full_disk_makes_read_only_until_there_is_room(make_cluster_there, sma
         with Writers([node], agents=4, seed="full", pause_s=0, padding=16_000) as writers:
             poll(lambda: is_full(node, writers), 60, "a write is refused as the disk is full")
             assert "full" in writers.messages[507]
-            assert "read-only" in poll(lambda: health(node), 10, "the node answers /health")
+            assert "read-only" in poll(lambda: health(node), 10, "the node responds to /health")
             assert shutil.disk_usage(small_disk).free < BALLAST // 2
             # All kinds of reads still work.
             acknowledged = writers.so_far()
@@ -80,7 +80,7 @@ def test_a_full_disk_makes_read_only_until_there_is_room(make_cluster_there, sma
             writers.pause_s = 0.05
             (small_disk / "ballast").unlink()
             poll(lambda: len(writers.so_far()) > len(acknowledged) + 20, 60, "writes come back by themselves")
-            poll(lambda: "read-only" not in health(node), 20, "and /health says so")
+            poll(lambda: "read-only" not in health(node), 20, "/health no longer reports read-only")
             node.wait_for_output("room")
         assert not writers.failures, writers.failures[:3]
         last = node.emit({"type": "ready", "scope": "s", "trace_id": "t", "agent_id": "last", "payload": {}})
@@ -101,7 +101,7 @@ def check_all(node, writers, last):
     stored = {event["id"]: event for event in node.events()}
     unanswered = stored.keys() - writers.acknowledged.keys() - {last["id"]}
     # Each writer may have had one request in flight when it stopped.
-    assert len(unanswered) <= len(writers.agents), f"{len(unanswered)} events are there that nobody was told of"
+    assert len(unanswered) <= len(writers.agents), f"{len(unanswered)} stored events were never acknowledged"
     check_kept(writers.acknowledged, stored)
     check_numbers(writers.acknowledged, stored)
     at = oracle.stamp_ms(last)
@@ -144,7 +144,7 @@ def test_one_of_three_disks_is_full(make_cluster_there, small_disk):
         # From here on slowly, so that all of it fits once the ballast is gone.
         writers.pause_s = 0.05
         before, taken = len(writers.so_far()), taken_by(full, writers)
-        poll(lambda: len(writers.so_far()) > before + 60, 60, "the others take what it refuses")
+        poll(lambda: len(writers.so_far()) > before + 60, 60, "the other nodes accept the writes")
         assert "read-only" in health(full)
         for path in "/health", "/api/events", "/api/signals":
             poll(lambda: full.get(path).status_code == 503, 10, f"it refuses {path}")

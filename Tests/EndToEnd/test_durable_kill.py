@@ -35,7 +35,7 @@ def kill_at_once(nodes):
     pytest.param(ROUNDS, (), 0, 0.01, marks=pytest.mark.soak),
     (max(1, ROUNDS // 3), ("--log-bytes", "16MiB"), 4_000, 0.02),
 ], ids=["small events", "large ones, with snapshots"])
-def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, padding, pause_s):
+def test_acknowledged_writes_survive_any_kill(make_cluster, rounds, options, padding, pause_s):
     """Three durable nodes under load are killed at random times, singly or all at once, and restarted.
 
     Afterwards every node has each acknowledged event exactly once, unchanged and in the same order. Acknowledged graph
@@ -62,7 +62,7 @@ def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, 
     assert all(node.metric("hypha_log_dropped_total") == 0 for node in cluster)
 
     stored = poll(cluster.same_events, 60, "all peers store the same copies", every=0.5)
-    assert stored.keys() == acknowledged.keys(), "each writer went on until its event was acknowledged"
+    assert stored.keys() == acknowledged.keys(), "each writer retried until its event was acknowledged"
     check_kept(acknowledged, stored)
     check_numbers(acknowledged, stored)
     for watcher in watchers:

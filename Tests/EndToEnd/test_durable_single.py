@@ -92,7 +92,7 @@ def garble_its_end(path, start, end):
 
 
 @pytest.mark.parametrize("tear", [cut_in_the_middle, cut_its_last_byte, lose_its_middle, garble_its_end])
-def test_a_torn_tail_costs_what_was_torn_and_nothing_else(make_cluster, tear):
+def test_a_torn_tail_loses_only_the_torn_commit(make_cluster, tear):
     """The last commit is torn, as by a power failure.
 
     The node reports it, serves all earlier data, accepts writes, reuses no sequence number, and is unchanged by another
@@ -124,7 +124,7 @@ def test_a_torn_tail_costs_what_was_torn_and_nothing_else(make_cluster, tear):
     assert shown(node, all_of_it.at) == all_of_it
 
 
-def test_garbage_behind_the_last_commit_is_said_and_costs_nothing(make_cluster):
+def test_garbage_after_the_last_commit_is_reported_and_ignored(make_cluster):
     """Garbage after the last complete commit is reported and ignored."""
     node = make_cluster(1, durable=True).start()[0]
     fill(node, 40, "before")
@@ -143,7 +143,7 @@ def test_garbage_behind_the_last_commit_is_said_and_costs_nothing(make_cluster):
     check_kept(kept, shown(node).by_id())
 
 
-def test_a_restart_in_good_order_keeps_the_id_and_raises_the_epoch(make_cluster):
+def test_a_clean_restart_keeps_the_id_and_raises_the_epoch(make_cluster):
     """After SIGTERM and a restart, a node has the same id and data, a new log, and a higher epoch."""
     node = make_cluster(1, durable=True).start()[0]
     me, kept, epochs = replica(node), {}, [epoch(node)]
@@ -161,6 +161,6 @@ def test_a_restart_in_good_order_keeps_the_id_and_raises_the_epoch(make_cluster)
     last = node.emit({"type": "ready", "scope": "s", "trace_id": "t", "agent_id": "a", "payload": {}})
     logs = {ack.response["replica"] for ack in kept.values()}
     assert len(logs) == 3 and me in logs and last["replica"] not in logs
-    assert own_read(node).keys() == {last["replica"]}, "a log stands for the earlier logs of its node"
+    assert own_read(node).keys() == {last["replica"]}, "the newest log represents the earlier logs of its node"
     check_kept(kept, shown(node).by_id())
     check_numbers(kept, {last["id"]: last})

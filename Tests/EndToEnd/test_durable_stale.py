@@ -69,7 +69,7 @@ def lose_and_tear(node):
 
 
 @pytest.mark.parametrize("lose", [tear_commit, lose_the_end, lose_and_tear])
-def test_an_end_that_only_the_peers_have_comes_back(trio, lose):
+def test_a_lost_log_tail_is_recovered_from_peers(trio, lose):
     """A killed node loses its last commits, which its peers have. It is restarted and receives writes immediately.
 
     All acknowledged writes end up at all nodes, no sequence number is reused, and the node keeps its id.
@@ -91,7 +91,7 @@ def test_an_end_that_only_the_peers_have_comes_back(trio, lose):
     assert replica(victim) == me
 
 
-def test_an_old_image_of_a_disk_takes_nothing_back(trio):
+def test_an_old_disk_image_undoes_no_write(trio):
     """All nodes are killed, and one is reset to an old disk image. After a restart, every node has every acknowledged
     write.
     """
@@ -124,7 +124,7 @@ def test_an_old_image_of_a_disk_takes_nothing_back(trio):
 
 
 @pytest.mark.soak
-def test_old_images_again_and_again(trio):
+def test_repeated_restarts_from_old_disk_images_lose_nothing(trio):
     """Under load, the nodes are restarted in turn from an old disk image or with a truncated log.
 
     No acknowledged write is lost, because two nodes have each write before one of them loses it.

@@ -23,7 +23,7 @@ def cluster(tmp_path):
     cluster.stop()
 
 
-def test_messages_are_sealed_and_outlive_their_key(cluster, tmp_path):
+def test_messages_are_encrypted_and_survive_key_rotation(cluster, tmp_path):
     def send(index: int):
         message = {"sender": "ada", "receiver": "bob", "content": WORD, "message_type": "request"}
         assert cluster[index].post("/api/bus/messages?ack=3", message).status_code == 201

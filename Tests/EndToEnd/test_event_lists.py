@@ -13,7 +13,7 @@ def note(topic: str, **members) -> dict:
     return {"topic": topic, "type": "done", "source": "ada", **members}
 
 
-def test_an_array_is_accepted_as_a_whole_and_is_everywhere(three):
+def test_an_array_is_accepted_atomically_and_replicated(three):
     topic, own = f"lists.{uuid.uuid4().hex}", str(uuid.uuid4())
     reply = three[0].post("/api/events", [note(topic, data=n) for n in range(300)] + [note(topic, id=own)])
     assert reply.status_code == 200, reply.text
@@ -25,7 +25,7 @@ def test_an_array_is_accepted_as_a_whole_and_is_everywhere(three):
     assert again.json() == [{"status": 200, "id": own}]
 
 
-def test_subscribers_hear_each_event_of_a_list(one):
+def test_subscribers_receive_each_event_of_a_list(one):
     events = [{"topic": "heard", "type": "t", "source": "ada", "data": number} for number in range(3)]
     lines = "\n".join(json.dumps(event) for event in events)
     with connect(one.ws_url, proxy=None) as socket:
@@ -36,7 +36,7 @@ def test_subscribers_hear_each_event_of_a_list(one):
         assert [json.loads(socket.recv(timeout=5))["data"]["data"] for _ in range(6)] == [0, 1, 2] * 2
 
 
-def test_one_wrong_event_refuses_the_array(one):
+def test_one_invalid_event_rejects_the_whole_array(one):
     topic, own = f"lists.{uuid.uuid4().hex}", str(uuid.uuid4())
     one.emit(note("elsewhere", id=own))
     for wrong, status, words in [
@@ -73,7 +73,7 @@ def test_lines_are_accepted_and_refused_one_by_one(one):
     assert [one["data"] for one in one.get(f"/api/events/topic/{topic}").json()] == [2, 1]
 
 
-def test_lines_stay_lines_when_a_request_head_repeats(one):
+def test_ndjson_is_still_recognised_when_a_request_head_repeats(one):
     topic = f"lists.{uuid.uuid4().hex}"
     lines = "\n".join(json.dumps(note(topic, data=number)) for number in range(2))
     for _ in range(5):

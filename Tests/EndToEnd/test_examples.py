@@ -70,7 +70,7 @@ def start(name: str, on: str, nodes: list[str], site: str):
 
 
 @pytest.mark.parametrize("name", sorted(path.name for path in EXAMPLES.iterdir() if path.is_file()))
-def test_an_example_goes_on_elsewhere(make_cluster, name):
+def test_an_example_fails_over(make_cluster, name):
     with Site(EXAMPLES) as site:
         check_failover(make_cluster(3, durable=True, extra=["--origin", site.url]).start(), name, site.url)
 
@@ -91,26 +91,26 @@ def check_failover(cluster, name, site):
             emit(1, cluster.nodes)
             time.sleep(0.1)
             return example.numbers()
-        first = poll(hears, 60, "it hears something")[0]
+        first = poll(hears, 60, "the example receives an event")[0]
 
         def has_all():
             numbers = example.numbers()
-            assert sorted(numbers) == sent[first:], f"{len(numbers)} of {len(sent) - first}; it said {example.output()}"
+            assert sorted(numbers) == sent[first:], f"{len(numbers)} of {len(sent) - first}; output: {example.output()}"
             return True
 
         emit(20, cluster.nodes)
         poll(has_all, 30, "it has everything", every=0.1)
         cluster[0].kill()
         emit(20, cluster.nodes[1:])
-        poll(has_all, 30, "it goes on after a kill", every=0.1)
+        poll(has_all, 30, "the example resumes after a kill", every=0.1)
         # The client is now connected to the second node. When that leaves, only the third remains.
         cluster[1].end()
         emit(20, cluster.nodes[2:])
-        poll(has_all, 30, "it goes on after a farewell", every=0.1)
+        poll(has_all, 30, "the example resumes after a graceful shutdown", every=0.1)
         cluster[0].start()
         cluster[1].start()
         cluster.wait_ready(30)
         emit(20, cluster.nodes[2:])
-        poll(has_all, 30, "it goes on", every=0.1)
+        poll(has_all, 30, "the example keeps receiving events", every=0.1)
     finally:
         example.close()

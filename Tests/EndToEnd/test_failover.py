@@ -97,7 +97,7 @@ class Faults:
         node.start()
 
 
-def test_clients_that_hop_get_everything_once_and_causes_first(hosts, make_cluster):
+def test_clients_that_switch_nodes_get_every_event_once_in_causal_order(hosts, make_cluster):
     seed = seed_of("HYPHA_FAILOVER_SEED")
     cluster = make_cluster(3, durable=True, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses,
                            wrap=hosts.on).start(40)

@@ -28,7 +28,7 @@ def in_list(three, node_id: str) -> list[bool]:
     return [node_id in {node["id"] for node in peer.get("/api/graph/nodes").json()} for peer in three]
 
 
-def test_a_node_removed_at_one_peer_is_gone_at_all_and_can_be_made_anew(three):
+def test_a_removed_vertex_is_gone_at_all_nodes_and_can_be_created_again(three):
     node, other = make(three[0], n=1), make(three[0])
     path = f"/api/graph/nodes/{node['id']}"
     assert three[0].post(f"{path}/edges", {"to": other["id"], "type": "feeds"}).status_code == 201
@@ -59,7 +59,7 @@ def test_a_node_removed_at_one_peer_is_gone_at_all_and_can_be_made_anew(three):
     assert in_list(three, node["id"]) == [True] * 3
 
 
-def test_a_patch_changes_what_it_names(three):
+def test_a_patch_changes_only_the_fields_that_it_names(three):
     node = make(three[0], port=80, tags=["a"], deep={"x": 1, "y": 2})
     path = f"/api/graph/nodes/{node['id']}"
     patch = {"data": {"port": 81, "tags": None, "deep": {"x": None, "z": {"w": 3}}}}
@@ -128,13 +128,13 @@ def test_a_bad_patch_is_refused(one, body, word):
     assert one.get(f"/api/graph/nodes/{node['id']}").json() == node
 
 
-def test_a_patch_says_that_it_is_json(one):
+def test_a_patch_requires_a_json_content_type(one):
     node = make(one)
     reply = one.request("PATCH", f"/api/graph/nodes/{node['id']}", data=b"{}", headers={"Content-Type": "text/plain"})
     assert reply.status_code == 415, reply.text
 
 
-def test_the_methods_of_the_graph_are_named(one):
+def test_a_wrong_method_is_refused_with_the_allowed_methods(one):
     node_id = uuid.UUID(int=1)
     for path, methods in ((f"/api/graph/nodes/{node_id}", {"GET", "HEAD", "PATCH", "DELETE", "OPTIONS"}),
                           (f"/api/graph/nodes/{node_id}/edges", {"POST", "OPTIONS"}),

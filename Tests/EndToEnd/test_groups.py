@@ -80,7 +80,7 @@ def name() -> str:
 # Single features
 
 
-def test_every_group_gets_a_copy_and_each_event_goes_to_one_of_it(three):
+def test_each_group_delivers_each_event_to_one_consumer(three):
     on, first, second = topic(), name(), name()
     with (Consumer(three[0], first, {"topic": on}) as a, Consumer(three[1], first, {"topic": on}) as b,
           Consumer(three[2], second, {"topic": on}) as c):
@@ -96,7 +96,7 @@ def test_every_group_gets_a_copy_and_each_event_goes_to_one_of_it(three):
         assert [three[0].get(f"/api/events/{e['id']}").json() for e in shared] == shared
 
 
-def test_a_nack_comes_again_and_the_last_attempt_is_a_dead_letter(three):
+def test_a_nack_causes_redelivery_and_the_last_attempt_a_dead_letter(three):
     on, group = topic(), name()
     letters = f"hypha.dead_letters.{group}"
     with EventStream(three[2], {"topic": letters}) as stream, \
@@ -116,7 +116,7 @@ def test_a_nack_comes_again_and_the_last_attempt_is_a_dead_letter(three):
         consumer.ack(other)
 
 
-def test_a_missed_deadline_gives_the_event_to_somebody_else(three):
+def test_a_missed_deadline_reassigns_the_event(three):
     on, group = topic(), name()
     with Consumer(three[0], group, {"topic": on}, ack_deadline_ms=300, max_attempts=50) as sleeper:
         sent = three[0].emit(bus(on))
@@ -129,7 +129,7 @@ def test_a_missed_deadline_gives_the_event_to_somebody_else(three):
             poll(lambda: sum(state(node, group)["acked"] for node in three) == 1, 10, "acknowledged")
 
 
-def test_what_a_consumer_holds_when_it_goes_comes_to_another_at_once(three):
+def test_the_events_of_a_disconnected_consumer_are_reassigned_immediately(three):
     on, group = topic(), name()
     with Consumer(three[0], group, {"topic": on}, ack_deadline_ms=600_000, max_in_flight=2) as first:
         sent = [three[0].emit(bus(on, data={"n": n})) for n in range(6)]
@@ -143,7 +143,7 @@ def test_what_a_consumer_holds_when_it_goes_comes_to_another_at_once(three):
             e["id"]: 2 if e in held else 1 for e in sent}
 
 
-def test_any_node_takes_an_ack(three):
+def test_any_node_accepts_an_ack(three):
     on, group = topic(), name()
     with Consumer(three[0], group, {"topic": on}, ack_deadline_ms=600_000) as consumer:
         sent = [three[n].emit(bus(on)) for n in range(3)]
@@ -156,7 +156,7 @@ def test_any_node_takes_an_ack(three):
             poll(lambda: state(node, group)["open"] == 0, 10, f"{node.name} knows that all is done")
 
 
-def test_a_stream_acknowledges_by_itself(three):
+def test_a_stream_can_acknowledge_automatically(three):
     on, group = topic(), name()
     with EventStream(three[1], {"topic": on, "ack": "auto"}, agent="ada", group=group) as stream:
         assert stream.next("subscribed")["group"] == group
@@ -166,11 +166,11 @@ def test_a_stream_acknowledges_by_itself(three):
         poll(lambda: sum(state(node, group)["acked"] for node in three) == 9, 10, "acknowledged")
 
 
-def test_a_group_begins_with_its_first_consumer_and_waits_for_the_next(three):
+def test_a_group_starts_with_its_first_consumer_and_retains_events_for_the_next(three):
     on, group = topic(), name()
     three[0].emit(bus(on))
     with Consumer(three[0], group, {"topic": on}) as consumer:
-        assert consumer.until_pong() == [], "what was before the group is not its"
+        assert consumer.until_pong() == [], "the group does not deliver events from before its creation"
     for node in three:
         poll(lambda: node.get(f"/api/groups/{group}").status_code == 200, 10, f"{node.name} knows the group")
     waited = [node.emit(bus(on)) for node in three]
@@ -179,7 +179,7 @@ def test_a_group_begins_with_its_first_consumer_and_waits_for_the_next(three):
         assert sorted(ids(m["data"] for m in consumer.taken(3))) == sorted(ids(waited))
 
 
-def test_what_makes_no_sense_is_refused(three):
+def test_invalid_requests_are_refused(three):
     on, group = topic(), name()
     with Consumer(three[0], group, {"topic": on}, takeover="majorityOnly") as consumer:
         assert consumer.answer["type"] == "subscribed"
@@ -199,7 +199,7 @@ def test_what_makes_no_sense_is_refused(three):
     assert three[0].get(f"/api/stream?topic={on}&group={group}&takeover=perhaps").status_code == 400
 
 
-def test_a_deleted_group_tells_its_consumers(three):
+def test_deleting_a_group_notifies_its_consumers(three):
     on, group = topic(), name()
     with Consumer(three[0], group, {"topic": on}) as here, Consumer(three[1], group, {"topic": on}) as there:
         poll(lambda: three[2].request("DELETE", f"/api/groups/{group}").status_code == 204, 10, "deleted at a third")
@@ -209,7 +209,7 @@ def test_a_deleted_group_tells_its_consumers(three):
         assert group not in [g["group"] for g in node.get("/api/groups").json()]
 
 
-def test_what_a_stream_was_sent_is_not_done_before_it_says_so(one):
+def test_an_event_sent_to_a_stream_stays_open_until_it_is_acknowledged(one):
     """If a stream consumer dies with unacknowledged events, the other consumer receives them."""
     on, group = topic(), name()
     dead, worker = (EventStream(one, {"topic": on}, group=group) for _ in range(2))
@@ -260,7 +260,7 @@ def test_without_faults_every_event_is_handled_exactly_once(make_cluster):
     counts = collections.Counter(d.consumer for of_one in found.values() for d in of_one)
     print(f"{EVENTS} events in {seconds:.1f} s, by consumer {dict(sorted(counts.items()))}")
     # Faster consumers receive more events, so the distribution depends on the machine.
-    assert len(counts) == 12, "somebody is left out"
+    assert len(counts) == 12, "a consumer received no events"
     # An assignment to a consumer without free capacity does not count as a delivery.
     totals = collections.Counter()
     for node in cluster:
@@ -347,7 +347,7 @@ class Posters:
 
 
 @pytest.mark.soak
-def test_with_kills_and_partitions_every_event_is_handled_and_a_second_time_for_a_reason(hosts, make_cluster):
+def test_under_kills_and_partitions_every_event_is_handled_and_redelivered_only_with_cause(hosts, make_cluster):
     seed = seed_of("HYPHA_GROUP_SEED")
     cluster = make_cluster(3, durable=True, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses,
                            wrap=hosts.on).start(40)

@@ -354,7 +354,7 @@ def test_one_event_does_not_overfill_the_memory_of_executions_that_wait_for_it(s
     steps = [{"id": "a", "wait": {"topic": "t"}}, {"id": "b", "depends_on": ["a"], "wait": {"for_ms": 3_600_000}}]
     ids = [start(eve, steps) for _ in range(40)]
     eve.ok("POST", "/api/events", event("t", "x" * 300_000, source="eve"))
-    poll(lambda: eve.ok("GET", f"/api/executions/{max(ids)}")["status"] == "failed", 60, "the last execution finds no room")
+    poll(lambda: eve.ok("GET", f"/api/executions/{max(ids)}")["status"] == "failed", 60, "the last execution exceeds the memory limit")
     assert start(ann, [PAUSE])
     assert_serving(cluster)
 

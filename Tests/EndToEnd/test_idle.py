@@ -64,7 +64,7 @@ def test_5_000_listeners_cost_at_most_6_kb_each(many_files, make_cluster):
     poll(lambda: node.alive(), 10, "the node is well after all have gone")
 
 
-def test_a_peer_with_nothing_to_do_does_next_to_nothing(make_cluster):
+def test_an_idle_node_uses_almost_no_cpu(make_cluster):
     cluster = make_cluster(3, profile="lan").start(40)
     before = [cpu_seconds(node.pid) for node in cluster]
     began = time.monotonic()

@@ -14,7 +14,7 @@ CLIENTS, EVENTS = 8, 200
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_each_clients_order_holds_and_a_drain_tells_everybody(make_cluster, form):
+def test_each_clients_order_is_kept_and_a_drain_notifies_all_clients(make_cluster, form):
     nodes = make_cluster(2, extra=("--io-threads", "2")).start()
     readers = [open_reader(form, nodes[n % 2], {"scope": "work"}) for n in range(CLIENTS)]
 

@@ -38,7 +38,7 @@ def started():
             node.kill()
 
 
-def test_who_cannot_join_says_why_at_both_ends(one, started, tmp_path):
+def test_a_failed_join_is_explained_at_both_nodes(one, started, tmp_path):
     gossip = one.gossip_address
     alone = {
         "connected to the client port": lone(tmp_path, "port", [f"{one.host}:{one.http}"]),
@@ -50,7 +50,7 @@ def test_who_cannot_join_says_why_at_both_ends(one, started, tmp_path):
         started(node)
         assert reason in node.wait_for_output(reason, 20)
         assert not joined(node), "and /health shows it"
-    assert joined(one), "a node that joins nobody begins a cluster"
+    assert joined(one), "a node without seeds starts a cluster"
     one.wait_for_output('to cluster "other"', 20)
     one.wait_for_output("a peer from", 20)
 
@@ -99,7 +99,7 @@ def test_a_node_replaced_at_its_address_leaves_the_list(make_cluster):
             poll(lambda: len(node.get("/api/cluster").json()["members"]) == 3, 10, f"{node.name} lists three")
 
 
-def test_clients_are_told_addresses_that_work(started, tmp_path):
+def test_clients_receive_reachable_addresses(started, tmp_path):
     """A node that listens on every address is reached at the one that its peers use."""
     def everywhere(name: str, join: list[str]) -> Node:
         node = Node(name, "0.0.0.0", free_ports(1), free_ports(1), join, "fast", tmp_path)
@@ -120,7 +120,7 @@ def test_clients_are_told_addresses_that_work(started, tmp_path):
     assert named.running
 
 
-def test_a_stranger_gets_little_and_changes_nothing(make_cluster):
+def test_unauthenticated_traffic_gets_little_response_and_has_no_effect(make_cluster):
     """Sends unauthenticated datagrams: garbage, and a replay of a recorded one."""
     cluster = make_cluster(2).start()
     node, rng = cluster[0], random.Random(1)
@@ -136,6 +136,6 @@ def test_a_stranger_gets_little_and_changes_nothing(make_cluster):
     poll(lambda: node.metric("hypha_link_connections_refused_total") >= 48, 10, "most are refused")
     on = topic()
     stored = node.emit(bus(on))
-    poll(lambda: cluster[1].get(f"/api/events/{stored['id']}").status_code == 200, 10, "the cluster goes on")
+    poll(lambda: cluster[1].get(f"/api/events/{stored['id']}").status_code == 200, 10, "the cluster still replicates")
     for wire in silent:
         wire.socket.close()

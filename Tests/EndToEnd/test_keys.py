@@ -141,7 +141,7 @@ def events(machine: Machine) -> int:
     return len(machine.hypha("events", "--scope", SECRET_WORD, "--json", "--limit", "1000").splitlines())
 
 
-def test_two_commands_make_a_cluster_whose_wire_tells_nothing(machines):
+def test_two_commands_create_a_cluster_with_encrypted_traffic(machines):
     with Wire() as wire:
         began = time.monotonic()
         cluster = three(machines)
@@ -197,7 +197,7 @@ def test_the_key_is_typed_without_being_shown(machines, hosts, tmp_path):
         os.waitpid(pid, 0)
 
 
-def test_clients_are_told_that_no_other_node_serves_them(machines, hosts):
+def test_clients_get_no_loopback_addresses_of_other_nodes(machines, hosts):
     """A node does not advertise its peers' loopback addresses to clients."""
     cluster = three(machines)
     with netns.inside(hosts.names[0]), connect("ws://127.0.0.1:5000/ws", proxy=None) as client:
@@ -216,7 +216,7 @@ def test_nodes_in_one_network_find_each_other(machines):
     assert found & {"discovery"} and found <= {"discovery", "itself"}, found
 
 
-def test_recorded_changed_and_made_up_datagrams_do_nothing(machines):
+def test_replayed_modified_and_forged_datagrams_have_no_effect(machines):
     with Wire() as wire:
         cluster = three(machines)
         time.sleep(1)
@@ -258,7 +258,7 @@ def test_recorded_changed_and_made_up_datagrams_do_nothing(machines):
         connection.close()
 
 
-def test_who_is_thrown_out_stays_out(machines):
+def test_an_evicted_node_cannot_rejoin(machines):
     cluster = three(machines)
     old = cluster[0].operate("key", "show").strip()
     emit(cluster[2])
@@ -267,11 +267,11 @@ def test_who_is_thrown_out_stays_out(machines):
     response = poll(lambda: cluster[0].operate("key", "rotate", "--evict", "m2"), 10, "all are linked")
     poll(lambda: set(cluster[0].members()) == {"m0", "m1"} == set(cluster[1].members()), 20, "m2 is out")
     emit(cluster[0], 1)
-    poll(lambda: events(cluster[1]) == 2, 10, "the others go on")
+    poll(lambda: events(cluster[1]) == 2, 10, "the other nodes still replicate")
     late = machines(3, "--lan", "--join", cluster[0].address, key=old)
     late.wait_for_output("none of this node's keys", 20)
     # It may find the evicted node, which needs a moment to notice that the others are gone.
-    poll(lambda: late.members().keys() == {"m2", "m3"}, 20, "nobody else is there")
+    poll(lambda: late.members().keys() == {"m2", "m3"}, 20, "only the evicted node is found")
     assert events(cluster[2]) == 1
     assert set(cluster[0].members()) == {"m0", "m1"}
     late.kill()

@@ -14,7 +14,7 @@ from workload import Load
 BACK_WITHIN_S = 5
 
 
-def test_a_killed_peer_costs_nothing_and_comes_back_whole(make_cluster):
+def test_a_killed_node_loses_no_acknowledged_write_and_catches_up(make_cluster):
     cluster = make_cluster(3).start()
     victim, survivors = cluster[1], [cluster[0], cluster[2]]
     names = {node.name for node in survivors}

@@ -51,7 +51,7 @@ def sent(node) -> float:
     return node.metric("hypha_datagrams_sent_bytes_total") + node.metric("hypha_link_sent_bytes_total")
 
 
-def test_halves_of_many_nodes_become_equal_again(many):
+def test_the_halves_of_a_large_cluster_converge(many):
     cluster, hosts = many
     first, last = cluster[0], cluster[NODES - 1]
     began = time.monotonic()
@@ -59,7 +59,7 @@ def test_halves_of_many_nodes_become_equal_again(many):
     together = time.monotonic() - began
     with EventStream(last, {"topic": "work"}, agent="far", group="workers") as stream:
         stream.next("subscribed")
-        poll(lambda: places(first, "far") == [(last.name, "stream")], 10, "the first node knows who is connected at the last one")
+        poll(lambda: places(first, "far") == [(last.name, "stream")], 10, "the first node lists the session at the last node")
         event = first.emit({"topic": "work", "type": "t", "source": "ada", "data": 1})
         assert stream.next("event")["data"]["id"] == event["id"]
     reply = first.post(f"/api/events?ack=mem:{NODES * 2 // 3}", {"topic": "news", "type": "t", "source": "ada"})
@@ -82,7 +82,7 @@ def test_halves_of_many_nodes_become_equal_again(many):
     def ids(node) -> frozenset[str]:
         return frozenset(event["id"] for event in node.get("/api/events/topic/news?limit=1000").json())
 
-    poll(lambda: {len(found) for found in on_all(cluster, ids)} == {401}, PATIENCE, "all nodes have what both halves wrote", every=0.2)
+    poll(lambda: {len(found) for found in on_all(cluster, ids)} == {401}, PATIENCE, "all nodes have the writes of both halves", every=0.2)
     healed = time.monotonic() - began
     assert len(set(on_all(cluster, ids))) == 1
     poll(lambda: set(on_all(cluster, Node.reachable)) == {NODES}, PATIENCE, "all nodes see each other again", every=0.5)

@@ -21,7 +21,7 @@ def test_a_body_of_1_mib_passes(one):
     assert one.get(f"/api/events/{json.loads(reply.body)['id']}").json()["payload"] == json.loads(body)["payload"]
 
 
-def test_a_list_ends_at_16_mib_and_says_where_to_go_on(make_cluster):
+def test_a_page_ends_at_16_mib_and_links_to_the_next(make_cluster):
     node = make_cluster(1).start()[0]
     stored = [node.emit(event(scope="large", payload={"action": "a", "x": "x" * 1_000_000}))["id"] for _ in range(20)]
     pages = node.pages("/api/events/scope/large")
@@ -33,14 +33,14 @@ def test_a_header_of_almost_16_kib_passes(one):
     assert one.get("/health", headers={"X": "x" * 15_000}).status_code == 200
 
 
-def test_numbers_survive_as_they_are(one):
+def test_numbers_are_preserved_exactly(one):
     numbers = [0, -0.0, 1e308, 5e-324, 0.1, 123456789.123456789, 9007199254740993, -9223372036854775808, 1e23, 1.0]
     stored = one.emit(event(payload={"action": "a", "n": numbers}))
     assert stored["payload"]["n"] == numbers
     assert [type(n) for n in stored["payload"]["n"]] == [type(n) for n in numbers]
 
 
-def test_strings_survive_as_they_are(one):
+def test_strings_are_preserved_exactly(one):
     strings = ["", "\u0000\u001f\u007f", "\"\\/\b\f\n\r\t", "é", "日本", "🌱", "\u2028", "\ufeff", "𝄞" * 100,
                "\\u0041"]
     for ascii_only in (True, False):

@@ -1,4 +1,4 @@
-"""`hypha llm`: the unmodified SDK of OpenAI gets one correct answer or one clear error, whatever the providers do."""
+"""`hypha llm`: the unmodified OpenAI SDK gets one correct response or one clear error, however the providers fail."""
 
 import json
 import subprocess
@@ -79,7 +79,7 @@ def tokens(node) -> int:
     return node.get("/api/costs/summary").json()["total_tokens"]
 
 
-def test_one_answer_whatever_providers_do(cluster, gateway, first, second):
+def test_a_client_gets_one_response_despite_provider_failures(cluster, gateway, first, second):
     client = gateway.client()
     assert ask(client) == "You said: hello there"
     path, headers, body = first.seen[0]
@@ -133,7 +133,7 @@ def test_one_clear_error(cluster, gateway, first, second):
     assert requests.post(gateway.url + "/v1/chat/completions", json={"model": "writer"}, headers=page).status_code == 403
 
 
-def test_a_client_that_goes_away_ends_the_work(cluster, gateway, first):
+def test_a_disconnect_cancels_the_request(cluster, gateway, first):
     first.pause = 0.2
     stream = gateway.client().chat.completions.create(model="writer", stream=True, messages=[{"role": "user", "content": "w " * 200}])
     next(iter(stream))
@@ -188,7 +188,7 @@ def test_no_number_is_too_large(cluster, gateway):
     assert all(node.get("/health").ok for node in cluster) and requests.get(gateway.url + "/health", timeout=5).ok
 
 
-def test_an_answer_is_paid_for_once(cluster, gateway, first, tmp_path):
+def test_a_cached_response_is_paid_for_once(cluster, gateway, first, tmp_path):
     """The agent that does the task of a lost one gets what that one was told, also at another gateway."""
     def ask_for(gateway, attempt):
         # `hypha run` gives agents such keys.
@@ -206,7 +206,7 @@ def test_an_answer_is_paid_for_once(cluster, gateway, first, tmp_path):
     other.stop()
 
 
-def test_memory_by_meaning(cluster, gateway):
+def test_memory_is_searched_by_embeddings(cluster, gateway):
     """What is stored at one node is found at another by what it means, and by its words where nobody can say that."""
     poll(lambda: all(node.metric("hypha_workers") >= 3 for node in cluster), 10, "the gateway serves all nodes")
     texts = ["The automobile needs new tyres", "Containers share a kernel", "She likes tulips"]

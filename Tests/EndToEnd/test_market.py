@@ -83,7 +83,7 @@ def test_a_reward_goes_to_the_free_agent_with_the_skill_and_is_paid_once(cluster
         worker.socket.close()
 
 
-def test_the_cheapest_bid_gets_it(cluster):
+def test_the_cheapest_bid_wins(cluster):
     for agent in ("boss", "ada", "bob"):
         introduce(cluster[0], agent)
     grant(cluster[0], "boss", 10)
@@ -138,7 +138,7 @@ def test_signals_route_around_an_agent_that_fails(cluster):
     assert paths["w0"] < min(strength for name, strength in paths.items() if name != "w0")
 
 
-def test_both_sides_of_a_partition_try_to_spend_the_same(hosts, make_cluster):
+def test_both_sides_of_a_partition_try_to_spend_the_same_credits(hosts, make_cluster):
     cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
     for agent in ("ada", "bob", "eve"):
         introduce(cluster[0], agent)
@@ -159,7 +159,7 @@ def test_both_sides_of_a_partition_try_to_spend_the_same(hosts, make_cluster):
     same_balances(cluster, {"ada": 0, "bob": 3, "eve": 2})
 
 
-def test_what_a_killed_node_held_is_taken_over_by_the_one_in_its_place(cluster):
+def test_a_replacement_node_takes_over_the_credits_of_a_killed_one(cluster):
     for agent in ("ada", "bob"):
         introduce(cluster[0], agent)
     grant(cluster[2], "ada", 5)

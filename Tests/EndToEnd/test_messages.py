@@ -32,7 +32,7 @@ def ids(messages) -> list[str]:
     return [entry["id"] for entry in messages]
 
 
-def test_a_message_is_stored_shown_everywhere_and_taken_once(three):
+def test_a_message_is_stored_visible_everywhere_and_taken_once(three):
     posted = post(three[0], metadata={"k": [1]}, run_id="r")
     agent, clock = posted["receiver"], {"Hypha-Clock": posted.pop("clock")}
     assert posted["priority"] == 5 and posted["metadata"] == {"k": [1]}
@@ -105,7 +105,7 @@ def test_broadcasts_reach_open_mailboxes(three):
     assert take(three[2], late, **clock) == []
 
 
-def test_ids_are_idempotent_and_mistakes_are_named(three):
+def test_ids_are_idempotent_and_invalid_input_is_explained(three):
     body = message(id=str(uuid.uuid4()))
     first = three[0].post("/api/bus/messages", body)
     again = three[1].post("/api/bus/messages", body, headers={"Hypha-Clock": first.headers["Hypha-Clock"]})
@@ -123,7 +123,7 @@ def test_ids_are_idempotent_and_mistakes_are_named(three):
     assert three[0].get("/api/bus/mailbox/a/take").status_code == 405
 
 
-def test_a_connected_agent_is_told_at_once_and_takes_on_ws(three):
+def test_a_connected_agent_is_notified_and_takes_messages_on_ws(three):
     agent = f"agent-{uuid.uuid4()}"
     with connect(f"{three[1].ws_url}?agent={agent}") as ws:
         ws.send(json.dumps({"type": "unsubscribe", "ref": 1}))
@@ -139,7 +139,7 @@ def test_a_connected_agent_is_told_at_once_and_takes_on_ws(three):
     poll(lambda: sent["id"] in ids(three[2].get("/api/bus/peek?agent_id=ada-of-ws").json()), 10, "it waits elsewhere")
 
 
-def test_a_stream_of_an_agent_is_told(three):
+def test_an_agents_stream_is_notified(three):
     agent = f"agent-{uuid.uuid4()}"
     with three[2].session.get(f"{three[2].url}/api/stream?topic=none&agent={agent}", stream=True, timeout=10) as stream:
         lines = stream.iter_lines(decode_unicode=True)
@@ -150,7 +150,7 @@ def test_a_stream_of_an_agent_is_told(three):
         assert json.loads(next(lines).removeprefix("data: ")) == posted
 
 
-def test_a_taking_has_levels(three):
+def test_taking_messages_supports_acknowledgement_levels(three):
     agent = f"agent-{uuid.uuid4()}"
     posted = post(three[0], receiver=agent)
     reply = three[1].request("POST", f"/api/bus/mailbox/{agent}/take?ack=mem:3",
@@ -160,7 +160,7 @@ def test_a_taking_has_levels(three):
 
 
 @pytest.mark.parametrize("killed", [0, 1, 2])
-def test_messages_and_takings_outlive_kills(make_cluster, killed):
+def test_messages_and_their_removal_survive_kills(make_cluster, killed):
     cluster = make_cluster(3, durable=True).start()
     sent = [post(cluster[i % 3], receiver="bob")["id"] for i in range(9)]
     poll(lambda: all(node.get("/api/bus/count?agent_id=bob").json()["count"] == 9 for node in cluster), 10, "all have all")
@@ -177,7 +177,7 @@ def test_messages_and_takings_outlive_kills(make_cluster, killed):
     taken += poll(more, 20, "another node follows the owner")
     cluster[killed].start()
     cluster.wait_ready()
-    rest = poll(lambda: [n.get("/api/bus/peek?agent_id=bob").json() for n in cluster], 10, "all answer")
+    rest = poll(lambda: [n.get("/api/bus/peek?agent_id=bob").json() for n in cluster], 10, "all nodes respond")
     poll(lambda: all(node.get("/api/bus/count?agent_id=bob").json()["count"] == 9 - len(set(taken)) for node in cluster),
          10, f"the rest waits everywhere; seen {[ids(r) for r in rest]}")
     # A durable node that has just started consults its peers before it accepts writes.

@@ -59,7 +59,7 @@ def test_a_message_waits_at_every_node_and_is_taken_once(three):
         assert sorted(ids(node.get("/api/bus/history", params={"agent_id": bob}).json())) == sorted(ids(sent))
 
 
-def test_what_matters_more_comes_first(three):
+def test_higher_priority_messages_come_first(three):
     bob = agent("bob")
     sent = [send(three[0], "ada", bob, priority=priority, content=n)
             for n, priority in enumerate([5, 0, 10, 5, 7])]
@@ -85,7 +85,7 @@ def test_takers_at_all_nodes_share_a_mailbox(three):
     assert sorted(taken) == sorted(sent)
 
 
-def test_a_message_reaches_its_receiver_wherever_it_is_connected_and_nobody_else(three):
+def test_a_message_reaches_only_its_receiver_at_any_node(three):
     ada, bob, on = agent("ada"), agent("bob"), topic()
     with (Client(three[1]) as there, EventStream(three[2], {"topic": on}, agent=bob) as stream,
           Client(three[0]) as stranger, Socket(three[0], {"topic": ">"}) as everything):
@@ -109,7 +109,7 @@ def test_a_message_reaches_its_receiver_wherever_it_is_connected_and_nobody_else
         assert sent["id"] not in ids(node.get("/api/events?limit=1000").json())
 
 
-def test_a_broadcast_is_for_everybody_but_its_sender(three):
+def test_a_broadcast_reaches_all_agents_except_its_sender(three):
     ada, bob, eve = agent("ada"), agent("bob"), agent("eve")
     for name in (ada, bob, eve):
         send(three[0], "opener", name)
@@ -123,7 +123,7 @@ def test_a_broadcast_is_for_everybody_but_its_sender(three):
     assert sent["id"] not in ids(take(three[2], ada))
 
 
-def test_of_too_many_messages_the_oldest_are_dropped_and_counted(three):
+def test_a_full_mailbox_drops_and_counts_the_oldest_messages(three):
     bob = agent("bob")
     body = json.dumps(message("ada", bob)).encode()
     with Wire(three[0].host, three[0].http) as wire:
@@ -141,12 +141,12 @@ def test_of_too_many_messages_the_oldest_are_dropped_and_counted(three):
     ({"sender": "broadcast"}, "sender"), ({"receiver": ""}, "receiver"), ({"priority": 11}, "priority"),
     ({"priority": 1.5}, "priority"), ({"message_type": "gossip"}, "message_type"), ({"metadata": []}, "metadata"),
 ])
-def test_a_message_that_makes_no_sense_is_refused(one, wrong, word):
+def test_an_invalid_message_is_refused(one, wrong, word):
     reply = one.post("/api/bus/messages", message("ada", "bob") | wrong)
     assert reply.status_code == 400 and word in reply.json()["message"], reply.text
 
 
-def test_the_same_id_again_is_the_same_message(three):
+def test_a_repeated_id_is_deduplicated(three):
     bob, id = agent("bob"), str(uuid.uuid4())
     first = send(three[0], "ada", bob, id=id)
     poll(lambda: three[1].post("/api/bus/messages", message("ada", bob, id=id)).status_code == 200, 10, "known at n2")
@@ -172,7 +172,7 @@ def test_messages_survive_kills_of_durable_peers(make_cluster):
             except OSError:
                 # The request may have taken messages even though its response was lost.
                 unsure.add(len(taken))
-            assert time.monotonic() < deadline, "nobody answers"
+            assert time.monotonic() < deadline, "no node responds"
             time.sleep(0.02)
 
     for round in range(6):
@@ -197,7 +197,7 @@ def test_messages_survive_kills_of_durable_peers(make_cluster):
 # Requests
 
 
-def test_a_request_is_answered_by_whoever_listens_at_another_node(three):
+def test_a_subscriber_at_another_node_replies_to_a_request(three):
     on, done = topic(), threading.Event()
 
     def work():
@@ -217,7 +217,7 @@ def test_a_request_is_answered_by_whoever_listens_at_another_node(three):
     assert reply.json()["data"] == {"sum": 6} and reply.json()["source"] == "worker"
 
 
-def test_a_request_that_nobody_answers_says_so_in_time(three):
+def test_a_request_without_a_reply_times_out(three):
     on = topic()
     reply = three[0].post("/api/request?timeout_ms=200", bus(on, "add"))
     assert reply.status_code == 504, reply.text
@@ -228,7 +228,7 @@ def test_a_request_that_nobody_answers_says_so_in_time(three):
         told["id"], told["correlation_id"], told["response_topic"])
     # The reply arrives after the timeout, and the client retries the request with the same id.
     three[1].emit(bus(kept["response_topic"], "answer", correlation_id=kept["correlation_id"], data="late"))
-    poll(lambda: three[0].get(f"/api/events/topic/{kept['response_topic']}").json(), 10, "the answer is there")
+    poll(lambda: three[0].get(f"/api/events/topic/{kept['response_topic']}").json(), 10, "the reply has arrived")
     again = three[0].post("/api/request?timeout_ms=5000", bus(on, "add", id=kept["id"]) | {
         "correlation_id": kept["correlation_id"], "response_topic": kept["response_topic"]})
     assert again.status_code == 200 and again.json()["data"] == "late", again.text

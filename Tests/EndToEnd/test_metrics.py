@@ -24,7 +24,7 @@ def scrape(node) -> dict:
     assert len(names) == len(set(names)), f"named twice: {sorted(n for n in names if names.count(n) > 1)}"
     found = {}
     for family in text_string_to_metric_families(reply.text):
-        assert family.type in KINDS, f"{family.name} is of type {family.type}; a sample stands outside its family"
+        assert family.type in KINDS, f"{family.name} is of type {family.type}; a sample appears outside its family"
         assert family.documentation, f"{family.name} has no HELP"
         found[family.name + ("_total" if family.type == "counter" else "")] = family
     assert sorted(found) == sorted(names)
@@ -90,7 +90,7 @@ def pair(tmp_path_factory):
         cluster.stop()
 
 
-def test_the_page_names_every_family_and_no_other(pair):
+def test_the_documentation_lists_exactly_the_exported_families(pair):
     families = scrape(pair[0])
     page = (ROOT / PAGE).read_text()
     rows = {}
@@ -138,7 +138,7 @@ def test_counters_never_fall(pair):
                 assert later[sample.name, tuple(sample.labels.items())] >= sample.value >= 0, sample
 
 
-def test_the_numbers_are_true(pair):
+def test_the_values_are_accurate(pair):
     first, second = pair
     before = scrape(first)
     for _ in range(10):
@@ -168,10 +168,10 @@ def test_the_numbers_are_true(pair):
 
     def has_read_all() -> bool:
         return list(values(scrape(first), "hypha_peer_unread_entries").values()) == [0]
-    poll(has_read_all, 10, "the peer says that it has read everything")
+    poll(has_read_all, 10, "the peer reports that it has read everything")
 
 
-def test_a_node_in_memory_shows_nothing_of_a_disk(one):
+def test_an_in_memory_node_has_no_disk_metrics(one):
     families = scrape(one)
     assert "hypha_events" in families
     assert not [name for name in families if "fsync" in name or "commit_" in name or "disk" in name]

@@ -1,4 +1,4 @@
-"""The protocol of NATS byte by byte, and what its clients may not do."""
+"""The NATS adapter: the wire protocol byte by byte, and access control."""
 
 import json
 import socket
@@ -12,7 +12,7 @@ from test_access import Guarded, plant, SECRET, DENIED
 
 
 class Wire:
-    """A client that sends what it is told."""
+    """A raw NATS client that sends arbitrary bytes."""
 
     def __init__(self, address: str, options: dict | None = {}, context: ssl.SSLContext | None = None):
         host, port = address.removeprefix("nats://").rsplit(":", 1)
@@ -28,7 +28,7 @@ class Wire:
         self.socket.sendall(data if isinstance(data, bytes) else data.encode())
 
     def until(self, end: bytes, seconds: float = 10) -> bytes:
-        """What comes up to and with `end`; what came if the connection is closed before."""
+        """Reads up to and including `end`, or until the connection closes."""
         self.socket.settimeout(seconds)
         while end not in self.text:
             if not (more := self.socket.recv(65_536)):
@@ -38,7 +38,7 @@ class Wire:
         return head + found
 
     def ask(self, data: str | bytes) -> bytes:
-        """Everything that comes until the node has done it."""
+        """Sends data and a PING, and returns the node's output until the PONG."""
         self.send(data)
         self.send("PING\r\n")
         return self.until(b"PONG\r\n")
@@ -82,14 +82,14 @@ def node(tmp_path_factory):
     ("x" * 5_000, b"-ERR"),
     ("GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"-ERR 'Unknown Protocol Operation'"),
 ])
-def test_what_is_no_nats_is_refused_with_its_reason(node, sent, expected):
+def test_protocol_violations_are_refused_with_the_reason(node, sent, expected):
     client = Wire(node.nats)
     client.send(sent)
     assert expected in client.rest()
     assert Wire(node.nats).ask("") == b"PONG\r\n"
 
 
-def test_operations_are_read_in_any_case_and_any_pieces(node):
+def test_operations_are_parsed_in_any_letter_case_and_any_fragmentation(node):
     client = Wire(node.nats)
     for byte in b"sub  jobs.*   7\r\nPub jobs.a  2 \r\nhi\r\n":
         client.send(bytes([byte]))
@@ -101,7 +101,7 @@ def test_operations_are_read_in_any_case_and_any_pieces(node):
     assert b"-ERR 'Invalid Subject'" in client.ask("SUB a..b 1\r\n")
 
 
-def test_a_request_that_nobody_wants_is_answered_at_once(node):
+def test_a_request_without_responders_fails_immediately(node):
     client = Wire(node.nats)
     assert client.ask("SUB _INBOX.r 1\r\nPUB nobody _INBOX.r 0\r\n\r\n") == (
         b"HMSG _INBOX.r 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\nPONG\r\n")
@@ -126,7 +126,7 @@ def test_events_signals_and_messages_come_over_nats(node):
     assert node.post("/api/bus/mailbox/bob/take", None).json()[0]["content"] == "hi"
 
 
-def test_a_slow_client_is_sent_away_and_holds_up_nobody(node):
+def test_a_slow_client_is_disconnected_and_delays_no_others(node):
     slow, fast = Wire(node.nats), Wire(node.nats)
     slow.ask("SUB noise 1\r\n")
     fast.ask("SUB noise 1\r\n")
@@ -139,7 +139,7 @@ def test_a_slow_client_is_sent_away_and_holds_up_nobody(node):
     assert node.get("/health").status_code == 200
 
 
-def test_subjects_that_clients_choose_forge_and_break_nothing(node):
+def test_client_chosen_subjects_cannot_forge_or_break_anything(node):
     bystander, client = Wire(node.nats), Wire(node.nats)
     assert bystander.ask("SUB > 1\r\n") == b"PONG\r\n"
     for inbox in ("_INBOX." + "a" * 70_000, "_INBOX.a 1 0\r\nMSG bank.transfer 1 2\r\nhi"):
@@ -152,7 +152,7 @@ def test_subjects_that_clients_choose_forge_and_break_nothing(node):
     assert b"ce-source: s" in heard and b"boss" not in heard and b"c: d" in heard
 
 
-def test_many_questions_hold_up_no_client(node):
+def test_many_pending_requests_delay_no_client(node):
     client = Wire(node.nats)
     for number in range(1_100):
         client.send(f"PUB agents.hb.w.o.{number} 0\r\n\r\n")
@@ -161,21 +161,21 @@ def test_many_questions_hold_up_no_client(node):
     client.send(f"PUB $HYPHA.api _INBOX.a {len(text)}\r\n{text}\r\n")
     assert b"open requests, which is the limit" in client.until(b"}\r\n")
     client.socket.close()
-    poll(lambda: node.metric('hypha_requests_waiting{route="tasks"}') == 0 and node.metric("hypha_workers") == 0, 10, "nobody waits for it")
+    poll(lambda: node.metric('hypha_requests_waiting{route="tasks"}') == 0 and node.metric("hypha_workers") == 0, 10, "no requests or workers are waiting")
 
 
-def test_bursts_are_done_whole_and_in_order(node):
+def test_bursts_are_processed_completely_and_in_order(node):
     client, other = Wire(node.nats), Wire(node.nats)
     other.ask("SUB burst.> 1\r\n")
     client.send("".join(f"PUB $KV.burst.k {len(str(n))}\r\n{n}\r\n" for n in range(3_000)))
     poll(lambda: node.get("/api/context/burst/k").json().get("value") == "2999", 30, "all are written")
-    # What is kept and what is not reach a subscriber as they were said.
+    # Stored and transient messages reach a subscriber in the order of their publication.
     client.send("PUB burst.a 1\r\n1\r\nPUB burst.b x 1\r\n2\r\nPUB burst.a 1\r\n3\r\nPUB burst.b x 1\r\n4\r\n")
     heard = other.until(b"\r\n4\r\n")
     assert [line for line in heard.split(b"\r\n") if len(line) == 1] == [b"1", b"2", b"3", b"4"]
 
 
-def test_a_condition_that_is_no_revision_changes_nothing(node):
+def test_an_invalid_revision_condition_changes_nothing(node):
     client = Wire(node.nats)
     client.ask("SUB _INBOX.k 1\r\n")
     client.send("PUB $KV.locks.door _INBOX.k 3\r\nada\r\n")
@@ -187,21 +187,21 @@ def test_a_condition_that_is_no_revision_changes_nothing(node):
     assert node.get("/api/context/locks/door").json()["value"] == "ada"
 
 
-def test_long_answers_to_one_client_hold_up_no_other(node):
+def test_large_responses_to_one_client_delay_no_other(node):
     for number in range(40):
         node.request("PUT", f"/api/context/big/{number}", json={"value": "x" * 80_000})
     client = Wire(node.nats)
     text = '{"path":"/api/context/big?limit=1000"}'
     client.send("SUB _INBOX.d 1\r\n" + f"PUB $HYPHA.api _INBOX.d {len(text)}\r\n{text}\r\n" * 60)
-    # Each of them takes its time, and others come in between.
+    # The responses take time, and other requests are served in between.
     before = node.metric("hypha_nats_delivered_total")
     assert node.get("/health").status_code == 200
     assert node.metric("hypha_nats_delivered_total") - before < 50
     client.socket.close()
 
 
-def test_what_a_client_does_not_wait_for_ends(one):
-    """Clients that hang up and try again must not use up the connections."""
+def test_a_request_is_cancelled_when_its_client_disconnects(one):
+    """Clients that disconnect and retry must not exhaust the connections."""
     body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "message/send", "params": {"message": {
         "messageId": "1", "role": "user", "parts": [{"kind": "text", "text": "hi"}]}}})
     request = f"POST /a2a HTTP/1.1\r\nHost: {one.url[7:]}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n{body}"
@@ -221,12 +221,12 @@ def guarded(tmp_path_factory):
     cluster.stop()
 
 
-def test_without_a_token_nothing_is_said(guarded):
+def test_a_client_without_a_token_receives_nothing(guarded):
     for sent in ({}, {"auth_token": "hypha_nonsense"}, {"user": "a", "pass": "b"}):
         client = Wire(guarded[0].nats, sent)
         client.send("SUB > 1\r\nPING\r\n")
         assert client.rest() == b"-ERR 'Authorization Violation'\r\n", sent
-    # Nor before it says who it is.
+    # The same holds before CONNECT.
     client = Wire(guarded[0].nats, None)
     client.send("SUB > 1\r\nPING\r\n")
     assert client.rest() == b"-ERR 'Authorization Violation'\r\n"
@@ -236,14 +236,14 @@ def token(headers) -> dict:
     return {"auth_token": headers["Authorization"].removeprefix("Bearer ")}
 
 
-def test_what_is_denied_is_denied_over_nats(guarded):
+def test_a_denial_holds_over_nats(guarded):
     names = plant(guarded)
     eve = Wire(guarded[1].nats, token(guarded.token("eve", "--role", "agent", "--can", DENIED)) | {"name": "eve"})
     for subject in (">", "secret.>", "secret.a", "*.a", "$HYPHA.scope.secret.a", "$HYPHA.scope.>", "$HYPHA.signal.secret.a",
                     "$HYPHA.mail.secret-agent", "hypha.context.secret"):
         assert b"Permissions Violation for Subscription" in eve.ask(f"SUB {subject} 1\r\n"), subject
     assert eve.ask("SUB _INBOX.eve 1\r\n") == b"PONG\r\n"
-    # The node publishes nothing for a client where that may not.
+    # The node does not publish on a client's behalf where the client has no grant.
     bystander = Wire(guarded[1].nats, token(guarded.token("tom")))
     bystander.ask("SUB orders.* 1\r\n")
     karl = Wire(guarded[1].nats, token(guarded.token("karl", "--can", "write topic jobs.done,read topic >")))
@@ -257,7 +257,7 @@ def test_what_is_denied_is_denied_over_nats(guarded):
     asked = [("$HYPHA.api", {"path": path}) for path in reads] + [
         ("$JS.API.STREAM.MSG.GET.KV_secret", {"last_by_subj": "$KV.secret.k"}),
         ("$JS.API.CONSUMER.CREATE.KV_secret", {"config": {"deliver_subject": "_INBOX.eve"}}),
-        # Under another's name.
+        # Acting as another agent.
         ("$HYPHA.api", {"path": "/api/bus/mailbox/secret-agent/take", "method": "POST", "agent_id": "secret-agent"}),
     ]
     for subject, question in asked:
@@ -273,7 +273,7 @@ def test_what_is_denied_is_denied_over_nats(guarded):
     assert b"403" in rita.until(b"}\r\n")
 
 
-def test_nobody_hears_the_answers_of_others(guarded):
+def test_a_client_cannot_receive_the_responses_of_others(guarded):
     reader = Wire(guarded[1].nats, token(guarded.token("rosa", "--role", "reader")))
     for number, subject in enumerate(("_INBOX.>", "_INBOX.*.1", ">", "$HYPHA.>", "$HYPHA.*.bob", "*.bob.1")):
         reader.ask(f"SUB {subject} {number}\r\n")
@@ -287,7 +287,7 @@ def test_nobody_hears_the_answers_of_others(guarded):
     assert reader.ask("") == b"PONG\r\n"
 
 
-def test_nobody_speaks_as_another_or_as_a_node(guarded):
+def test_a_client_cannot_act_as_another_agent_or_as_a_node(guarded):
     eve = Wire(guarded[0].nats, token(guarded.token("evi", "--role", "agent")))
     assert b"Permissions Violation" in eve.ask("PUB $HYPHA.signal.team 2\r\n{}\r\n")
     headers = "NATS/1.0\r\nce-source: bob\r\n\r\n"
@@ -296,7 +296,7 @@ def test_nobody_speaks_as_another_or_as_a_node(guarded):
         assert b"Permissions Violation" in eve.ask(sent), reply
 
 
-def test_a_revoked_token_ends_a_client_that_only_listens(guarded):
+def test_revoking_a_token_disconnects_a_passive_subscriber(guarded):
     lisa = Wire(guarded[2].nats, token(guarded.token("lisa")))
     assert lisa.ask("SUB jobs.> 1\r\n") == b"PONG\r\n"
     id = next(line.split()[0] for line in guarded.operate("token", "list").splitlines() if "lisa" in line)

@@ -53,13 +53,13 @@ class ChainBuilder(Agent):
                  f"{here.name} shows {self.last}, which {self.at.name} accepted", every=0.03)
             self.hops.append((self.at.name, here.name, time.monotonic()))
         status, seen = self.request(here, "GET", "/api/events?limit=10")
-        assert status == 200, f"{here.name} answered {status} {seen}"
+        assert status == 200, f"{here.name} returned {status} {seen}"
         self.known = [event["id"] for event in seen]
         event = self.event(own_id=self.rng.random() < 0.5)
         if self.last and self.last not in event.get("parent_ids", []):
             event["parent_ids"] = [self.last, *event.get("parent_ids", [])]
         status, response = self.post(here, event)
-        assert status == 201, f"{here.name} answered {status} {response} to {event}"
+        assert status == 201, f"{here.name} returned {status} {response} to {event}"
         self.at, self.last = here, response["id"]
         self.accepted.append(response["id"])
 
@@ -165,7 +165,7 @@ class MembershipMonitor:
     def end(self) -> list[DeathReport]:
         self.ended.set()
         self.task.result()
-        assert self.looks > 10, "nobody looked"
+        assert self.looks > 10, "the membership was polled too rarely"
         return self.accusations
 
 
@@ -230,7 +230,7 @@ def packet_loss(directory):
             accepted = builders.stop()
             # The faults stay on, because the nodes must converge without a quiet period.
             check_converged(cluster, listeners, accepted)
-            assert watch.end() == [] and deaths_in_logs(cluster) == [], "somebody was called dead"
+            assert watch.end() == [] and deaths_in_logs(cluster) == [], "a node was declared dead"
         assert len(accepted) > 200, "too few events"
         for (source, target), count in switch.counts().items():
             assert builders.hops(cluster[source], cluster[target]) > 10, "too few hops"
@@ -246,8 +246,8 @@ def one_way(directory):
             switch.set(A, B, cut=True)
             cut_at = time.monotonic()
             builders.run_for(ONE_WAY_S)
-            assert builders.hops(cluster[A], cluster[B], since=cut_at) > 3, "what A accepted did not get to B over C"
-            assert builders.hops(cluster[B], cluster[A], since=cut_at) > 3, "what B accepted did not get to A"
+            assert builders.hops(cluster[A], cluster[B], since=cut_at) > 3, "writes at A did not reach B through C"
+            assert builders.hops(cluster[B], cluster[A], since=cut_at) > 3, "writes at B did not reach A"
             during = switch.counts()
             switch.set(A, B, cut=False)
             builders.run_for(5)
@@ -273,7 +273,7 @@ def bridge(directory):
             # A node probes once a second, and every second probe crosses the cut. These probes succeed only because B
             # probes indirectly. Allow one failure for a busy machine.
             failed = failed_probes(cluster) - failed_before
-            assert failed <= 1, f"{failed:.0f} failed probes: is nobody asked to help?"
+            assert failed <= 1, f"{failed:.0f} failed probes: do indirect probes work?"
 
             switch.set_all(**FAULTS)
             builders.run_for(BRIDGE_S)
@@ -281,13 +281,13 @@ def bridge(directory):
             assert builders.hops(cluster[C], cluster[A], since=cut_at) > 5, "C's events did not get to A over B"
             during = switch.counts()
             for pair in ((A, C), (C, A)):
-                assert during[pair].cut - before[pair].cut > BRIDGE_S / 4, "nobody looked across the cut"
-            assert watch.accusations == [] and deaths_in_logs(cluster) == [], "somebody was called dead"
+                assert during[pair].cut - before[pair].cut > BRIDGE_S / 4, "too few packets were sent across the cut"
+            assert watch.accusations == [] and deaths_in_logs(cluster) == [], "a node was declared dead"
             switch.set(A, C, cut=False)
             switch.set(C, A, cut=False)
             builders.run_for(3)
             check_converged(cluster, listeners, builders.stop())
-            assert watch.end() == [] and deaths_in_logs(cluster) == [], "somebody was called dead"
+            assert watch.end() == [] and deaths_in_logs(cluster) == [], "a node was declared dead"
         print(f"failed probes without loss: {failed:.0f}, suspected with it: {sorted(watch.suspected)}")
         assert all(count.cut == 0 for pair, count in during.items() if B in pair)
 

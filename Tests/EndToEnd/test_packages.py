@@ -55,7 +55,7 @@ def test_the_debian_package_has_no_errors(packages):
     assert "E:" not in passed("lintian", "--allow-root", next(packages.glob("*.deb")))
 
 
-def test_the_program_needs_nothing_that_the_package_does_not_name(packages, installed):
+def test_the_package_declares_all_dependencies_of_the_binary(packages, installed):
     program = installed / "usr" / "bin" / "hypha"
     libraries = set(re.findall(r"^\s*(\S+\.so\S*)", passed("ldd", program), re.M))
     assert all(re.match(r"linux-vdso|lib(c|m|stdc\+\+|gcc_s)\.so|/lib64/ld-linux|/lib/ld-linux", name)
@@ -82,7 +82,7 @@ def test_the_archive_runs_as_the_guide_says(packages):
     assert cluster.returncode == 0
 
 
-def test_systemd_accepts_the_unit_and_finds_it_shut_in(installed, tmp_path):
+def test_systemd_accepts_the_unit_and_rates_it_as_sandboxed(installed, tmp_path):
     unit = tmp_path / "hypha.service"
     unit.write_text((installed / "lib/systemd/system/hypha.service").read_text()
                     .replace("/usr/bin/hypha", str(installed / "usr/bin/hypha")))
@@ -93,7 +93,7 @@ def test_systemd_accepts_the_unit_and_finds_it_shut_in(installed, tmp_path):
     assert float(exposure[1]) <= 1.5
 
 
-def test_the_settings_of_the_service_are_settings_of_a_node(installed):
+def test_the_packaged_config_file_is_valid(installed):
     text = (installed / "etc/hypha/hypha.conf").read_text()
     names = set(re.findall(r"^#([a-z-]+) = ", text, re.M))
     assert names >= {"http", "lan", "join", "insecure"}
@@ -116,7 +116,7 @@ def test_prometheus_accepts_the_alerts_and_each_fires_when_it_should():
     passed("promtool", "test", "rules", MONITORING / "alerts.test.yml")
 
 
-def test_alerts_and_dashboard_ask_for_metrics_that_there_are():
+def test_alerts_and_dashboard_use_only_existing_metrics():
     rules = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
     asked = set(re.findall(r"hypha_\w+", " ".join([rule["expr"] for rule in rules] + expressions())))
     known = set(re.findall(r"`(hypha_\w+)`", (ROOT / "docs/reference/metrics.md").read_text()))

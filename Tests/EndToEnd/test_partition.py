@@ -33,7 +33,7 @@ def test_a_cut_of_30_seconds_heals_by_itself(hosts, cluster):
 
     def write(index: int, body: dict | None = None):
         status, response = agents[index].post(cluster[index], body or agents[index].event(own_id=False))
-        assert status in (200, 201), f"{cluster[index].name} answered {status} {response}"
+        assert status in (200, 201), f"{cluster[index].name} returned {status} {response}"
         accepted.add(response["id"])
         agents[index].remember(response["id"])
         return response

@@ -59,10 +59,10 @@ def test_the_groups_of_a_session_are_shown(three, agent):
     with EventStream(three[1], {"topic": on}, agent=agent, group=f"g-{on}") as stream:
         stream.next("subscribed")
         for node in three:
-            poll(lambda: [s["groups"] for s in sessions(node, agent)] == [[f"g-{on}"]], 10, "the group is shown")
+            poll(lambda: [s["groups"] for s in sessions(node, agent)] == [[f"g-{on}"]], 10, "the group is listed")
 
 
-def test_who_has_no_name_is_not_shown(three):
+def test_an_anonymous_session_is_not_listed(three):
     with Socket(three[0]) as named:
         named.send({"type": "identify", "agent_id": "only one", "ref": "i"})
         while named.read().get("ref") != "i":
@@ -75,7 +75,7 @@ def test_who_has_no_name_is_not_shown(three):
             assert len(shown) == 1, shown
 
 
-def test_a_killed_nodes_sessions_go_after_suspicion_and_grace(make_cluster, agent):
+def test_a_killed_nodes_sessions_expire_after_suspicion_and_grace_period(make_cluster, agent):
     cluster = make_cluster(3).start()
     with Socket(cluster[0], agent=agent), Socket(cluster[1], agent="stays"):
         everywhere(cluster, agent, [("n1", "websocket")])
@@ -83,7 +83,7 @@ def test_a_killed_nodes_sessions_go_after_suspicion_and_grace(make_cluster, agen
         others = cluster.nodes[1:]
         # The agent stays listed until the failure is detected and the grace period has passed.
         assert all(places(node, agent) for node in others)
-        poll(lambda: any(s["node_gone"] for s in sessions(others[0], agent)), 20, "shown, with its node gone")
+        poll(lambda: any(s["node_gone"] for s in sessions(others[0], agent)), 20, "the session is listed with node_gone")
         everywhere(others, agent, [], seconds=30)
         everywhere(others, "stays", [("n2", "websocket")])
 
@@ -113,7 +113,7 @@ class PresenceMonitor:
 
 
 @pytest.mark.parametrize("durable", [False, True], ids=["memory", "durable"])
-def test_an_agent_whose_node_starts_again_never_flickers(make_cluster, agent, durable):
+def test_presence_does_not_flap_when_an_agents_node_restarts(make_cluster, agent, durable):
     """The agent reconnects to another node or to the restarted one. The other nodes list it throughout."""
     cluster = make_cluster(3, durable=durable).start()
     others = cluster.nodes[1:]
@@ -137,7 +137,7 @@ def test_an_agent_whose_node_starts_again_never_flickers(make_cluster, agent, du
         assert monitor.looks > 20 and not monitor.missing, f"{len(monitor.missing)} of {monitor.looks} looks in vain"
 
 
-def test_a_node_that_leaves_takes_its_sessions_along(make_cluster, agent):
+def test_the_sessions_of_a_leaving_node_are_removed(make_cluster, agent):
     cluster = make_cluster(3).start()
     with Socket(cluster[0], agent=agent) as socket:
         everywhere(cluster, agent, [("n1", "websocket")])

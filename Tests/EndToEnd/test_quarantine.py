@@ -67,7 +67,7 @@ def test_two_deaths_quarantine_a_document_until_it_is_released(make_cluster, siz
 
     before = node.get("/api/executions/poison").json()["steps"]
     start(node, {"id": "other", "steps": [{"id": "pause", "wait": {"for_ms": 500}}]})
-    poll(lambda: status(node, "other") == "completed", 20, "other work goes on")
+    poll(lambda: status(node, "other") == "completed", 20, "other work continues")
     assert node.get("/api/executions/poison").json()["steps"] == before
 
     assert node.post("/api/executions/poison/cancel", {}).status_code < 300

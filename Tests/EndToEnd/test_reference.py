@@ -14,7 +14,7 @@ SECONDS = 900
 SCHEMATHESIS = "import gc; gc.set_threshold(100_000); from schemathesis.cli import schemathesis; schemathesis()"
 
 
-def test_the_reference_is_the_same_at_every_node_and_needs_nothing_else(three):
+def test_the_reference_is_identical_at_every_node_and_self_contained(three):
     documents = [node.get("/openapi.json").json() for node in three]
     assert documents[0]["openapi"].startswith("3.1.") and documents.count(documents[0]) == 3
     page = three[0].get("/docs")
@@ -25,7 +25,7 @@ def test_the_reference_is_the_same_at_every_node_and_needs_nothing_else(three):
         assert path in page.text, path
 
 
-def test_lists_say_how_much_of_the_cluster_they_can_be(make_cluster):
+def test_lists_report_how_many_nodes_are_reachable(make_cluster):
     cluster = make_cluster(3).start()
     lists = ["/api/events", "/api/events/scope/a", "/api/graph/nodes", "/api/signals", "/api/bus/history", "/api/presence"]
     for path in lists:
@@ -33,10 +33,10 @@ def test_lists_say_how_much_of_the_cluster_they_can_be(make_cluster):
     assert "Hypha-Reachable" not in cluster[0].get("/api/bus/stats").headers
     cluster[2].kill()
     for path in lists:
-        poll(lambda: cluster[0].get(path).headers["Hypha-Reachable"] == "2/3", 20, f"{path} says that one is missing")
+        poll(lambda: cluster[0].get(path).headers["Hypha-Reachable"] == "2/3", 20, f"{path} reports one unreachable node")
 
 
-def test_every_answer_is_as_the_reference_says(make_cluster, tmp_path):
+def test_every_response_matches_the_reference(make_cluster, tmp_path):
     # Use short timeouts, so that requests that can never succeed do not use up the test's time.
     nodes = make_cluster(3, extra=("--clock-wait", "200ms", "--ack-timeout", "300ms")).start()
     command = [

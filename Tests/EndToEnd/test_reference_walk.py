@@ -49,7 +49,7 @@ class Walker:
         return reply.json() if "json" in reply.headers.get("Content-Type", "") else reply.text
 
 
-def test_every_operation_answers_as_the_reference_says(three, make_cluster, tmp_path):
+def test_every_operation_responds_as_the_reference_specifies(three, make_cluster, tmp_path):
     walk = Walker(three)
     ada, bob = (f"{name}/{uuid.uuid4().hex[:8]}" for name in ("ada", "bob"))
     events(walk)

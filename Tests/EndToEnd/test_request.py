@@ -24,7 +24,7 @@ def reply_at(node, topic: str, **more):
     return reply.json()
 
 
-def test_a_request_is_answered_across_peers(three):
+def test_a_reply_may_come_from_another_node(three):
     body, responses = event(), []
     worker = threading.Thread(target=lambda: responses.append(reply_at(three[2], body["topic"])))
     worker.start()
@@ -35,7 +35,7 @@ def test_a_request_is_answered_across_peers(three):
                         headers={"Hypha-Clock": reply.headers["Hypha-Clock"]}).json() == responses[0]
 
 
-def test_without_an_answer_it_ends_in_time_and_stays_published(three):
+def test_a_request_without_a_reply_times_out_and_stays_published(three):
     body = event(id=str(uuid.uuid4()), correlation_id="c", response_topic="answers.here")
     begun = time.monotonic()
     reply = three[0].post("/api/request?timeout_ms=300", body)
@@ -49,7 +49,7 @@ def test_without_an_answer_it_ends_in_time_and_stays_published(three):
     assert again.status_code == 200 and again.json() == late, again.text
 
 
-def test_only_the_type_asked_for_answers(three):
+def test_only_an_event_of_the_requested_type_counts_as_the_reply(three):
     body, responses = event(response_event="done"), []
 
     def work():
@@ -63,7 +63,7 @@ def test_only_the_type_asked_for_answers(three):
     assert reply.status_code == 200 and [reply.json()] == responses, reply.text
 
 
-def test_mistakes_are_named_and_nothing_is_published(three):
+def test_an_invalid_request_is_explained_and_not_published(three):
     for body, part in ((event(topic="a.*"), "topic"), ({"type": "x", "source": "y"}, "topic"),
                        (event(source=""), "source"), (event(correlation_id=3), "correlation_id")):
         reply = three[0].post("/api/request", body)
@@ -72,7 +72,7 @@ def test_mistakes_are_named_and_nothing_is_published(three):
     assert three[0].post("/api/request?timeout_ms=700000", event()).status_code == 400
 
 
-def test_on_ws(three):
+def test_request_and_reply_on_ws(three):
     with connect(three[0].ws_url) as ws:
         ws.send(json.dumps({"type": "unsubscribe", "ref": 0}))
         ws.recv(10)
@@ -85,7 +85,7 @@ def test_on_ws(three):
         assert json.loads(ws.recv(10)) == {"type": "reply", "ref": "a", "data": done}
 
 
-def test_a_leaving_node_says_what_was_published(make_cluster):
+def test_a_leaving_node_reports_the_published_request(make_cluster):
     cluster = make_cluster(2).start()
     body, replies = event(id=str(uuid.uuid4())), []
 

@@ -104,7 +104,7 @@ def provider():
     provider.stop()
 
 
-def test_a_gateway_lets_the_cluster_verify_who_asks(cluster, tmp_path, provider):
+def test_a_gateway_lets_the_cluster_authenticate_its_callers(cluster, tmp_path, provider):
     node, eve = cluster[0], cluster.token("asker")["Authorization"]
     process, url = start_gateway(cluster, tmp_path, provider, cluster.token("llm2", "--role", "gateway"))
 

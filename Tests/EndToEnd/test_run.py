@@ -1,4 +1,4 @@
-"""`hypha run`: programs of a folder are agents of the whole cluster, and what changes there counts at once."""
+"""`hypha run`: the programs in a folder become agents of the cluster, and changes to them take effect immediately."""
 
 import functools
 import json

@@ -35,7 +35,7 @@ def in_scope(node, scope, query="") -> list[dict]:
 # Events
 
 
-def test_a_post_is_answered_with_the_whole_event(three):
+def test_a_post_returns_the_whole_event(three):
     sent = event()
     before = time.time()
     reply = three[0].post("/api/events", sent)
@@ -73,7 +73,7 @@ def test_all_five_types_keep_their_payload_exactly(three, kind, payload, signals
     assert three[0].get(f"/api/events/{stored['id']}").json() == stored
 
 
-def test_unknown_fields_are_kept_and_ours_are_replaced(three):
+def test_unknown_fields_are_kept_and_server_fields_are_replaced(three):
     sent = event(payload={"action": "build", "custom": {"deep": [True, None, 1.5, "é"]}}, mood="curious",
                  nested={"list": [1, {"two": 2}]})
     forged = {"replica": "0" * 16, "seq": 999_999, "origin": "nobody", "stamp": "f" * 16 + "-" + "f" * 16,
@@ -86,7 +86,7 @@ def test_unknown_fields_are_kept_and_ours_are_replaced(three):
     assert three[0].get(f"/api/events/{stored['id']}").json() == stored
 
 
-def test_the_same_id_again_is_answered_with_the_event_as_first_stored(three):
+def test_a_repeated_id_returns_the_original_event(three):
     sent = event(id=str(uuid.uuid4()))
     stored = three[0].emit(sent)
     assert stored["id"] == sent["id"]
@@ -94,7 +94,7 @@ def test_the_same_id_again_is_answered_with_the_event_as_first_stored(three):
     assert len(in_scope(three[0], sent["scope"])) == 1
 
 
-def test_blanks_escapes_and_the_order_of_fields_make_no_other_body(three):
+def test_whitespace_escapes_and_field_order_do_not_make_bodies_differ(three):
     sent = event(id=str(uuid.uuid4()), payload={"action": "grün", "x": [1, 2]})
     stored = three[0].emit(sent)
     turned = json.dumps({key: sent[key] for key in reversed(sent)}, indent=2, ensure_ascii=False).encode()
@@ -120,7 +120,7 @@ def test_the_same_id_at_another_peer_is_known_there(three):
         assert other.post("/api/events", {**sent, "agent_id": "eve"}).status_code == 409
 
 
-def test_what_one_peer_accepted_all_can_read(three):
+def test_an_event_accepted_by_one_node_is_readable_at_all(three):
     stored = [node.emit(event(scope="read.everywhere")) for node in three]
     for node in three:
         for one_event in stored:
@@ -145,7 +145,7 @@ def test_lists_are_newest_first_and_page(one):
 
 def test_before_takes_a_time(one):
     stored = [one.emit(event(scope="times"))]
-    poll(lambda: time.time() * 1_000 > oracle.stamp_ms(stored[0]) + 5, 5, "the clock goes on", every=0.001)
+    poll(lambda: time.time() * 1_000 > oracle.stamp_ms(stored[0]) + 5, 5, "the clock advances", every=0.001)
     stored.append(one.emit(event(scope="times")))
     assert stored[0]["timestamp"] < stored[1]["timestamp"]
     older = in_scope(one, "times", f"?before={stored[1]['timestamp']}")
@@ -162,7 +162,7 @@ def test_the_default_page_holds_100(one):
 
 @pytest.mark.parametrize("query", ["limit=0", "limit=-1", "limit=ten", "limit=1e3", "limit=99999999999999999999",
                                    "before=neither-id-nor-time"])
-def test_a_page_that_makes_no_sense_is_refused(one, query):
+def test_invalid_paging_parameters_are_refused(one, query):
     reply = one.get(f"/api/events?{query}")
     assert reply.status_code == 400, reply.text
     assert query.split("=")[0] in reply.json()["message"]
@@ -237,7 +237,7 @@ def test_a_signal_decays_per_tick_and_vanishes(one):
     assert 60 < present < 70, "0.3 × 0.95ⁿ falls below 0.01 after 67 ticks"
 
 
-def test_at_reads_at_that_moment_and_the_answer_says_so(three):
+def test_at_evaluates_signals_at_that_time_and_is_echoed_in_the_response(three):
     stored = three[0].emit(event())
     at = oracle.stamp_ms(stored) + 10 * 60_000
     poll(lambda: three[2].get(f"/api/events/{stored['id']}").status_code == 200, 5, "the event is everywhere")
@@ -273,7 +273,7 @@ def test_signals_can_be_filtered(one):
 
 @pytest.mark.parametrize("query", ["min_strength=much", "min_strength=nan", "min_strength=0x1p-2", "at=yesterday",
                                    "at=-5", f"at={1 << 48}", f"at={(1 << 64) - 1}", f"at={1 << 70}"])
-def test_a_reading_that_makes_no_sense_is_refused(one, query):
+def test_an_invalid_signal_query_is_refused(one, query):
     reply = one.get(f"/api/signals?{query}")
     assert reply.status_code == 400, reply.text
     assert query.split("=")[0] in reply.json()["message"]
@@ -294,7 +294,7 @@ def test_a_reward_without_a_pattern_goes_to_its_nearest_ancestors(one):
         return one.emit(event(kind, scope, {"value": 0.1}, parent_ids=list(parents)))["signals"]
 
     assert touched(plan["id"]) == ["plan"]
-    assert touched(draw["id"]) == ["draw"], "the parent has a pattern of its own, its parent is not asked"
+    assert touched(draw["id"]) == ["draw"], "the parent has its own pattern, so the grandparent is not used"
     assert touched(ready["id"]) == ["plan"], "the parent has none, so the grandparent counts"
     assert sorted(touched(plan["id"], draw["id"])) == ["draw", "plan"]
     assert touched(ready["id"], kind="penalty") == ["plan"]
@@ -408,7 +408,7 @@ def test_metrics_are_prometheus_text(one):
 # HTTP
 
 
-def test_a_page_of_the_node_may_ask_and_one_of_a_stranger_may_not(one):
+def test_a_same_origin_page_is_allowed_and_a_cross_origin_page_is_not(one):
     own = one.get("/api/events", headers={"Origin": one.url})
     assert own.status_code == 200
     for method in ("GET", "POST", "DELETE", "OPTIONS"):
@@ -437,7 +437,7 @@ def test_a_connection_serves_many_requests(one):
         assert wire.ends()
 
 
-def test_pipelined_requests_are_answered_in_order(one):
+def test_pipelined_responses_keep_their_order(one):
     scope = f"pipeline.{uuid.uuid4()}"
     bodies = [event(scope=scope, payload={"action": "a", "n": n}) for n in range(100)]
     with Wire(one.host, one.http) as wire:
@@ -484,7 +484,7 @@ def test_a_request_may_come_byte_by_byte(one):
         assert wire.response().status == 201
 
 
-def test_a_chunked_body_is_put_together(one):
+def test_a_chunked_body_is_reassembled(one):
     body = _json(event())
     pieces = [body[:1], body[1:40], body[40:]]
     chunks = b"".join(f"{len(piece):X};note=x\r\n".encode() + piece + b"\r\n" for piece in pieces)
@@ -496,7 +496,7 @@ def test_a_chunked_body_is_put_together(one):
         assert wire.response().status == 200
 
 
-def test_expect_continue_is_answered_before_the_body(one):
+def test_expect_continue_gets_its_response_before_the_body(one):
     body = _json(event())
     with Wire(one.host, one.http) as wire:
         wire.send(f"POST /api/events HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -506,7 +506,7 @@ def test_expect_continue_is_answered_before_the_body(one):
         assert wire.response().status == 201
 
 
-def test_header_names_come_in_any_case(one):
+def test_header_names_are_case_insensitive(one):
     body = _json(event())
     with Wire(one.host, one.http) as wire:
         wire.send(f"POST /api/events HTTP/1.1\r\nhOsT: localhost\r\ncontent-TYPE: Application/JSON; charset=utf-8\r\n"
@@ -523,10 +523,10 @@ def _parsed(reply):
 
 
 @pytest.mark.parametrize("payload", [{"pattern": 5}, {"action": None}, {"pattern": "", "action": {}}])
-def test_what_cannot_name_a_signal_names_none(one, payload):
+def test_only_a_string_names_a_signal(one, payload):
     """A payload may hold any JSON, but only a string in it can name a signal."""
     assert one.emit(event(scope="nameless", payload=payload))["signals"] == []
 
 
-def test_a_pattern_that_is_no_name_leaves_the_action_to_name_the_signal(one):
+def test_the_action_names_the_signal_if_the_pattern_is_invalid(one):
     assert one.emit(event(scope="nameless", payload={"pattern": None, "action": "build"}))["signals"] == ["build"]

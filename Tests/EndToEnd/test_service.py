@@ -39,7 +39,7 @@ class Service:
         return self.log.read_text()
 
 
-def test_the_manager_hears_when_it_is_ready_reloads_and_stops(tmp_path):
+def test_the_service_manager_is_notified_of_readiness_reload_and_stop(tmp_path):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(10)
@@ -58,7 +58,7 @@ def test_the_manager_hears_when_it_is_ready_reloads_and_stops(tmp_path):
         heard(b"STOPPING=1")
 
 
-def test_sighup_reads_the_settings_again_and_opens_the_log_anew(tmp_path):
+def test_sighup_reloads_the_settings_and_reopens_the_log(tmp_path):
     config, log = tmp_path / "node.conf", tmp_path / "node.log"
     # Editors on Windows begin a file with a byte order mark.
     config.write_text("\ufefflog-level = warning\n")
@@ -73,11 +73,11 @@ def test_sighup_reads_the_settings_again_and_opens_the_log_anew(tmp_path):
         poll(lambda: f"cannot join at {LOOPBACK}:9" in log.read_text(), 20, "it tries the new seed")
         config.write_text("log-level = loud\n")
         service.child.send_signal(signal.SIGHUP)
-        poll(lambda: "the settings were not reloaded" in log.read_text(), 10, "what is wrong is said")
+        poll(lambda: "the settings were not reloaded" in log.read_text(), 10, "the invalid settings are reported")
     assert "leaving the cluster" in log.read_text()
 
 
-def test_a_closed_terminal_makes_the_node_leave_in_good_order(one, tmp_path):
+def test_a_closed_terminal_makes_the_node_leave_gracefully(one, tmp_path):
     """Entries that the node had not yet sent to its peers are not lost."""
     http, gossip = free_ports(1), free_ports(1)
     child, terminal = pty.fork()
@@ -95,7 +95,7 @@ def test_a_closed_terminal_makes_the_node_leave_in_good_order(one, tmp_path):
     one.wait_for_output("typed", 5)
 
 
-def test_with_all_connections_taken_a_node_can_still_be_asked_how_it_is(tmp_path):
+def test_health_checks_work_at_the_connection_limit(tmp_path):
     few = 64
 
     def limits():

@@ -1,7 +1,7 @@
-"""A Tool, a Worker that delegates in parallel and resumes, and a Planner that completes plans: agents of the unmodified
-Soorma SDK, each connected to another peer of three.
+"""A tool, a worker that delegates in parallel, and a planner, all on the unmodified Soorma SDK and each at a different
+node.
 
-`HYPHA_SOORMA_TASKS` is how many tasks each test has done, `HYPHA_SOORMA_IN_FLIGHT` how many of them at a time.
+`HYPHA_SOORMA_TASKS` sets the number of tasks per test, and `HYPHA_SOORMA_IN_FLIGHT` how many run concurrently.
 """
 
 import collections
@@ -21,7 +21,7 @@ SECONDS = 60 + TASKS / 4
 
 
 @pytest.mark.parametrize("version, durable", NODES, ids=NODE_NAMES)
-def test_each_agent_at_another_peer(make_cluster, tmp_path, version, durable):
+def test_agents_at_different_nodes_complete_all_tasks(make_cluster, tmp_path, version, durable):
     cluster = make_cluster(3, durable=durable).start()
     items = work(TASKS, GOALS)
     with Stage(version, tmp_path) as stage:
@@ -49,9 +49,9 @@ def test_each_agent_at_another_peer(make_cluster, tmp_path, version, durable):
         assert set(events.values()) == {1}
         for program in stage.programs:
             assert not program.output("", "ERROR"), program.output("", "ERROR")[:5]
-            assert len(program.output("Connecting to SSE stream")) == 1, "nobody connects again"
+            assert len(program.output("Connecting to SSE stream")) == 1, "no agent reconnects"
 
-        # What is left behind: no task is open, each plan is over, at every peer.
+        # At every node, no task remains open and every plan has ended.
         for node in cluster:
             headers = {"X-Tenant-ID": TENANT, "X-User-ID": USER} if version == "0.7.7" else {}
             for kind, id in items[-5:]:
@@ -64,7 +64,8 @@ def test_each_agent_at_another_peer(make_cluster, tmp_path, version, durable):
 
 
 def check_invocations(listener: Program, tool: Program, workers: list[Program]):
-    """Each invocation of the tool was handled once and answered once, and the tool was asked for nothing else."""
+    """Checks that each tool invocation was handled once and got one result, and that there were no other invocations.
+    """
     asked = listener.ids("heard", topic="action-requests", part=True)
     answered = listener.ids("heard", topic="action-results", part=True)
     # A step of a plan has the plan's id, and so has its task; parts of tasks have ids of their own.

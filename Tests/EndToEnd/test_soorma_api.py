@@ -1,5 +1,5 @@
-"""Soorma's event service as its SDKs use it, asked without them: what each request is answered with, exactly where a
-client of theirs would notice."""
+"""Soorma's event service, tested without the SDK. Responses are checked exactly wherever an SDK client depends on them.
+"""
 
 import json
 import re
@@ -26,7 +26,7 @@ def envelope(topic: str = "business-facts", **more) -> dict:
 
 def publish(node, event: dict, status: int = 200) -> dict:
     reply = node.post("/v1/events/publish", {"event": event})
-    assert reply.status_code == status, f"{node.name} answered {reply.status_code} {reply.text!r} to {event!r}"
+    assert reply.status_code == status, f"{node.name} returned {reply.status_code} {reply.text!r} to {event!r}"
     return reply.json()
 
 
@@ -54,7 +54,7 @@ class Stream(Wire):
         self.socket.close()
 
     def lines(self) -> list[str] | None:
-        """The lines of the next frame; None once the stream is over, `ended` says how."""
+        """The lines of the next frame, or None at the end of the stream. `ended` then describes how it ended."""
         while b"\n\n" not in self.text:
             try:
                 size = int(self.take_through(b"\r\n"), 16)
@@ -84,7 +84,7 @@ class Stream(Wire):
         return frame[1]
 
     def until(self, type: str) -> list[dict]:
-        """The events up to one of a type, without it."""
+        """The events before the next one of this type."""
         found = []
         while (event := self.next("message"))["type"] != type:
             found.append(event)
@@ -109,7 +109,7 @@ def known(nodes, agent_name: str, topic: str = "business-facts"):
 # Publishing
 
 
-def test_a_publication_is_answered_with_200_and_three_members(three):
+def test_a_publication_returns_200_and_three_fields(three):
     event = envelope()
     response = publish(three[0], event)
     assert response.keys() == {"success", "event_id", "message"}
@@ -121,7 +121,7 @@ def test_a_publication_is_answered_with_200_and_three_members(three):
 
 
 @pytest.mark.parametrize("topic", TOPICS)
-def test_each_topic_is_taken(three, topic):
+def test_each_topic_is_accepted(three, topic):
     publish(three[0], envelope(topic))
 
 
@@ -131,7 +131,7 @@ def test_each_topic_is_taken(three, topic):
     ({"type": None}, "type"), ({"type": 5}, "type"), ({"source": None}, "source"), ({"data": "text"}, "data"),
     ({"correlation_id": []}, "correlation"),
 ])
-def test_what_is_no_event_is_422_with_a_detail(three, change, word):
+def test_an_invalid_event_is_422_with_a_detail(three, change, word):
     response = publish(three[0], envelope() | change, status=422)
     assert word in json.dumps(response["detail"]), response
 
@@ -223,7 +223,7 @@ def test_patterns_of_topics(three, topics, wanted):
     assert got == {topic: sent[topic] for topic in wanted}
 
 
-def test_each_group_gets_each_event_once_whichever_peers_are_asked(three):
+def test_each_group_gets_each_event_once_at_any_nodes(three):
     shared, lonely, count = name(), name(), 60
     members = [opened(node, "business-facts", shared) for node in three] + [opened(three[0], "business-facts", shared)]
     alone = opened(three[2], "business-facts", lonely)
@@ -234,7 +234,7 @@ def test_each_group_gets_each_event_once_whichever_peers_are_asked(three):
 
         def tell(n: int):
             publish(three[n % 3], events[n])
-            # A second try, as after a lost answer; elsewhere once it is known there.
+            # Retry as after a lost response, and at another node once the event has replicated there.
             if n % 5 == 0:
                 publish(three[n % 3], events[n])
                 other = three[(n + 1) % 3]
@@ -260,7 +260,7 @@ def test_each_group_gets_each_event_once_whichever_peers_are_asked(three):
 
 
 def taken(stream: Stream, of: set[str]) -> list[str]:
-    """What of these events has come to a stream, once nothing has come for a moment."""
+    """Waits until a stream is idle, and returns those of the events that it received."""
     stream.socket.settimeout(1.5)
     found, deadline = [], time.monotonic() + 20
     try:
@@ -290,7 +290,7 @@ def test_names_with_any_characters(three):
         event = envelope(type="odd")
 
         def comes():
-            # The group has a name of the node's own choice.
+            # The node chooses the group's name.
             publish(three[0], event)
             return True
         poll(comes, 5, "published")
@@ -307,8 +307,8 @@ def test_a_heartbeat_comes_every_15_seconds(three):
         assert stream.next("heartbeat") == beat
 
 
-def test_a_peer_that_leaves_says_so_and_does_not_end_the_stream_well(make_cluster):
-    """A stream that ends well would be opened again at once, over and over."""
+def test_a_leaving_node_sends_a_notice_and_aborts_the_stream(make_cluster):
+    """After a clean end of the stream, the SDK would reconnect immediately in a loop."""
     cluster = make_cluster(2).start()
     with opened(cluster[0], "business-facts", name()) as stream:
         cluster[0].end()
@@ -316,7 +316,7 @@ def test_a_peer_that_leaves_says_so_and_does_not_end_the_stream_well(make_cluste
         assert stream.lines() is None and stream.ended == "broken"
 
 
-def test_what_waits_for_an_agent_that_is_away_comes_when_it_is_back(three):
+def test_events_for_a_disconnected_agent_are_delivered_when_it_returns(three):
     agent = name()
     with opened(three[0], "business-facts", agent):
         known(three, agent)

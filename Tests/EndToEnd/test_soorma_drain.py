@@ -1,8 +1,8 @@
-"""A peer leaves and is replaced under running agents of the unmodified Soorma SDK, which know one URL only: they come
-back by themselves, and all that they did not lose themselves is done.
+"""A node leaves and is replaced while unmodified Soorma SDK agents, which know only its URL, are working.
 
-What the SDK loses: while its peer is not there, a handler cannot publish or remember anything and fails, and the event
-that it was given is done with. Whose fault it was stands in the agent's own log.
+The agents reconnect by themselves, and every task completes unless the SDK itself loses it. That happens when a handler
+fails because it cannot publish or store anything while the node is down: the SDK does not retry the event. The agent's
+own log identifies those tasks.
 """
 
 import collections
@@ -23,7 +23,7 @@ SECONDS = 60 + TASKS / 4
 
 
 class Forwarder:
-    """A fixed address behind which now one, now another peer listens."""
+    """A TCP proxy with a fixed address, whose target node can be changed."""
 
     def __init__(self, host: str, port: int):
         self.target = (host, port)
@@ -61,7 +61,7 @@ class Forwarder:
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)
         except OSError:
-            # One end is gone without a farewell, and so the other must be.
+            # One side closed abruptly, so abort the other side too.
             for end in (source, sink):
                 try:
                     end.shutdown(socket.SHUT_RDWR)
@@ -70,7 +70,7 @@ class Forwarder:
 
 
 def lost_by(program, parts: dict[str, str]) -> set[str]:
-    """The tasks that a program's own log says it has lost: the SDK hands one event after the other to the handlers."""
+    """The tasks that a process lost according to its own log. The SDK passes events to handlers one at a time."""
     lost, at = set(), None
     for line in program.read():
         if line["did"] in ("invoked", "began", "resumed"):
@@ -101,8 +101,8 @@ def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
         leaving.end()
         ended = time.monotonic()
         if way == "same address":
-            # A moment for the agents to find nobody there.
-            poll(lambda: time.monotonic() - ended > 1.5, 5, "nobody is there")
+            # Give the agents time to find the node unreachable.
+            poll(lambda: time.monotonic() - ended > 1.5, 5, "the outage has lasted 1.5 s")
             leaving.start()
             cluster.wait_ready(30)
         for agent in agents:
@@ -113,7 +113,7 @@ def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
 
         wait_all(client, items, SECONDS, without=lost)
         settled(stage)
-        # Who was not at that peer is given no event twice, which is looked at last.
+        # Clients of the other nodes must get no event twice. That is checked at the end.
         heard = [line for line in listener.read() if line["did"] == "heard"]
         responses = {line["event"]: line["id"] for line in heard if line["type"] == TASK_DONE}
         done, gone = collections.Counter(responses.values()), lost()
@@ -128,10 +128,10 @@ def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
         assert again <= gone | twice, "completed twice without a reason"
         assert len(done) > TASKS / 2, "too little was done to prove anything"
         for program in (client, listener):
-            assert len(program.output("Connecting to SSE stream")) == 1, "who was not at that peer did not notice"
+            assert len(program.output("Connecting to SSE stream")) == 1, "clients of the other nodes did not reconnect"
             assert not program.output("Error publishing event")
         for agent in agents:
-            assert agent.output("Received disconnect from Event Service"), "the peer said that it leaves"
+            assert agent.output("Received disconnect from Event Service"), "the node announced that it leaves"
             assert 2 <= len(agent.output("Connecting to SSE stream")) <= 12, "it comes back, but not all the time"
             assert len(agent.output("Registering ")) == 1, "it is still registered"
         again = [id for id, count in collections.Counter(line["event"] for line in heard).items() if count > 1]

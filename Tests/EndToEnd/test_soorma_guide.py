@@ -1,4 +1,4 @@
-"""What docs/guides/soorma.md says to try is tried as it stands, with other ports, by both versions of the SDK."""
+"""Runs the example of docs/guides/soorma.md with both SDK versions, changing only the ports."""
 
 import re
 import subprocess
@@ -16,14 +16,14 @@ def blocks() -> list[str]:
     return re.findall(r"^```sh\n(.*?)^```", PAGE.read_text(), flags=re.M | re.S)
 
 
-def test_the_page_installs_what_is_tested():
+def test_the_guide_installs_a_tested_version():
     installed = set(re.findall(r"soorma-(?:core|common)==\S*\d", PAGE.read_text()))
     tested = {line for version in VERSIONS for line in (environments.WANTED / f"soorma-{version}.txt").read_text().split()}
     assert installed <= tested and {f"soorma-core=={version}" for version in VERSIONS} <= installed
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_the_page_can_be_tried(three, version):
+def test_the_guides_example_works(three, version):
     python = environments.require(f"soorma-{version}")
     script = blocks()[-1].replace("soorma/bin/python", python)
     for port, node in zip((5000, 5001, 5002), three):

@@ -1,6 +1,6 @@
-"""Agents of the unmodified Soorma SDK that have nothing to do: nobody connects again, nobody registers again.
+"""Idle agents of the unmodified Soorma SDK neither reconnect nor register again.
 
-`HYPHA_SOORMA_IDLE_SECONDS` is how long they are left alone.
+`HYPHA_SOORMA_IDLE_SECONDS` sets how long they stay idle.
 """
 
 import collections
@@ -16,12 +16,12 @@ from sdk import Stage, VERSIONS
 
 AGENTS = 50
 SECONDS = float(os.environ.get("HYPHA_SOORMA_IDLE_SECONDS", "20"))
-# As the SDK has it, or so short that each agent has some in the time there is.
+# The SDK's default, or short enough for several heartbeats per agent during the test.
 HEARTBEAT_S = min(30.0, SECONDS / 4)
 
 
 def requests_counted(node, route: str) -> dict[str, float]:
-    """The answers of one route that a node has counted, by class of status."""
+    """A node's response counts for one route, by status class."""
     pattern = re.compile(rf'hypha_http_requests_total{{route="{route}",code="(\dxx)"}} (\S+)')
     return {code: float(value) for code, value in pattern.findall(node.get("/metrics").text) if float(value)}
 
@@ -47,28 +47,28 @@ def test_fifty_agents_idle(make_cluster, tmp_path, version):
         assert asked("/v1/agents")["POST 200"] == AGENTS
         assert sum(node.metric("hypha_connections") for node in cluster) >= 3 * AGENTS, "streams and pooled connections"
         time.sleep(SECONDS)
-        poll(lambda: asked("/v1/agents")["PUT 200"] >= 3 * AGENTS, 30, "everybody's heartbeats", every=0.5)
+        poll(lambda: asked("/v1/agents")["PUT 200"] >= 3 * AGENTS, 30, "all agents have sent heartbeats", every=0.5)
 
-        assert said("Connecting to SSE stream") == said("Connected to Event Service") == AGENTS, "nobody connects again"
+        assert said("Connecting to SSE stream") == said("Connected to Event Service") == AGENTS, "no agent reconnects"
         for trouble in ("reconnect", "connection issue", "Received disconnect", "re-register", "Heartbeat failed"):
             assert said(trouble) == 0, trouble
-        assert said("Registering ") == AGENTS, "nobody registers again"
+        assert said("Registering ") == AGENTS, "no agent registers again"
         counts = asked("/v1/agents")
         assert counts["POST 200"] == AGENTS and counts.keys() == {"POST 200", "PUT 200"}, counts
-        # The nodes' own counts say the same.
+        # The nodes' metrics must agree with the clients' logs.
         def same():
             counted = [requests_counted(node, "soorma_registry") for node in cluster]
             assert sum(count.get("2xx", 0) for count in counted) == asked("/v1/agents").total(), counted
             assert not any(count.keys() - {"2xx"} for count in counted), counted
             return True
-        poll(same, 20, "what was asked is what was answered")
+        poll(same, 20, "the nodes counted the requests that the clients logged")
         for crowd in crowds:
-            # Twenty-five agents that start in one process at once take longer than the SDK waits before it says so.
+            # The SDK logs this warning when many agents start at once in one process.
             trouble = [text for text in crowd.output("", "WARNING") if "Connection not yet established" not in text]
             assert not trouble and not crowd.output("", "ERROR"), crowd.tail()
         print(f"soorma-core {version}: {AGENTS} agents idle for {SECONDS:.0f} s, {counts['PUT 200']} heartbeats")
 
-        # All streams are open: each agent hears a fact once, wherever it is told.
+        # All streams are still open: each agent receives each event once, whichever node it is published at.
         bells = [str(uuid.uuid4()) for _ in cluster]
         for node, bell in zip(cluster, bells):
             event = {"id": str(uuid.uuid4()), "source": "sexton", "type": "bell.rang", "topic": "business-facts",
@@ -78,6 +78,6 @@ def test_fifty_agents_idle(make_cluster, tmp_path, version):
 
         def heard() -> collections.Counter:
             return sum((crowd.ids("heard") for crowd in crowds), collections.Counter())
-        poll(lambda: heard().total() >= AGENTS * len(bells), 20, "everybody hears every bell")
+        poll(lambda: heard().total() >= AGENTS * len(bells), 20, "every agent receives every event")
         time.sleep(1)
         assert heard() == {bell: AGENTS for bell in bells}

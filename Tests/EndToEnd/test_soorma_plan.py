@@ -53,7 +53,7 @@ def test_a_plan_runs(make_cluster, version, tmp_path):
         workers.append(subprocess.Popen([python, str(program), name], env=clean_environment(NO_PROXY="*", **urls),
                                         stdout=subprocess.DEVNULL, stderr=open(tmp_path / f"{name}.log", "w")))
     try:
-        # Node 3 asks, and has to know both, and the queue groups that they are in.
+        # The plan starts at node 3, which must first know both agents and their queue groups.
         poll(lambda: len(three[2].get("/v1/agents").json()["agents"]) == 2
              and three[2].metric("hypha_groups") == 2, 40, "both listen")
         run = three[2].post("/v1/plans/execute?wait_ms=20000", {"tasks": tasks}).json()

@@ -1,5 +1,8 @@
-"""Two replicas of a Worker of the unmodified Soorma SDK at different peers: they share the tasks, and when one is
-killed, the other does what it had. A task may then be worked on twice; no part of it is answered twice."""
+"""Two replicas of an unmodified Soorma SDK worker share tasks across nodes, and one takes over when the other is
+killed.
+
+A task may then run twice, but no subtask gets two results.
+"""
 
 import pytest
 
@@ -11,7 +14,7 @@ from test_soorma import IN_FLIGHT, SECONDS, TASKS, check_invocations
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_two_replicas_share_the_tasks(make_cluster, tmp_path, version):
-    """As the SDK's documentation has it: who is given the last result sees the others, whoever else is at work."""
+    """As the SDK documents, the replica that receives a task's last result also sees the earlier results."""
     cluster = make_cluster(3).start()
     items = work(max(50, TASKS // 4))
     with Stage(version, tmp_path) as stage:
@@ -59,7 +62,7 @@ def test_a_replica_of_the_worker_is_killed(make_cluster, tmp_path, version, dura
               f"{len(heir.ids('looked again'))}")
         assert heir.ids("completed") and victim.ids("completed"), "both had their share"
         check_invocations(listener, tool, [victim, heir])
-        # What is done twice was with the one that was killed.
+        # Only tasks of the killed replica may run twice.
         parts = parts_of(listener)
         kept = victim.ids("began").keys() | {parts[id] for id in victim.ids("resumed")}
         assert set(twice) <= kept

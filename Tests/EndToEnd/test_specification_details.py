@@ -132,7 +132,7 @@ def test_integration_with_langchain_message_handling(nodes):
     def post(content, **members):
         return nodes[2].post(f"/api/chats/{chat}/messages", {"content": content} | members, headers={"Hypha-Agent": "ada"})
 
-    assert post("hello").status_code == 503, "nobody is there"
+    assert post("hello").status_code == 503, "the processor is not connected"
     listener = Listener(nodes[1], {"topic": "chain"})
 
     def chain():

@@ -40,7 +40,7 @@ def has(node, id: str) -> bool:
 # Server-Sent Events
 
 
-def test_a_stream_is_what_a_browser_expects(one):
+def test_a_stream_has_the_format_that_browsers_expect(one):
     on = topic()
     with EventStream(one, {"topic": on}) as stream:
         assert stream.head.status == 200
@@ -58,7 +58,7 @@ def test_a_stream_is_what_a_browser_expects(one):
         assert 0 < len(cursor) <= 64 and cursor.isascii() and cursor != first.rpartition("id: ")[2]
 
 
-def test_head_says_what_get_would_and_the_connection_goes_on(one):
+def test_head_returns_the_headers_of_get_and_keeps_the_connection(one):
     with Wire(one.host, one.http) as wire:
         wire.send(request("HEAD", "/api/stream?topic=a"))
         reply = wire.response(head=True)
@@ -77,7 +77,7 @@ def test_http_1_0_gets_the_same_without_chunks(one):
         assert [stream.event() for _ in stored] == stored
 
 
-def test_a_page_of_an_allowed_origin_may_ask_with_its_last_event_id(make_cluster):
+def test_an_allowed_origin_may_send_last_event_id(make_cluster):
     node = make_cluster(1, extra=["--origin", "http://page.test"]).start()[0]
     with Wire(node.host, node.http) as wire:
         wire.send(request("OPTIONS", "/api/stream", headers=(
@@ -99,7 +99,7 @@ def test_a_page_of_an_allowed_origin_may_ask_with_its_last_event_id(make_cluster
     (f"topic={'x' * 1025}", "topic"), ("types=" + ",".join(f"t{n}" for n in range(65)) + "&topic=a", "types"),
     ("topic=%ff", "query"),
 ])
-def test_what_makes_no_sense_is_refused_with_the_reason(one, query, word):
+def test_an_invalid_stream_request_is_refused_with_the_reason(one, query, word):
     reply = one.get(f"/api/stream?{query}", timeout=5)
     assert reply.status_code == 400, reply.text
     assert word in reply.json()["message"], reply.text
@@ -112,7 +112,7 @@ def test_what_makes_no_sense_is_refused_with_the_reason(one, query, word):
     ({"filters": [{"topic": "a"}] * 65}, "filters"), ({"cursor": "!!"}, "cursor"), ({"cursor": 5}, "cursor"),
     ({"signals": True, "filter": {"topic": "a"}}, "filter"), ({"signals": "yes"}, "signals"),
 ])
-def test_a_subscription_that_makes_no_sense_is_answered_with_the_reason(one, message, word):
+def test_an_invalid_subscription_is_refused_with_the_reason(one, message, word):
     with Client(one) as client:
         client.send({"type": "subscribe", "ref": 1, **message})
         error = client.next("error")
@@ -152,7 +152,7 @@ def test_topic_patterns(one, form, pattern, matching, others):
 
 
 @both_forms
-def test_types_and_agents_narrow(one, form):
+def test_types_and_agents_narrow_a_subscription(one, form):
     on, scope = topic(), f"s.{uuid.uuid4()}"
     with open_reader(form, one, {"topic": on, "types": ["done", "failed"], "agents": ["ada", "bob é"]}) as reader:
         wanted = [one.emit(bus(on, "done", "ada"))["id"], one.emit(bus(on, "failed", "bob é"))["id"]]
@@ -168,7 +168,7 @@ def test_types_and_agents_narrow(one, form):
         assert reader.through(last["id"]) == [first["id"], last["id"]]
 
 
-def test_several_filters_on_both_surfaces_deliver_each_event_once(three):
+def test_several_topic_and_scope_filters_deliver_each_event_once(three):
     on, scope = topic(), f"s.{uuid.uuid4()}"
     with Client(three[1]) as client:
         filters = [{"topic": f"{on}.>"}, {"topic": f"{on}.*"}, {"scope": scope}, {"topic": on, "agents": ["ada"]}]
@@ -185,7 +185,7 @@ def test_several_filters_on_both_surfaces_deliver_each_event_once(three):
         assert client.drain() == []
 
 
-def test_the_bus_is_not_on_semps_surface(three):
+def test_scope_subscriptions_get_no_bus_events(three):
     on, scope = topic(), f"s.{uuid.uuid4()}"
     with Client(three[1]) as plain, EventStream(three[2]) as stream:
         plain.drain()
@@ -208,7 +208,7 @@ def test_the_bus_is_not_on_semps_surface(three):
 
 @both_forms
 @pytest.mark.parametrize("surface", ["topic", "scope"])
-def test_a_reader_that_hops_misses_nothing_and_gets_nothing_twice(three, form, surface):
+def test_a_reader_that_switches_nodes_gets_every_event_once(three, form, surface):
     """At each switch, the next node may be behind or ahead of the reader's cursor."""
     own = f"h.{uuid.uuid4()}"
     make = (lambda n: bus(own, data={"n": n})) if surface == "topic" else (lambda n: event(scope=own, payload={
@@ -232,7 +232,7 @@ def test_a_reader_that_hops_misses_nothing_and_gets_nothing_twice(three, form, s
 
 
 @both_forms
-def test_earliest_is_all_that_is_kept_then_what_comes(three, form):
+def test_earliest_replays_all_retained_events_and_then_follows(three, form):
     on = topic()
     stored = [three[n % 3].emit(bus(on, data={"n": n})) for n in range(30)]
     poll(lambda: all(has(three[1], e["id"]) for e in stored), 10, "n2 has all of them")
@@ -253,7 +253,7 @@ def test_without_a_cursor_a_stream_begins_now(one):
             assert stream.through(last["id"]) == [last["id"]]
 
 
-def test_the_last_event_id_counts_more_than_the_cursor_of_the_address(one):
+def test_last_event_id_overrides_the_cursor_parameter(one):
     on = topic()
     with EventStream(one, {"topic": on}) as stream:
         start = stream.read()["cursor"]
@@ -270,7 +270,7 @@ def test_the_last_event_id_counts_more_than_the_cursor_of_the_address(one):
 
 
 @both_forms
-def test_the_same_id_posted_again_elsewhere_is_shown_once(three, form):
+def test_an_id_posted_at_two_nodes_is_delivered_once(three, form):
     on = topic()
     for _ in range(5):
         sent = bus(on, id=str(uuid.uuid4()))
@@ -289,7 +289,7 @@ def test_the_same_id_posted_again_elsewhere_is_shown_once(three, form):
 
 
 @both_forms
-def test_a_reader_is_told_what_was_dropped_meanwhile(make_cluster, form):
+def test_a_reader_is_notified_of_dropped_events(make_cluster, form):
     cluster = make_cluster(2, extra=("--log-events", "1000")).start()
     on = topic()
     with open_reader(form, cluster[0], {"topic": on}) as reader:
@@ -310,13 +310,13 @@ def test_a_reader_is_told_what_was_dropped_meanwhile(make_cluster, form):
         assert gap["from"] <= dropped[0]["seq"] and gap["to"] == dropped[-1]["seq"]
         assert 500 <= len(got) <= 1_100
     with open_reader(form, cluster[1], {"topic": on}, cursor="earliest") as all_of_it:
-        assert all_of_it.next("resumed")["recovered"] is True, "who asks for all that is kept misses nothing"
+        assert all_of_it.next("resumed")["recovered"] is True, "a reader from the earliest cursor has no gap"
         assert all_of_it.through(sent[-1]["id"])[-500:] == ids(sent[-500:])
     with open_reader(form, cluster[0], {"topic": on}, cursor=resumed.cursor) as again:
         assert again.next("resumed") == {"type": "resumed", "recovered": True, "gaps": []}
 
 
-def test_a_quiet_stream_is_told_how_far_it_has_come(three):
+def test_the_cursor_of_an_idle_stream_advances(three):
     """The cursor advances even if no event matches the filter, so it does not fall out of retention."""
     quiet = {"topic": topic()}
     with EventStream(three[0], quiet) as stream, Socket(three[1], quiet) as socket:
@@ -329,7 +329,7 @@ def test_a_quiet_stream_is_told_how_far_it_has_come(three):
         with EventStream(node, {"scope": other["scope"]}, cursor) as stream:
             stream.next("resumed")
             last = node.emit(event(scope=other["scope"]))["id"]
-            assert other["id"] not in stream.through(last), "what came before the cursor counts as read"
+            assert other["id"] not in stream.through(last), "events before the cursor count as read"
 
 
 # Slow readers
@@ -381,7 +381,7 @@ def read_to_the_end(form: str, client) -> tuple[list[str], str | None, dict]:
 
 
 @both_forms
-def test_readers_that_stop_reading_are_cut_off_delay_nobody_and_resume_without_loss(three, form):
+def test_stalled_readers_are_disconnected_delay_no_others_and_resume_without_loss(three, form):
     """Twenty stalled readers use no more memory than one."""
     on = topic()
     fast = open_reader(form, three[0], {"topic": on})
@@ -404,12 +404,12 @@ def test_readers_that_stop_reading_are_cut_off_delay_nobody_and_resume_without_l
         if number % 5 == 0:
             with open_reader(form, three[1 + number // 5 % 2], {"topic": on}, cursor=cursor) as resumed:
                 assert resumed.next("resumed")["recovered"] is True
-                assert resumed.through(sent[-1]) == sent[len(got):], "goes on where it was cut"
+                assert resumed.through(sent[-1]) == sent[len(got):], "the reader resumes where it was disconnected"
     assert three[0].alive()
 
 
 @both_forms
-def test_a_reader_that_was_too_slow_is_told_from_where_to_go_on(three, form):
+def test_a_slow_reader_receives_a_cursor_to_resume_from(three, form):
     on, sent = topic(), []
     for _ in range(5):
         client = stalled(form, three[0], on)
@@ -431,7 +431,7 @@ def test_a_reader_that_was_too_slow_is_told_from_where_to_go_on(three, form):
 
 
 @both_forms
-def test_a_slow_reader_that_resumes_far_behind_is_given_all_of_it_in_steps(three, form):
+def test_a_long_replay_is_sent_at_the_pace_of_the_reader(three, form):
     """A replay that exceeds the buffer limit is sent at the pace of the reader."""
     on = topic()
     with open_reader(form, three[0], {"topic": on}) as reader:
@@ -440,7 +440,7 @@ def test_a_slow_reader_that_resumes_far_behind_is_given_all_of_it_in_steps(three
     poll(lambda: has(three[1], sent[-1]), 10, "n2 has all of it")
     before = resident_bytes(three[1])
     readers = [open_reader(form, three[1], {"topic": on}, cursor=start) for _ in range(10)]
-    poll(lambda: three[1].alive(), 10, "n2 answers")
+    poll(lambda: three[1].alive(), 10, "n2 is healthy")
     assert resident_bytes(three[1]) - before < (10 * 4 << 20), "each is sent some hundred KiB at a time"
     for reader in readers:
         with reader:
@@ -448,7 +448,7 @@ def test_a_slow_reader_that_resumes_far_behind_is_given_all_of_it_in_steps(three
             assert reader.through(sent[-1]) == sent
 
 
-def test_signals_are_told_on_change_and_conflated_for_a_slow_reader(three):
+def test_signal_updates_are_conflated_for_a_slow_reader(three):
     """A slow client skips intermediate updates, but receives the final value of each signal."""
     scope = f"s.{uuid.uuid4()}"
     with Client(three[1]) as quick:
@@ -496,7 +496,7 @@ def test_signals_are_told_on_change_and_conflated_for_a_slow_reader(three):
 
 @both_forms
 @pytest.mark.parametrize("durable", [False, True], ids=["memory", "durable"])
-def test_a_node_that_leaves_says_where_to_go_on(make_cluster, form, durable):
+def test_a_leaving_node_names_other_nodes(make_cluster, form, durable):
     cluster = make_cluster(3, durable=durable).start()
     on = topic()
     poll(lambda: cluster[1].post("/api/events", bus(topic())).status_code == 201, 10, "n2 takes writes")
@@ -518,7 +518,7 @@ def test_a_node_that_leaves_says_where_to_go_on(make_cluster, form, durable):
         assert resumed.through(sent[-1]) == sent[1:]
 
 
-def test_a_node_that_leaves_under_load_loses_nobody(make_cluster):
+def test_readers_of_a_node_that_leaves_under_load_lose_nothing(make_cluster):
     """When a node leaves under load, its readers resume at the nodes that it names, with the cursor that it sent."""
     cluster = make_cluster(3, durable=True).start()
     on = topic()
@@ -554,7 +554,7 @@ def test_a_node_that_leaves_under_load_loses_nobody(make_cluster):
 # Silent failure modes
 
 
-def test_events_that_died_with_a_log_are_a_gap(make_cluster):
+def test_events_lost_with_a_log_are_reported_as_a_gap(make_cluster):
     node = make_cluster(1).start()[0]
     on = topic()
     with EventStream(node, {"topic": on}) as stream:
@@ -572,7 +572,7 @@ def test_events_that_died_with_a_log_are_a_gap(make_cluster):
     assert [(gap["from"], gap["to"]) for gap in resumed["gaps"]] == [(2, None)]
 
 
-def test_no_text_falls_into_two_lines(one):
+def test_unicode_line_separators_do_not_split_an_event(one):
     """Python and other readers split lines at more characters than Server-Sent Events define, so those must be escaped.
     """
     on, text = topic(), "one\u2028two\u0085three\u2029four “quoted” Ā"
@@ -584,7 +584,7 @@ def test_no_text_falls_into_two_lines(one):
     assert json.loads(block.splitlines()[2].removeprefix("data: "))["data"] == text
 
 
-def test_a_stream_that_cannot_begin_yet_lets_a_browser_try_again(make_cluster):
+def test_a_browser_can_retry_a_stream_that_is_not_ready(make_cluster):
     """An EventSource never reconnects after a status other than 200."""
     cluster = make_cluster(1, durable=True, extra=["--join", "127.0.0.1:9"])
     node = cluster[0]
@@ -598,7 +598,7 @@ def test_a_stream_that_cannot_begin_yet_lets_a_browser_try_again(make_cluster):
     whole[20_000] ^= 1
     log.write_bytes(whole)
     node.start()
-    poll(lambda: node.get("/health").status_code == 503, 20, "it waits for a peer that has what is lost")
+    poll(lambda: node.get("/health").status_code == 503, 20, "the node waits for a peer with the lost entries")
     with EventStream(node) as stream:
         assert stream.head.status == 200
         assert stream.block().split("\n")[:2] == ["retry: 1000", "event: unavailable"]

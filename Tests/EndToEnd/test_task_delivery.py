@@ -1,4 +1,4 @@
-"""Tasks that were posted by themselves reach agents that wait for work, at any node, with what is said on the way."""
+"""Standalone tasks reach waiting workers at any node, along with their output, questions and answers."""
 
 import json
 import threading
@@ -72,7 +72,7 @@ def test_a_task_with_its_output_a_question_and_the_answer(cluster):
     bob.socket.close()
 
 
-def test_work_goes_to_those_who_can_and_have_room(cluster):
+def test_work_goes_to_agents_with_the_skill_and_free_capacity(cluster):
     ada, bob = Worker(cluster[1], "ada", 4), Worker(cluster[2], "bob", 2)
     poll(lambda: cluster[0].metric("hypha_workers") == 2, 5, "node 1 knows both")
     for number in range(4):
@@ -116,7 +116,7 @@ def test_the_task_of_an_agent_that_is_gone(cluster):
     eve.socket.close()
 
 
-def test_the_death_of_the_node_that_decides(cluster):
+def test_a_task_survives_the_death_of_its_coordinator(cluster):
     post(cluster[0], "t1", skills_required=["sums"])
     poll(lambda: cluster[1].get("/api/tasks/t1").status_code == 200, 5, "node 2 has the task")
     cluster[0].kill()

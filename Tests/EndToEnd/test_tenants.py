@@ -43,7 +43,7 @@ def test_nothing_of_a_tenant_is_seen_by_another(rented):
     names = plant([CallerView(rented[0], rented.acme)])
     document = rented[0].get("/openapi.json").json()
     poll(lambda: all(ask(node, "GET", "/api/context/secret/k", rented.acme)[0] == 200 for node in rented), 10,
-         "all nodes have read what acme wrote")
+         "all nodes have read the writes of acme")
     operator, found, seen, asked = dict(rented[0].session.headers), [], set(), 0
     for path, target, query in ways(document, names):
         node, user = rented[asked % 3], {"X-User-ID": "secret-user"} if path.startswith("/v1") else {}
@@ -85,7 +85,7 @@ def test_a_tenants_data_survives_its_nodes(rented):
     rented[0].start()
     rented.wait_ready()
     poll(lambda: [ask(rented[0], "GET", f"/api/context/kept/{key}", rented.acme)[0] for key in ("k", "more")] == [200] * 2,
-         20, "the killed node has read what it missed")
+         20, "the killed node has caught up")
     # Tenant keys are derived from the cluster key.
     rented.operate("key", "rotate")
     poll(lambda: len(rented[0].get("/api/cluster/keys").json()) == 2, 10, "a new key")

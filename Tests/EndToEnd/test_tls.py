@@ -81,7 +81,7 @@ asyncio.run(main(os.environ["HYPHA_TOKEN"]))
 """
 
 
-def test_clients_of_nats_speak_tls_and_need_the_token(edge, tmp_path):
+def test_nats_clients_use_tls_and_need_the_token(edge, tmp_path):
     variables = log_in(edge, tmp_path)
     python = environments.require("newer")
     assert '"subject":"ada"' in run([python, "-c", NATS], variables)
@@ -122,7 +122,7 @@ def test_large_bodies_streams_and_sockets_pass_whole(edge, tmp_path):
         stream.close()
 
 
-def test_half_handshakes_disturb_nobody(edge, tmp_path):
+def test_incomplete_handshakes_affect_no_other_client(edge, tmp_path):
     variables = log_in(edge, tmp_path)
     half = []
     try:
@@ -167,7 +167,7 @@ def test_a_new_certificate_ends_no_connection(machines, tmp_path):
     assert requests.get(f"https://198.18.0.1:{PORT}/health", verify=str(new[1]), proxies={"https": None}).status_code == 200
 
 
-def test_a_false_certificate_changes_nothing(machines, tmp_path):
+def test_an_invalid_certificate_changes_nothing(machines, tmp_path):
     (old_key, old), (other_key, _) = certificate(tmp_path, "old"), certificate(tmp_path, "other")
     key, made = tmp_path / "now.key", tmp_path / "now.pem"
     shutil.copy(old_key, key)
@@ -214,7 +214,7 @@ def test_clients_that_do_not_read_cost_nothing(edge):
     assert used < 0.7
 
 
-def test_who_sends_false_tokens_is_not_looked_at(edge, tmp_path):
+def test_a_client_that_sends_invalid_tokens_is_throttled(edge, tmp_path):
     variables = log_in(edge, tmp_path)
     with requests.Session() as session:
         session.trust_env, session.verify = False, variables["REQUESTS_CA_BUNDLE"]
@@ -225,7 +225,7 @@ def test_who_sends_false_tokens_is_not_looked_at(edge, tmp_path):
         assert session.get(f"{edge.url}/api/events", headers=good).status_code == 200
 
 
-def test_a_certificate_proves_a_name(edge, tmp_path):
+def test_a_client_certificate_authenticates_its_name(edge, tmp_path):
     variables = log_in(edge, tmp_path)
     made = edge.operate("cert", "carl", "--for", "1h")
     assert "BEGIN CERTIFICATE" in made and "PRIVATE KEY" in made

@@ -1,6 +1,6 @@
-"""Executions go on while nodes are killed and the network is parted: each ends, and each step has one result.
+"""Executions continue while nodes are killed and partitioned. Each one ends, and each step has one result.
 
-HYPHA_WORKFLOW_SECONDS and HYPHA_WORKFLOW_EXECUTIONS make it longer.
+HYPHA_WORKFLOW_SECONDS and HYPHA_WORKFLOW_EXECUTIONS make the test longer.
 """
 
 import asyncio

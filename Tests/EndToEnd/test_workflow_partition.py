@@ -1,4 +1,6 @@
-"""Both sides of a partition go on with the agents that they have; afterwards all agree, and it is said what ran twice."""
+"""Both sides of a partition continue with their own agents. Afterwards all nodes agree, and report the steps that ran
+twice.
+"""
 
 import time
 
@@ -14,7 +16,7 @@ def cluster(hosts, make_cluster):
     return make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
 
 
-def test_what_both_sides_did_is_told(hosts, cluster):
+def test_steps_that_ran_on_both_sides_are_reported(hosts, cluster):
     steps = [{"id": "pause", "wait": {"for_ms": 3_000}},
              {"id": "sum", "capability": "sums", "depends_on": ["pause"]},
              {"id": "again", "capability": "sums", "input": "{{sum.output}}"}]

@@ -1,4 +1,4 @@
-"""Workflows over three nodes: steps reach agents wherever these are connected, and nothing that was done is done again."""
+"""Workflows on three nodes: steps reach agents at any node, and completed steps are never repeated."""
 
 import time
 from datetime import datetime, timedelta
@@ -24,7 +24,7 @@ RESEARCH = {"name": "research-workflow", "entryPoint": "plan", "steps": [
     {"id": "write", "agent": "writer", "input": {"found": ["{{web.output}}", "{{papers.output}}"]}}]}
 
 
-def test_steps_run_side_by_side_wherever_their_agents_are(cluster):
+def test_steps_run_in_parallel_at_any_node(cluster):
     assert cluster[0].post("/compat/aethermind/api/workflows", RESEARCH).status_code == 201
     spans = []
 
@@ -52,7 +52,7 @@ def test_steps_run_side_by_side_wherever_their_agents_are(cluster):
         agent.close()
 
 
-def test_the_death_of_the_node_that_decides_repeats_nothing(cluster):
+def test_the_death_of_the_coordinator_repeats_nothing(cluster):
     steps = [{"id": f"s{n}", "agent_id": "ada", "input": n} | ({"depends_on": [f"s{n - 1}"]} if n else {}) for n in range(6)]
     assert cluster[0].post("/api/workflows", {"name": "row", "steps": steps}).status_code == 201
 
@@ -73,7 +73,7 @@ def test_the_death_of_the_node_that_decides_repeats_nothing(cluster):
 
 
 @pytest.mark.parametrize("at", [0, 1], ids=["at the coordinator", "at another node"])
-def test_failures_are_tried_again_and_then_told(cluster, at):
+def test_failures_are_retried_and_then_reported(cluster, at):
     steps = [{"id": "try", "agent_id": "bob", "retry": {"attempts": 3, "delays_ms": [50]}}]
     cluster[0].post("/api/workflows", {"name": "hard", "steps": steps})
     tries = []
@@ -93,7 +93,7 @@ def test_failures_are_tried_again_and_then_told(cluster, at):
     bob.close()
 
 
-def test_a_lost_agent_is_no_failure(cluster):
+def test_a_lost_agent_does_not_count_as_a_failure(cluster):
     cluster[0].post("/api/workflows", {"name": "long", "steps": [{"id": "work", "agent_id": "eve"}]})
     first = Agent(cluster[1], "eve", lambda task: time.sleep(30))
     poll(lambda: cluster[0].metric("hypha_workers") == 1, 5, "node 1 knows eve")
@@ -109,7 +109,7 @@ def test_a_lost_agent_is_no_failure(cluster):
     second.close()
 
 
-def test_people_events_and_time_are_waited_for(cluster):
+def test_steps_wait_for_approvals_events_and_time(cluster):
     cluster[0].post("/api/workflows", {"name": "order", "steps": [
         {"id": "paid", "wait": {"topic": "payments", "correlation_id": "{{input.order}}"}},
         {"id": "pause", "wait": {"for_ms": 100}},
@@ -129,7 +129,7 @@ def test_people_events_and_time_are_waited_for(cluster):
     carl.close()
 
 
-def test_lists_run_in_parallel_and_what_was_done_is_undone(cluster):
+def test_lists_run_in_parallel_and_completed_steps_are_compensated(cluster):
     cluster[0].post("/api/workflows", {"name": "book", "steps": [
         {"id": "reserve", "agent_id": "hotel", "undo": {"agent_id": "hotel", "input": {"release": "{{reserve.output}}"}}},
         {"id": "each", "agent_id": "hotel", "for_each": "{{input}}", "input": "{{item}}", "max_parallel": 2, "depends_on": ["reserve"]},
@@ -143,7 +143,7 @@ def test_lists_run_in_parallel_and_what_was_done_is_undone(cluster):
     bank.close()
 
 
-def test_an_execution_is_cancelled_with_its_agents_told(cluster):
+def test_cancelling_an_execution_notifies_its_agents(cluster):
     cluster[0].post("/api/workflows", {"name": "endless", "steps": [{"id": "work", "agent_id": "dora"}]})
     dora = Agent(cluster[1], "dora", lambda task: time.sleep(5))
     poll(lambda: cluster[0].metric("hypha_workers") == 1, 5, "node 1 knows dora")
@@ -155,7 +155,7 @@ def test_an_execution_is_cancelled_with_its_agents_told(cluster):
     dora.close()
 
 
-def test_agents_may_ask_for_work_by_http(cluster):
+def test_agents_can_poll_for_work_over_http(cluster):
     cluster[0].post("/api/workflows", {"agents": ["gina", "gina"], "name": "two"})
     cluster[0].post("/api/workflows/two/execute?wait_ms=0", {"id": "t1", "input": 1})
     with requests.Session() as session:
@@ -189,7 +189,7 @@ def test_mistakes_in_definitions_are_named(cluster, steps, message):
     assert reply.status_code == 400 and message in reply.json()["message"], reply.text
 
 
-def test_a_schedule_goes_on_without_the_node_that_took_it(cluster):
+def test_a_schedule_survives_the_node_that_accepted_it(cluster):
     assert cluster[0].post("/api/workflows", {"name": "tick", "steps": [{"id": "rest", "wait": {"for_ms": 1}}]}).status_code == 201
     made = cluster[0].request("PUT", "/api/schedules/every-second", json={"workflow": "tick", "every_ms": 1000})
     assert made.status_code == 201, made.text

@@ -86,11 +86,11 @@ def test_a_laptop_wakes_up_after_eight_hours(shifted):
     assert abs(late) < 60, f"its stamps are {late:.0f} s late"
     seen = server.emit(bus(on))
     for node in server, laptop, third:
-        poll(lambda: has(node, after) and has(node, seen), 30, f"{node.name} has what was written since")
+        poll(lambda: has(node, after) and has(node, seen), 30, f"{node.name} has the later writes")
         assert [e["id"] for e in node.get(f"/api/events/topic/{on}").json()][-1] == before["id"], "in order"
 
 
-def test_a_clock_that_is_an_hour_ahead_is_named_everywhere(shifted):
+def test_a_clock_that_is_an_hour_ahead_is_reported_at_all_nodes(shifted):
     right = shifted("right", 0)
     wrong = shifted("wrong", 3_600, [right.gossip_address])
     on = topic()

@@ -75,7 +75,7 @@ def ids(events) -> list[str]:
 # Without a subscription
 
 
-def test_every_event_is_delivered_to_a_client_that_says_nothing(three):
+def test_a_client_without_a_subscription_receives_every_event(three):
     with Client(three[0]) as first, Client(three[1]) as second, Client(three[2]) as third:
         clients = [first, second, third]
         for client in clients:
@@ -183,7 +183,7 @@ def test_a_subscription_at_one_peer_sees_what_another_accepts(three):
     ([1, 2], "object"),
     ('{"type":"ping"', "JSON"),
 ])
-def test_a_message_that_makes_no_sense_is_answered_and_the_connection_stays(one, client, message, word):
+def test_an_invalid_message_gets_an_error_and_the_connection_stays_open(one, client, message, word):
     client.send(message)
     error = client.next("error")
     assert word.lower() in error["message"].lower(), error
@@ -195,7 +195,7 @@ def test_a_message_that_makes_no_sense_is_answered_and_the_connection_stays(one,
 # Publishing
 
 
-def test_publish_is_answered_with_the_id(one, client):
+def test_publish_returns_the_id(one, client):
     sent = event(payload={"action": "über"})
     client.send({"type": "publish", "event": sent, "ref": "r-1"})
     published = client.next("published")
@@ -229,7 +229,7 @@ def test_publish_with_a_known_id_is_idempotent(one, client):
 @pytest.mark.parametrize("bad, word", [
     ({**event(), "type": "rumour"}, "type"), ({**event(), "payload": []}, "payload"), (None, "object"), ("x", "object"),
 ])
-def test_a_publish_that_is_refused_says_why_under_its_ref(client, bad, word):
+def test_a_refused_publish_returns_the_reason_with_its_ref(client, bad, word):
     client.send({"type": "publish", "event": bad, "ref": "r-2"})
     error = client.next("error")
     assert error["ref"] == "r-2" and word in error["message"], error
@@ -239,7 +239,7 @@ def test_a_publish_that_is_refused_says_why_under_its_ref(client, bad, word):
 # Slow readers
 
 
-def test_clients_that_never_read_delay_nobody(one):
+def test_clients_that_never_read_delay_no_others(one):
     silent = [WebSocketWire(one.host, one.http, receive_buffer=4_096) for _ in range(5)]
     with Client(one) as reader:
         reader.drain()
@@ -290,7 +290,7 @@ PING_TEXT = b'{"type":"ping"}'
         "fragmented-ping", "long-ping", "one-byte-close", "close-1005", "close-999", "close-reason-not-utf-8",
         "not-utf-8", "surrogate-in-utf-8", "overlong-utf-8", "utf-8-cut-short", "utf-8-broken-across-fragments",
         "64-MiB", "2^63-1", "fragments-beyond-the-limit"])
-def test_what_the_rfc_forbids_closes_with_its_code(one, code, frames):
+def test_rfc_violations_close_the_connection_with_their_code(one, code, frames):
     with raw(one) as wire:
         for frame in frames:
             wire.send(frame)
@@ -307,7 +307,7 @@ def test_a_length_with_its_highest_bit_set_is_refused(one):
     assert one.alive()
 
 
-def test_ping_is_answered_with_its_payload_also_between_fragments(one):
+def test_a_pong_echoes_the_payload_also_between_fragments(one):
     with raw(one) as wire:
         wire.frame(PING, b"hello")
         assert wire.next_frame() == (PONG, b"hello")
@@ -336,7 +336,7 @@ def test_frames_may_come_byte_by_byte_or_many_at_once(one):
 
 
 @pytest.mark.parametrize("payload", [b"", (1000).to_bytes(2, "big") + b"bye", (4000).to_bytes(2, "big")])
-def test_a_close_is_answered_and_the_connection_ends(one, payload):
+def test_a_close_frame_is_echoed_and_the_connection_ends(one, payload):
     with raw(one) as wire:
         wire.frame(CLOSE, payload)
         opcode, response = wire.next_frame()
@@ -351,7 +351,7 @@ def test_binary_messages_are_not_taken_for_text(one):
     assert one.alive()
 
 
-def test_a_client_that_vanishes_leaves_nothing_behind(one):
+def test_a_client_that_vanishes_leaks_nothing(one):
     for _ in range(20):
         raw(one).socket.close()
     with Client(one) as client:
@@ -370,7 +370,7 @@ def shake(node, method, *headers):
         return wire.response()
 
 
-def test_the_handshake_gives_the_proof_of_the_rfc(one):
+def test_the_handshake_returns_the_accept_key_of_the_rfc(one):
     offer = "Sec-WebSocket-Extensions: permessage-deflate"
     reply = shake(one, "GET", *HANDSHAKE, KEY, "Sec-WebSocket-Version: 13", offer)
     assert reply.status == 101
@@ -384,7 +384,7 @@ def test_the_handshake_gives_the_proof_of_the_rfc(one):
     (400, (*HANDSHAKE, "Sec-WebSocket-Key: c2hvcnQ=", "Sec-WebSocket-Version: 13")),
     (426, ()),
 ], ids=["another-version", "no-key", "short-key", "no-upgrade"])
-def test_a_handshake_that_is_none_is_refused(one, status, headers):
+def test_an_invalid_handshake_is_refused(one, status, headers):
     reply = shake(one, "GET", *headers)
     assert reply.status == status, reply
     assert reply.message
