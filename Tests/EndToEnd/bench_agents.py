@@ -61,7 +61,7 @@ class Pipe:
         assert data, "the node closed the connection"
         self.buffer, self.at = self.buffer[self.at :] + data, 0
 
-    def ask(self, method: str, path: str, body=None, expected: int = 200, agent: str | None = None):
+    def call(self, method: str, path: str, body=None, expected: int = 200, agent: str | None = None):
         headers = (f"Hypha-Agent: {agent}",) if agent else ()
         self.socket.sendall(request(method, path, json.dumps(body).encode() if body is not None else b"", headers))
         status, response = self.response()
@@ -137,7 +137,7 @@ class Chats:
         for k in range(1, min(101, len(self.members))):
             self.members[k][-1] = agent(agents - 1)
         self.ids = [
-            pipe.ask("POST", "/api/chats", {"chat_type": "group", "participants": members[1:]}, 201, members[0])["id"]
+            pipe.call("POST", "/api/chats", {"chat_type": "group", "participants": members[1:]}, 201, members[0])["id"]
             for members in self.members
         ]
 
@@ -160,19 +160,19 @@ class Chats:
 
 def measure(pipe: Pipe, node, what: str, paths: list[str], agents: list[str | None] | None = None) -> list:
     """Requests each path in turn, and prints latency, CPU time and response size."""
-    asked = [request("GET", path, headers=((f"Hypha-Agent: {by}",) if by else ())) for path, by in
+    encoded = [request("GET", path, headers=((f"Hypha-Agent: {by}",) if by else ())) for path, by in
              zip(paths, agents or [None] * len(paths))]
     times, bytes_, cpu = [], 0, cpu_seconds(node.pid)
-    for wanted in asked:
+    for wanted in encoded:
         began = time.perf_counter()
         pipe.socket.sendall(wanted)
         status, body = pipe.response()
         times.append((time.perf_counter() - began) * 1e3)
         assert status == 200, (status, body[:500], wanted)
         bytes_ += len(body)
-    cpu = (cpu_seconds(node.pid) - cpu) / len(asked) * 1e3
+    cpu = (cpu_seconds(node.pid) - cpu) / len(encoded) * 1e3
     times.sort()
-    row = [what, times[len(times) // 2], times[int(len(times) * 0.99)], times[-1], cpu, bytes_ / len(asked) / 1_024]
+    row = [what, times[len(times) // 2], times[int(len(times) * 0.99)], times[-1], cpu, bytes_ / len(encoded) / 1_024]
     print(f"{row[0]:<58} {row[1]:7.2f} {row[2]:7.2f} {row[3]:7.2f} {row[4]:7.2f} {row[5]:8.1f}", flush=True)
     return row
 
@@ -226,7 +226,7 @@ def run(node, agents: int, messages: int, rng: random.Random):
     row("one manifest", lambda n: f"/api/agents/{agent(rng.randrange(agents))}")
     row("page of an agent's chats", lambda n: f"/api/chats?agent_id={agent(agents - 1)}")
     large = f"/api/chats/{chats.ids[0]}/messages"
-    middle = [pipe.ask("GET", f"{large}?limit=1&after={stamp}")[0] for stamp in stamps(pipe, large, rng)]
+    middle = [pipe.call("GET", f"{large}?limit=1&after={stamp}")[0] for stamp in stamps(pipe, large, rng)]
     small = [rng.randrange(1, len(chats.ids)) if len(chats.ids) > 1 else 0 for _ in range(REQUESTS)]
     row("history, newest 100, a chat of a thousand", lambda n: f"/api/chats/{chats.ids[small[n]]}/messages")
     row(f"history, newest 100, a chat of {chats.sizes[0]:,}", lambda n: large)
@@ -240,7 +240,7 @@ def run(node, agents: int, messages: int, rng: random.Random):
     row(f"unread, nothing read, a chat of {chats.sizes[0]:,}", lambda n: f"/api/agents/{chats.members[0][2]}/unread",
         lambda n: chats.members[0][2])
     for n, message in enumerate(middle[:MEMBERS]):
-        pipe.ask("POST", f"{large}/{message['id']}/read", {}, agent=chats.members[0][n])
+        pipe.call("POST", f"{large}/{message['id']}/read", {}, agent=chats.members[0][n])
     row("the same, read up to the middle", lambda n: f"/api/agents/{chats.members[0][n % MEMBERS]}/unread",
         lambda n: chats.members[0][n % MEMBERS])
     late = [row[0] for row in rows if row[2] > 5]
@@ -249,8 +249,8 @@ def run(node, agents: int, messages: int, rng: random.Random):
 
 def stamps(pipe: Pipe, path: str, rng: random.Random) -> list[str]:
     """A hundred stamps between the first and the last message."""
-    first = pipe.ask("GET", f"{path}?limit=1&after=1970-01-01T00:00:00.000Z")[0]["stamp"]
-    last = pipe.ask("GET", f"{path}?limit=1")[0]["stamp"]
+    first = pipe.call("GET", f"{path}?limit=1&after=1970-01-01T00:00:00.000Z")[0]["stamp"]
+    last = pipe.call("GET", f"{path}?limit=1")[0]["stamp"]
     low, high = int(first[:16], 16), int(last[:16], 16)
     return [f"{low + int((high - low) * (0.25 + rng.random() / 2)):016x}-{first[17:]}" for _ in range(100)]
 

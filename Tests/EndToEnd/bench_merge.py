@@ -53,7 +53,7 @@ def load(node, vertices: int, width: int):
     pipe = Pipe(node)
     for number in range(vertices):
         query = "?ack=2" if (number + 1) % WRITES_PER_SYNC == 0 else ""
-        pipe.ask("POST", f"/api/graph/nodes{query}", {"id": vertex_id(number), "type": "t", "data": initial_data(number, width)}, 201)
+        pipe.call("POST", f"/api/graph/nodes{query}", {"id": vertex_id(number), "type": "t", "data": initial_data(number, width)}, 201)
 
 
 def diverge(nodes, vertices: int, width: int) -> dict[int, dict]:
@@ -63,7 +63,7 @@ def diverge(nodes, vertices: int, width: int) -> dict[int, dict]:
     for index in range(count):
         number, field = index * vertices // count, index % width
         name, value = [(f"added-{field}", index), (f"field-{field}", -1 - index), (f"field-{field}", None)][index % 3]
-        pipes[index % 2].ask("PATCH", vertex_path(number), {"data": {name: value}})
+        pipes[index % 2].call("PATCH", vertex_path(number), {"data": {name: value}})
         changes.setdefault(number, {})[name] = value
     return changes
 
@@ -73,7 +73,7 @@ def verify(node, vertices: int, width: int, changes: dict[int, dict]):
     for number in range(vertices):
         patched = initial_data(number, width) | changes.get(number, {})
         expected = {name: value for name, value in patched.items() if value is not None}
-        found = pipe.ask("GET", vertex_path(number))["data"]
+        found = pipe.call("GET", vertex_path(number))["data"]
         assert found == expected, f"vertex {number} at {node.name} differs in {sorted(found.items() ^ expected.items())}"
 
 

@@ -54,20 +54,20 @@ def vector(rng: random.Random, dimensions: int) -> list[float]:
     return [round(rng.gauss(0, 1), 4) for _ in range(dimensions)]
 
 
-def measure(pipe: Pipe, node, what: str, asked: list[bytes]):
+def measure(pipe: Pipe, node, what: str, encoded: list[bytes]):
     """Sends the requests in turn, and prints latency, CPU time and the mean number of hits."""
     times, found, cpu = [], 0, cpu_seconds(node.pid)
-    for wanted in asked:
+    for wanted in encoded:
         began = time.perf_counter()
         pipe.socket.sendall(wanted)
         status, body = pipe.response()
         times.append((time.perf_counter() - began) * 1e3)
         assert status == 200, (status, body[:500])
         found += len(json.loads(body))
-    cpu = (cpu_seconds(node.pid) - cpu) / len(asked) * 1e3
+    cpu = (cpu_seconds(node.pid) - cpu) / len(encoded) * 1e3
     times.sort()
     print(f"{what:<58} {times[len(times) // 2]:7.2f} {times[int(len(times) * 0.99)]:7.2f} {times[-1]:7.2f} {cpu:7.2f} "
-          f"{found / len(asked):8.1f}", flush=True)
+          f"{found / len(encoded):8.1f}", flush=True)
 
 
 def query(words: str, limit: int = 10, body=None) -> bytes:
@@ -88,7 +88,7 @@ def run(node, entries: int, dimensions: int, rng: random.Random):
     start = resident(node.pid)
     took = pipe.load(stored(), 200, "entries")
     began = time.perf_counter()
-    pipe.ask("POST", "/v1/memory/semantic/query?query=x", {})
+    pipe.call("POST", "/v1/memory/semantic/query?query=x", {})
     first = (time.perf_counter() - began) * 1e3
     after = resident(node.pid)
     index, vectors = (node.metric(f"hypha_recall_{what}_bytes") for what in ("index", "vector"))
@@ -118,11 +118,11 @@ def run(node, entries: int, dimensions: int, rng: random.Random):
         for _ in range(REQUESTS)]
     cpu = cpu_seconds(node.pid)
     took = pipe.load(changed, 200, "changes")
-    pipe.ask("POST", "/v1/memory/semantic/query?query=x", {})
+    pipe.call("POST", "/v1/memory/semantic/query?query=x", {})
     cpu = cpu_seconds(node.pid) - cpu
     print(f"{REQUESTS:,} entries changed: {REQUESTS / took:,.0f}/s, {cpu / REQUESTS * 1e6:,.0f} µs of CPU each, with the index")
     for n in range(REQUESTS):
-        pipe.ask("POST", "/v1/memory/episodic", {"agentId": "bot", "role": "user", "content": prose.text(WORDS)})
+        pipe.call("POST", "/v1/memory/episodic", {"agentId": "bot", "role": "user", "content": prose.text(WORDS)})
     row(f"interactions, newest 10 of {REQUESTS:,}", lambda n: request("GET", "/v1/memory/episodic/recent?agent_id=bot"))
     row("the same, ten words of prose", lambda n: request(
         "GET", f"/v1/memory/episodic/search?agent_id=bot&q={prose.text(10).replace(' ', '+')}"))

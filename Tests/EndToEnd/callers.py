@@ -145,7 +145,7 @@ def nats_api(connection: test_nats.Wire, call: dict) -> str:
     """Sends a request to `$HYPHA.api`. Returns the response, the error, or nothing if the connection is closed."""
     inbox, body = f"_INBOX.{secret()}", json.dumps(call)
     try:
-        received = connection.ask(f"SUB {inbox} 1\r\nPUB $HYPHA.api {inbox} {len(body)}\r\n{body}\r\n")
+        received = connection.exchange(f"SUB {inbox} 1\r\nPUB $HYPHA.api {inbox} {len(body)}\r\n{body}\r\n")
         # An INFO may come first, and ends like the response.
         while b"MSG" not in received and b"-ERR" not in received and (more := connection.until(b"}\r\n")):
             received += more

@@ -305,12 +305,12 @@ class Directory:
 # Small workloads
 
 
-def retry_on_503(ask, seconds: float = 20):
+def retry_on_503(attempt, seconds: float = 20):
     """Repeats a request while it returns 503. A node that has just started consults its peers before it accepts writes.
     """
     deadline = time.monotonic() + seconds
     while True:
-        status, response = ask()
+        status, response = attempt()
         if status != 503 or time.monotonic() > deadline:
             return status, response
         time.sleep(0.01)
@@ -336,10 +336,10 @@ def draw_graph(node, count: int, seed: str):
     rng, made = random.Random(seed), []
 
     def write(expected: int, method: str, path: str, body: dict | None = None):
-        def ask():
+        def attempt():
             reply = node.request(method, f"/api/graph/nodes{path}", json=body)
             return reply.status_code, reply.text
-        status, text = retry_on_503(ask)
+        status, text = retry_on_503(attempt)
         assert status == expected, f"{status} {text}"
 
     for number in range(count):

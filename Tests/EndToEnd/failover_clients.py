@@ -90,7 +90,7 @@ class ClientProcesses:
                 child.kill()
                 child.wait(10)
 
-    def ask(self, what: str) -> list:
+    def command(self, what: str) -> list:
         """Sends a command to every process, and concatenates the lists that they return."""
         for child in self.children:
             child.stdin.write(what + "\n")
@@ -133,14 +133,14 @@ class Program:
             tries += 1
             with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError, ValueError):
                 async with asyncio.timeout(8):
-                    status, headers, answer = await self.exchange(peer, event, clock)
+                    status, headers, body = await self.exchange(peer, event, clock)
                 if status in (200, 201):
                     behind = "hypha-clock-behind" in headers or "hypha-clock-lost" in headers
-                    posted = Posted(answer, tries == 1 and status == 201 and not behind, tries)
+                    posted = Posted(body, tries == 1 and status == 201 and not behind, tries)
                     self.posted.append(posted)
                     return posted, headers.get("hypha-clock")
                 if status not in (503, 504, 507):
-                    raise RuntimeError(f"{peer} answered {status} {answer} to {event}")
+                    raise RuntimeError(f"{peer} answered {status} {body} to {event}")
             await asyncio.sleep(0.05)
             peer = rng.choice(self.peers)
 
@@ -173,10 +173,10 @@ class Program:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.resting.wait(), rng.uniform(0, 2 * self.config["pause_s"]))
 
-    def answer(self, client: Client, peer, asked: dict):
+    def reply_to(self, client: Client, peer, request: dict):
         """Publishes a reply to an event, at the node that delivered the event."""
-        event = {"id": str(uuid.uuid4()), "topic": asked["topic"].replace("asked", "answered"), "type": "answer",
-                 "source": client.answers, "data": {}, "parent_ids": [asked["id"]]}
+        event = {"id": str(uuid.uuid4()), "topic": request["topic"].replace("asked", "answered"), "type": "answer",
+                 "source": client.answers, "data": {}, "parent_ids": [request["id"]]}
         task = asyncio.create_task(self.post(peer, event, None, random.Random(event["id"])))
         self.pending.add(task)
 
@@ -202,7 +202,7 @@ class Program:
                 client.seen.add(event["id"])
                 client.cursor = message["cursor"]
                 if client.answers and first and event["type"] == "ask" and not self.resting.is_set():
-                    self.answer(client, peer, event)
+                    self.reply_to(client, peer, event)
             case "event" | "pong" | "subscribed":
                 # Ignore events without a cursor: the node sent them before it processed the subscription.
                 pass
@@ -273,16 +273,16 @@ class Program:
                     task.result()
             match line:
                 case "count":
-                    answer = [len(client.seen) for client in self.clients]
+                    body = [len(client.seen) for client in self.clients]
                 case "rest":
                     self.resting.set()
                     await asyncio.gather(*writers, *self.pending)
-                    answer = [asdict(posted) for posted in self.posted]
+                    body = [asdict(posted) for posted in self.posted]
                 case _:
                     for task in readers:
                         task.cancel()
-                    answer = [[client.received, client.hops, client.trouble] for client in self.clients]
-            print(json.dumps(answer), flush=True)
+                    body = [[client.received, client.hops, client.trouble] for client in self.clients]
+            print(json.dumps(body), flush=True)
         for task in [*readers, *writers, *self.pending]:
             task.cancel()
 

@@ -63,17 +63,17 @@ class Listeners:
         self.child.stdin.close()
         self.child.wait(10)
 
-    def ask(self, what: str):
+    def command(self, what: str):
         self.child.stdin.write(what + "\n")
         self.child.stdin.flush()
         return json.loads(self.child.stdout.readline())
 
     def counts(self) -> list[int]:
-        return self.ask("count")
+        return self.command("count")
 
-    def heard(self) -> list[Received]:
+    def received(self) -> list[Received]:
         return [Received(url, [tuple(e) for e in events], closed) for url, (events, closed) in
-                zip(self.urls, self.ask("dump"))]
+                zip(self.urls, self.command("dump"))]
 
     def wait_for(self, ids: set[str], nodes, seconds: float):
         """Waits until every client of the given nodes has received these ids, and returns those clients' records."""
@@ -82,17 +82,17 @@ class Listeners:
         def complete():
             if any(n < len(ids) for n, url in zip(self.counts(), self.urls) if url in urls):
                 return False
-            return not any(ids - received.ids for received in self.heard() if received.url in urls)
+            return not any(ids - received.ids for received in self.received() if received.url in urls)
 
         def report():
             return {received.url: f"{len(received.events)} received, {len(ids - received.ids)} missing, closed {received.closed}"
-                    for received in self.heard()}
+                    for received in self.received()}
 
         try:
             poll(complete, seconds, "every client received every event", every=0.1)
         except AssertionError as error:
             raise AssertionError(f"{error}; {report()}") from None
-        return [received for received in self.heard() if received.url in urls]
+        return [received for received in self.received() if received.url in urls]
 
 
 async def main(urls: list[str]):

@@ -34,9 +34,9 @@ class Program:
             self.child = subprocess.Popen([python, "-P", str(PROGRAM)], stdin=subprocess.PIPE, stdout=output,
                                           stderr=output, text=True,
                                           env=clean_environment(NO_PROXY="*", PYTHONDONTWRITEBYTECODE="1"))
-        self.tell(asdict(part))
+        self.send(asdict(part))
 
-    def tell(self, what: dict):
+    def send(self, what: dict):
         self.child.stdin.write(json.dumps(what) + "\n")
         self.child.stdin.flush()
 
@@ -58,7 +58,7 @@ class Program:
             line["id"] for line in self.read()
             if line["did"] == did and all(line[key] == value for key, value in wanted.items()))
 
-    def asked(self, path: str) -> list[str]:
+    def http_requests(self, path: str) -> list[str]:
         """The HTTP requests that the SDK logged for a path prefix, in the form `POST 200`."""
         found = []
         for line in self.read():

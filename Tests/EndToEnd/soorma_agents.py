@@ -224,7 +224,7 @@ class Client:
     def __init__(self, part: Part, log: Log):
         from soorma.events import EventClient
 
-        self.log, self.open, self.room = log, set(), asyncio.Event()
+        self.log, self.open, self.has_capacity = log, set(), asyncio.Event()
         self.bus = EventClient(event_service_url=part.urls[0], agent_id=f"{part.name}-{uuid4()}", source=part.name,
                                tenant_id=TENANT)
         self.bus.on_all_events(self.take)
@@ -233,7 +233,7 @@ class Client:
         if event.type in (TASK_DONE, GOAL_DONE):
             self.log.note("answered", id=event.correlation_id, type=event.type)
             self.open.discard(event.correlation_id)
-            self.room.set()
+            self.has_capacity.set()
 
     async def start(self):
         await self.bus.connect(self.TOPICS)
@@ -241,11 +241,11 @@ class Client:
     async def stop(self):
         await self.bus.disconnect()
 
-    async def told(self, work: dict):
+    async def publish_all(self, work: dict):
         for n, (kind, id) in enumerate(work["publish"]):
             while len(self.open) >= work["in_flight"]:
-                self.room.clear()
-                await self.room.wait()
+                self.has_capacity.clear()
+                await self.has_capacity.wait()
             self.open.add(id)
             event, done = (TASK, TASK_DONE) if kind == "task" else (GOAL, GOAL_DONE)
             try:
@@ -287,7 +287,7 @@ class Crowd:
         from soorma_common.events import EventTopic
 
         @agent.on_event("bell.rang", topic=EventTopic.BUSINESS_FACTS)
-        async def hear(event, context):
+        async def on_event(event, context):
             log.note("heard", agent=agent.name, id=event.correlation_id)
 
         @agent.on_startup
@@ -316,7 +316,7 @@ async def run(part: Part, log: Log):
     loop = asyncio.get_running_loop()
     jobs = []
     while line := (await loop.run_in_executor(None, sys.stdin.readline)).strip():
-        jobs.append(asyncio.create_task(agent.told(json.loads(line))))
+        jobs.append(asyncio.create_task(agent.publish_all(json.loads(line))))
     for job in jobs:
         job.cancel()
     await agent.stop()

@@ -79,7 +79,7 @@ class Switch:
         self.child.wait(10)
         self.child.stdout.close()
 
-    def ask(self, what: dict) -> dict[tuple[int, int], Count]:
+    def command(self, what: dict) -> dict[tuple[int, int], Count]:
         self.child.stdin.write(json.dumps(what) + "\n")
         self.child.stdin.flush()
         response = self.child.stdout.readline()
@@ -88,7 +88,7 @@ class Switch:
 
     def set(self, source: int, target: int, **rule):
         """Changes the named fields of one direction's rule, for every frame that comes from now on."""
-        self.ask({"from": source, "to": target, "rule": rule})
+        self.command({"from": source, "to": target, "rule": rule})
 
     def set_all(self, **rule):
         for source in range(self.size):
@@ -98,7 +98,7 @@ class Switch:
 
     def counts(self) -> dict[tuple[int, int], Count]:
         """The counters since the start, keyed by (source, target)."""
-        return self.ask({})
+        return self.command({})
 
 
 class Fabric:

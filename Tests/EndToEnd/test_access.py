@@ -101,7 +101,7 @@ def values(name: str, path: str, names: dict[str, str]) -> list[str]:
     return [names.get(name, "secret")]
 
 
-def ways(document, names):
+def read_requests(document, names):
     """Yields every GET request of the API reference, with the planted names in its path and query."""
     for path, methods in document["paths"].items():
         if "get" not in methods or path in OPEN or path.endswith("/ws"):
@@ -123,7 +123,7 @@ def ways(document, names):
                 yield path, target, required | query
 
 
-def ask(node, method: str, target: str, headers, query=None, body=None) -> tuple[int, str]:
+def fetch(node, method: str, target: str, headers, query=None, body=None) -> tuple[int, str]:
     """Returns the status and up to 64 KiB of the body. For a stream, returns only the data that arrives immediately."""
     with requests.Session() as session:
         session.trust_env = False
@@ -151,22 +151,22 @@ def test_a_denial_holds_on_every_route(guarded):
     eve = guarded.token("eve", "--role", "agent", "--can", DENIED)
     guarded[1].request("PUT", "/api/agents/eve", json={}, headers=eve)
     poll(lambda: all(node.get("/api/context/secret/k").status_code == 200 for node in guarded), 10, "all have read it")
-    found, seen, asked = [], set(), 0
-    for path, target, query in ways(document, names):
-        node = guarded[asked % 3]
-        asked += 1
-        assert ask(node, "GET", target, {}, query)[0] in (401, 400, 422), f"{target} responds without a token"
+    found, seen, count = [], set(), 0
+    for path, target, query in read_requests(document, names):
+        node = guarded[count % 3]
+        count += 1
+        assert fetch(node, "GET", target, {}, query)[0] in (401, 400, 422), f"{target} responds without a token"
         user = {"X-User-ID": "secret-user"} if path.startswith("/v1") else {}
-        status, text = ask(node, "GET", target, eve | user, query)
+        status, text = fetch(node, "GET", target, eve | user, query)
         # Skip errors, which echo the request, and /api/access/me, which lists the caller's own denials.
         if status < 300 and path != "/api/access/me" and (SECRET in text or "secret-" in text):
             found.append((target, query, text[:300]))
-        if SECRET in ask(node, "GET", target, dict(guarded[0].session.headers) | user, query)[1]:
+        if SECRET in fetch(node, "GET", target, dict(guarded[0].session.headers) | user, query)[1]:
             seen.add(path)
     assert not found, json.dumps(found, indent=1)
     # As a control, the operator must find the secret through the same requests.
     assert len(seen) >= 25, seen
-    print(f"{asked} ways asked, {len(seen)} routes that show the secret to the operator")
+    print(f"{count} ways asked, {len(seen)} routes that show the secret to the operator")
 
 
 def test_anonymous_callers_and_readers_cannot_write(guarded):
@@ -193,8 +193,8 @@ def test_anonymous_callers_and_readers_cannot_write(guarded):
                 target = before + "x" + rest.partition("}")[2]
             body = bodies.get(path, {"value": 1} if "context" in path or "working" in path else {})
             count += 1
-            assert ask(guarded[count % 3], method.upper(), target, {}, None, body)[0] in (400, 401, 415, 422), (method, path)
-            status, text = ask(guarded[count % 3], method.upper(), target, reader, None, body)
+            assert fetch(guarded[count % 3], method.upper(), target, {}, None, body)[0] in (400, 401, 415, 422), (method, path)
+            status, text = fetch(guarded[count % 3], method.upper(), target, reader, None, body)
             # Anyone may end an MCP session, because nodes store none. A2A reports errors with status 200.
             assert (status >= 400 or (method, path) == ("delete", "/mcp")
                     or path.startswith("/a2a") and '"error"' in text), f"{method} {path}: {status} {text}"
@@ -231,13 +231,13 @@ def test_a_revoked_token_stops_working_at_all_nodes(guarded):
         thread.join(2)
     assert [reply.status_code for reply in waiting] == [401] * 3
     for node in guarded:
-        assert ask(node, "GET", "/api/tasks", token)[0] == 401
+        assert fetch(node, "GET", "/api/tasks", token)[0] == 401
     # Also after a restart, which reads everything from the peers.
     guarded[2].kill()
     guarded[2].start()
     guarded.wait_ready()
-    poll(lambda: "was revoked" in ask(guarded[2], "GET", "/api/tasks", token)[1], 5, "the node has read the revocation")
-    assert ask(guarded[2], "GET", "/api/tasks", token)[0] == 401
+    poll(lambda: "was revoked" in fetch(guarded[2], "GET", "/api/tasks", token)[1], 5, "the node has read the revocation")
+    assert fetch(guarded[2], "GET", "/api/tasks", token)[0] == 401
 
 
 def test_an_agent_cannot_act_as_another_agent(guarded):
@@ -283,7 +283,7 @@ def test_commands_report_permissions(guarded):
     ("Bearer hyt_0123456789ab_x", "is unknown here"), ("Bearer hyo_" + "0" * 64, "not the operator token of this cluster"),
 ])
 def test_an_invalid_token_is_refused_with_the_reason(guarded, header, reason):
-    status, text = ask(guarded[0], "GET", "/api/events", {"Authorization": header})
+    status, text = fetch(guarded[0], "GET", "/api/events", {"Authorization": header})
     assert status == 401 and reason in text
 
 
@@ -314,7 +314,7 @@ def claims(**more) -> dict:
 def test_externally_signed_tokens_are_accepted(trusting, algorithm):
     for headers in ({"kid": algorithm}, {}):
         token = jwt.encode(claims(roles=["reader"]), trusting.keys[algorithm], algorithm, headers=headers)
-        status, text = ask(trusting[0], "GET", "/api/access/me", bearer(token))
+        status, text = fetch(trusting[0], "GET", "/api/access/me", bearer(token))
         assert status == 200 and json.loads(text)["subject"] == "ada", text
         assert "write topic >" not in text
 
@@ -353,18 +353,18 @@ def test_known_token_attacks_are_each_refused_with_their_reason(trusting):
         "sub: required": jwt.encode({"iss": "us", "exp": int(time.time()) + 60}, keys["HS256"], "HS256"),
     }
     for reason, token in attacks.items():
-        status, text = ask(trusting[0], "GET", "/api/access/me", bearer(token))
+        status, text = fetch(trusting[0], "GET", "/api/access/me", bearer(token))
         assert status == 401 and reason in text, (reason, status, text)
 
 
 def test_removing_a_key_invalidates_its_tokens(trusting):
     token = bearer(jwt.encode(claims(), trusting.keys["EdDSA"], "EdDSA"))
-    assert ask(trusting[0], "GET", "/api/access/me", token)[0] == 200
+    assert fetch(trusting[0], "GET", "/api/access/me", token)[0] == 200
     keys = json.loads(trusting.path.read_text())
     # The key set may contain keys that the node does not support.
     other = {"kty": "EC", "crv": "P-384", "kid": "p", "x": "AA", "y": "AA"}
     trusting.path.write_text(json.dumps({"keys": [key for key in keys["keys"] if key["kid"] != "EdDSA"] + [other]}))
-    assert ask(trusting[0], "GET", "/api/access/me", token)[0] == 401
+    assert fetch(trusting[0], "GET", "/api/access/me", token)[0] == 401
 
 
 def test_a_ticket_opens_one_stream_at_any_node(guarded):
@@ -379,24 +379,24 @@ def test_a_ticket_opens_one_stream_at_any_node(guarded):
                 assert session.get(f"{node.url}/api/stream", params=query, timeout=5).status_code == 401
             assert session.get(f"{node.url}/api/context/a/watch", params={"ticket": ticket}, timeout=5).status_code == 401
     guarded.operate("token", "revoke", token["Authorization"].split("_")[1])
-    assert ask(guarded[1], "GET", "/api/stream", {}, {"ticket": ticket})[0] == 401
+    assert fetch(guarded[1], "GET", "/api/stream", {}, {"ticket": ticket})[0] == 401
 
 
 def test_an_open_socket_accepts_a_new_token(guarded):
     old, new = guarded.token("nora", "--can", "act agent nora,read topic a"), guarded.token("nora")
     with connect(guarded[0].ws_url, additional_headers=old, proxy=None) as socket:
-        def say(message, wanted):
+        def send_command(message, wanted):
             socket.send(json.dumps(message))
             while (response := json.loads(socket.recv(timeout=5)))["type"] != wanted:
                 pass
             return response
         publish = {"type": "publish", "event": {"topic": "b", "type": "t", "source": "nora"}, "ref": 1}
-        assert "write topic b" in say(publish, "error")["message"]
-        assert "is unknown here" in say({"type": "authenticate", "token": "hyt_ffffffffffff_x"}, "error")["message"]
-        assert say({"type": "authenticate", "token": new["Authorization"].split()[1]}, "authenticated")["subject"] == "nora"
-        say(publish, "published")
+        assert "write topic b" in send_command(publish, "error")["message"]
+        assert "is unknown here" in send_command({"type": "authenticate", "token": "hyt_ffffffffffff_x"}, "error")["message"]
+        assert send_command({"type": "authenticate", "token": new["Authorization"].split()[1]}, "authenticated")["subject"] == "nora"
+        send_command(publish, "published")
         guarded.operate("token", "revoke", old["Authorization"].split("_")[1])
-        say(publish, "published")
+        send_command(publish, "published")
 
 
 def test_the_console_asks_for_a_token(guarded):
@@ -415,4 +415,4 @@ def test_the_audit_log_shows_changes_and_their_authors(guarded):
     guarded.operate("tenant", "create", "seen")
     poll(lambda: {"key.created", "tenant.created"} <= {event["type"] for event in guarded[2].get("/api/events/topic/hypha.audit").json()},
          10, "the other nodes report it too")
-    assert ask(guarded[0], "GET", "/api/events/topic/hypha.audit", guarded.token("curt"))[1] == "[]"
+    assert fetch(guarded[0], "GET", "/api/events/topic/hypha.audit", guarded.token("curt"))[1] == "[]"

@@ -8,7 +8,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from cluster import poll
-from test_access import Guarded, ask, bearer
+from test_access import Guarded, fetch, bearer
 
 
 @pytest.fixture(scope="module")
@@ -22,39 +22,39 @@ def cluster(tmp_path_factory):
 
 def listen(node, headers, *commands, query="", seconds=1.0) -> list[dict]:
     """Sends commands on /ws, and returns all messages until the connection is idle for `seconds` or closes."""
-    heard = []
+    received = []
     with connect(node.ws_url + query, additional_headers=headers, proxy=None) as socket:
         for command in commands:
             socket.send(json.dumps(command))
         try:
             while True:
-                heard.append(json.loads(socket.recv(timeout=seconds)))
+                received.append(json.loads(socket.recv(timeout=seconds)))
         except (TimeoutError, ConnectionClosed):
-            return heard
+            return received
 
 
 def test_a_reader_cannot_act_as_an_agent(cluster):
     bob = cluster.token("bob", "--role", "reader")
     message = {"sender": "ada", "receiver": "bob", "content": "for bob alone", "message_type": "request"}
     assert cluster[0].post("/api/bus/messages", message).status_code == 201
-    heard = listen(cluster[0], bob, {"type": "take", "ref": 1}, {"type": "identify", "agent_id": "bob", "ref": 2})
-    assert not [m for m in heard if "for bob alone" in json.dumps(m)], heard
-    assert len([m for m in heard if m["type"] == "error"]) == 2, heard
-    assert ask(cluster[0], "POST", "/api/bus/mailbox/bob/take", bob)[0] == 403
+    received = listen(cluster[0], bob, {"type": "take", "ref": 1}, {"type": "identify", "agent_id": "bob", "ref": 2})
+    assert not [m for m in received if "for bob alone" in json.dumps(m)], received
+    assert len([m for m in received if m["type"] == "error"]) == 2, received
+    assert fetch(cluster[0], "POST", "/api/bus/mailbox/bob/take", bob)[0] == 403
 
 
 def test_a_tenant_cannot_issue_names_that_are_in_use(cluster):
     cluster.token("ada")
     node, operator = cluster[1], dict(cluster[0].session.headers)
-    made = ask(node, "POST", "/v1/identity/onboarding", operator, None, {"tenantName": "acme"})
+    made = fetch(node, "POST", "/v1/identity/onboarding", operator, None, {"tenantName": "acme"})
     tenant = json.loads(made[1])
     admin = bearer(tenant["tenant_admin_api_key"]) | {"X-Tenant-ID": tenant["tenant_domain_id"]}
 
     def issue(name: str) -> tuple[int, str]:
         body = {"tenantDomainId": tenant["tenant_domain_id"], "principalType": "agent", "externalRef": name}
-        status, text = ask(node, "POST", "/v1/identity/principals", admin, None, body)
+        status, text = fetch(node, "POST", "/v1/identity/principals", admin, None, body)
         assert status < 300, text
-        return ask(node, "POST", "/v1/identity/tokens/issue", admin, None, {"principalId": json.loads(text)["principal_id"]})
+        return fetch(node, "POST", "/v1/identity/tokens/issue", admin, None, {"principalId": json.loads(text)["principal_id"]})
 
     status, text = issue("ada")
     assert status == 409 and "did not issue" in text
@@ -64,24 +64,24 @@ def test_a_tenant_cannot_issue_names_that_are_in_use(cluster):
 def test_a_user_of_a_tenant_sees_only_its_own_memory(cluster):
     node, tenant = cluster[0], {"X-Tenant-ID": "acme"}
     plan = {"plan_id": "p1", "goal_event": "g", "goal_data": {"a": "of alice"}}
-    status, text = ask(node, "POST", "/v1/memory/plans", dict(node.session.headers) | tenant | {"X-User-ID": "alice"}, None, plan)
+    status, text = fetch(node, "POST", "/v1/memory/plans", dict(node.session.headers) | tenant | {"X-User-ID": "alice"}, None, plan)
     assert status < 300, text
     working = {"value": "of alice"}
-    ask(node, "PUT", "/v1/memory/working/p1/k", dict(node.session.headers) | tenant | {"X-User-ID": "alice"}, None, working)
+    fetch(node, "PUT", "/v1/memory/working/p1/k", dict(node.session.headers) | tenant | {"X-User-ID": "alice"}, None, working)
     eu = cluster.token("eu", "--can", "act agent eu,read memory acme.eu,write memory acme.eu") | tenant | {"X-User-ID": "eu"}
     for path in ("/v1/memory/plans", "/v1/memory/plans/p1", "/v1/memory/working/p1/k", "/v1/memory/sessions"):
-        status, text = ask(node, "GET", path, eu)
+        status, text = fetch(node, "GET", path, eu)
         assert "of alice" not in text and status in (403, 404, 405), (path, status, text)
     # A dot inside a name must not act as a segment separator in a grant.
-    status, _ = ask(node, "GET", "/v1/memory/semantic/search?q=a", eu | {"X-Tenant-ID": "acme.eu", "X-User-ID": "x"})
+    status, _ = fetch(node, "GET", "/v1/memory/semantic/search?q=a", eu | {"X-Tenant-ID": "acme.eu", "X-User-ID": "x"})
     assert status in (403, 405, 422)
 
 
 def test_a_caller_cannot_share_the_stream_of_another_agent(cluster):
     eve = cluster.token("eve")
     path = "/v1/events/stream?topics=action-requests&agent_id=eve"
-    assert ask(cluster[0], "GET", path + "&agent_name=ada", eve)[0] == 403
-    assert ask(cluster[0], "GET", path, eve)[0] == 200
+    assert fetch(cluster[0], "GET", path + "&agent_name=ada", eve)[0] == 403
+    assert fetch(cluster[0], "GET", path, eve)[0] == 200
 
 
 def test_a_reader_cannot_take_or_settle_work(cluster):
@@ -95,13 +95,13 @@ def test_a_reader_cannot_take_or_settle_work(cluster):
             pass
         reader = cluster.token("rita", "--role", "reader")
         for verb in ("ack", "nack"):
-            assert ask(node, "POST", f"/api/groups/crew/{verb}", reader, None, {"id": event["id"]})[0] == 403
-        heard = listen(node, reader, {"type": "subscribe", "group": "crew", "ref": 7}, {"type": "ack", "group": "crew", "id": event["id"], "ref": 8})
-        assert [m["ref"] for m in heard if m["type"] == "error"] == [7, 8], heard
+            assert fetch(node, "POST", f"/api/groups/crew/{verb}", reader, None, {"id": event["id"]})[0] == 403
+        received = listen(node, reader, {"type": "subscribe", "group": "crew", "ref": 7}, {"type": "ack", "group": "crew", "id": event["id"], "ref": 8})
+        assert [m["ref"] for m in received if m["type"] == "error"] == [7, 8], received
         # A group delivers events only to consumers that may read them.
         some = cluster.token("sam", "--can", "act agent sam,write group work,read topic other.>")
-        heard = listen(node, some, {"type": "subscribe", "group": "crew", "ref": 9})
-        assert [m["ref"] for m in heard if m["type"] == "error"] == [9], heard
+        received = listen(node, some, {"type": "subscribe", "group": "crew", "ref": 9})
+        assert [m["ref"] for m in received if m["type"] == "error"] == [9], received
 
 
 def test_a_stream_ends_with_its_last_grant(cluster):
@@ -126,13 +126,13 @@ def test_hidden_data_stays_hidden_in_events_and_responses_that_refer_to_it(clust
     dan = cluster.token("dan", "--role", "agent", "--can", "not read topic pay.>,not read scope pay.>") | {"X-User-ID": "dan"}
     for path in ("/api/events/topic/dead-letters", "/api/events", "/v1/tracker/plans/c-77/timeline",
                  "/v1/tracker/plans/c-77/actions", "/api/traces/c-77"):
-        assert "salaries" not in ask(node, "GET", path, dan)[1], path
+        assert "salaries" not in fetch(node, "GET", path, dan)[1], path
     # The response lists a reward's patterns only if they come from events and scopes that the caller may read.
     parent = node.emit({"type": "reward", "scope": "pay.out", "trace_id": "t", "agent_id": "ada",
                         "payload": {"pattern": "gold", "value": 1}})
     for scope in ("pay.out", "open"):
         reward = {"type": "reward", "scope": scope, "trace_id": "t", "agent_id": "dan", "payload": {"value": 1}}
-        status, text = ask(node, "POST", "/api/events", dan, None, reward | {"parent_ids": [parent["id"]]})
+        status, text = fetch(node, "POST", "/api/events", dan, None, reward | {"parent_ids": [parent["id"]]})
         assert "gold" not in text, (scope, status, text)
 
 
@@ -141,7 +141,7 @@ def test_creating_a_chat_requires_a_grant(cluster):
 
     def make(name: str) -> tuple[int, str]:
         body = {"id": name, "chat_type": "group", "created_by": "tina", "participants": ["tina"]}
-        return ask(cluster[0], "POST", "/api/chats", tina, None, body)
+        return fetch(cluster[0], "POST", "/api/chats", tina, None, body)
 
     assert make("boardroom")[0] == 403
     assert make("team.a")[0] == 201, make("team.b")
@@ -154,16 +154,16 @@ def test_a_hidden_chat_is_hidden_everywhere(cluster):
     carl = cluster.token("carl", "--role", "agent", "--can", "not read chat board")
     with connect(node.ws_url + "?agent=carl", additional_headers=carl, proxy=None) as socket:
         node.post("/api/chats/board/messages", {"from": "ada", "content": "merger"})
-        heard = []
+        received = []
         try:
             while True:
-                heard.append(socket.recv(timeout=1))
+                received.append(socket.recv(timeout=1))
         except TimeoutError:
             pass
-    assert "merger" not in "".join(heard), heard
+    assert "merger" not in "".join(received), received
     for path in ("/api/chats", "/api/chats/board", "/api/chats/board/messages", "/api/agents/carl/chats",
                  "/api/agents/carl/unread", "/api/agents/carl"):
-        assert "board" not in ask(node, "GET", path, carl)[1].replace("chat board", "").replace('"board"}', ""), path
+        assert "board" not in fetch(node, "GET", path, carl)[1].replace("chat board", "").replace('"board"}', ""), path
 
 
 def test_a_consumer_with_a_weaker_token_is_removed(cluster):
@@ -184,10 +184,10 @@ def test_a_list_with_a_forbidden_event_writes_nothing(cluster):
     cluster.operate("role", "set", "porter", "--can", "write topic open.>,act agent lisa")
     lisa = cluster.token("lisa", "--role", "porter")
     events = [{"topic": topic, "type": "t", "source": "lisa"} for topic in ("open.door", "closed.door")]
-    status, text = ask(cluster[0], "POST", "/api/events", lisa, None, events)
+    status, text = fetch(cluster[0], "POST", "/api/events", lisa, None, events)
     assert status == 403 and "closed.door" in text
     assert cluster[0].request("GET", "/api/events/topic/open.door").json() == []
-    assert ask(cluster[0], "POST", "/api/events", lisa, None, events[:1])[0] == 200
+    assert fetch(cluster[0], "POST", "/api/events", lisa, None, events[:1])[0] == 200
 
 
 def test_dropping_a_key_invalidates_its_operator_token(cluster):

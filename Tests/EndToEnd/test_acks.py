@@ -47,7 +47,7 @@ def metrics(node) -> dict[str, int]:
     return {name: int(value) for name, value in rows}
 
 
-def whole(cluster, size=3):
+def wait_linked(cluster, size=3):
     """Waits until every node is linked to all others."""
     for node in cluster:
         poll(lambda: node.get("/health").json()["peers_linked"] == size - 1, 20, f"{node.name} is linked to all")
@@ -140,8 +140,8 @@ def test_the_parameter_overrides_the_header_and_reads_ignore_the_level(three):
 @pytest.mark.parametrize("bad", ["", "0", "-1", "two", "mem", "mem:", "mem:0", "mem:1025", "1025", "2,3", "2.0"])
 def test_an_invalid_level_is_refused_with_the_valid_choices(three, bad):
     node = three[0]
-    ways = [(f"?ack={bad}", {})] + ([("", {"Hypha-Ack": bad})] if bad != "" else [])
-    for query, headers in ways:
+    variants = [(f"?ack={bad}", {})] + ([("", {"Hypha-Ack": bad})] if bad != "" else [])
+    for query, headers in variants:
         reply = node.post("/api/events" + query, event(), headers=headers)
         assert reply.status_code == 400, (bad, reply.text)
         for choice in "local", "majority", "mem:", "--data":
@@ -154,13 +154,13 @@ def test_a_timeout_reports_the_level_reached_and_keeps_the_write(three):
     with stopped(c):
         late = a.post("/api/events?ack=mem:3", sent)
         assert late.status_code == 504 and late.headers["Hypha-Ack"] == "mem:2", late.text
-        said = late.json()
-        assert (said["reached"], said["needed"]) == (2, 3)
-        assert [node["name"] for node in said["nodes"]] == ["n1", "n2"]
-        assert said["written"]["id"] == sent["id"] and late.headers["Hypha-Clock"]
+        body = late.json()
+        assert (body["reached"], body["needed"]) == (2, 3)
+        assert [node["name"] for node in body["nodes"]] == ["n1", "n2"]
+        assert body["written"]["id"] == sent["id"] and late.headers["Hypha-Clock"]
         for part in "2 of 3 nodes", "n1, this node", f"{TIMEOUT_MS} ms", "do not send it again under another id":
-            assert part in said["message"]
-        assert b.get("/api/events/" + sent["id"]).json() == said["written"]
+            assert part in body["message"]
+        assert b.get("/api/events/" + sent["id"]).json() == body["written"]
         # The two running nodes can still acknowledge each other's writes.
         assert a.post("/api/events?ack=mem:2", event()).status_code == 201
         other = a.post("/api/graph/nodes?ack=mem:3", graph)
@@ -168,10 +168,10 @@ def test_a_timeout_reports_the_level_reached_and_keeps_the_write(three):
         assert metrics(a)["ack_timeouts_total"] == 2 and metrics(a)["ack_waiting"] == 0
     # The write still replicates. To wait for the level again, the client retries with the same id.
     again = poll(lambda: (reply := a.post("/api/events?ack=mem:3", sent)).status_code == 200 and reply, 30, "n3 has it")
-    assert again.json() == said["written"] and again.headers["Hypha-Ack"] == "mem:3"
-    assert c.get("/api/events/" + sent["id"]).json() == said["written"]
+    assert again.json() == body["written"] and again.headers["Hypha-Ack"] == "mem:3"
+    assert c.get("/api/events/" + sent["id"]).json() == body["written"]
     assert a.post("/api/graph/nodes?ack=mem:3", graph).status_code == 200
-    whole(three)
+    wait_linked(three)
 
 
 def test_messages_on_the_socket_are_acknowledged_one_by_one(three):
@@ -181,18 +181,18 @@ def test_messages_on_the_socket_are_acknowledged_one_by_one(three):
         with stopped(c):
             for ref, ack in [("late", "mem:3"), ("soon", "mem:2"), ("now", "local"), ("never", "mem:9"), ("bad", "x")]:
                 client.send({"type": "publish", "ref": ref, "ack": ack, "event": event()})
-            said = {}
-            while len(said) < 5:
+            body = {}
+            while len(body) < 5:
                 message = client.read()
-                said[message["ref"]] = message
-        assert list(said)[-1] == "late", "it waited, and none of the others for it"
-        assert said["soon"]["type"] == "published" and said["soon"]["ack"] == "mem:2"
-        assert said["now"]["type"] == "published" and "ack" not in said["now"]
-        assert said["never"]["type"] == "error" and "nothing was written" in said["never"]["message"]
-        assert said["bad"]["type"] == "error" and "majority" in said["bad"]["message"]
-        assert said["late"]["type"] == "error" and "2 of 3 nodes" in said["late"]["message"]
-        assert a.get("/api/events/" + said["late"]["id"]).status_code == 200
-    whole(three)
+                body[message["ref"]] = message
+        assert list(body)[-1] == "late", "it waited, and none of the others for it"
+        assert body["soon"]["type"] == "published" and body["soon"]["ack"] == "mem:2"
+        assert body["now"]["type"] == "published" and "ack" not in body["now"]
+        assert body["never"]["type"] == "error" and "nothing was written" in body["never"]["message"]
+        assert body["bad"]["type"] == "error" and "majority" in body["bad"]["message"]
+        assert body["late"]["type"] == "error" and "2 of 3 nodes" in body["late"]["message"]
+        assert a.get("/api/events/" + body["late"]["id"]).status_code == 200
+    wait_linked(three)
 
 
 def test_clients_that_disconnect_while_waiting_leak_nothing(make_cluster):

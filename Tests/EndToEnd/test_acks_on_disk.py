@@ -7,7 +7,7 @@ import uuid
 import pytest
 
 from cluster import poll
-from test_acks import TIMEOUT_MS, stopped, whole
+from test_acks import TIMEOUT_MS, stopped, wait_linked
 from test_semp import event
 from test_ws import Client
 
@@ -87,7 +87,7 @@ def test_an_in_memory_node_accepts_writes_with_a_durable_level(durable):
         late = memory.post("/api/events?ack=2", event())
         assert late.status_code == 504 and late.headers["Hypha-Ack"] == "1"
         assert [node["name"] for node in late.json()["nodes"]] == ["n2"]
-    whole(three)
+    wait_linked(three)
 
 
 def test_a_majority_is_based_on_the_configured_cluster_size(durable):
@@ -114,7 +114,7 @@ def test_an_unresponsive_durable_node_is_missing_from_the_level_reached(durable)
             assert [client.next("published")["ref"], client.next("error")["ref"]] == [2, 1]
     again = poll(lambda: (reply := a.post("/api/events?ack=3", sent)).status_code == 200 and reply, 30, "n3 has it")
     assert again.headers["Hypha-Ack"] == "3" and again.json() == late.json()["written"]
-    whole(three)
+    wait_linked(three)
 
 
 def test_a_dead_durable_node_still_counts_and_confirms_after_its_restart(durable):

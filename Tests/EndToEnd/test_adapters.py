@@ -30,17 +30,17 @@ class ThirdPartyClient:
                 [environments.require(environment), "-P", str(CLIENTS_SCRIPT), role, *arguments], stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE, stderr=errors, text=True, env=clean_environment(NO_PROXY="*", **more))
 
-    def hear(self) -> str:
+    def read_line(self) -> str:
         line = self.child.stdout.readline()
         assert line, f"it ended with {self.child.wait(10)}:\n{self.log.read_text()[-3_000:]}"
         return line.strip()
 
     def wait(self, word: str):
         """Skips to the expected line, because some frameworks print additional output."""
-        while self.hear() != word:
+        while self.read_line() != word:
             pass
 
-    def tell(self, line: str = ""):
+    def write_line(self, line: str = ""):
         self.child.stdin.write(line + "\n")
         self.child.stdin.flush()
 
@@ -106,7 +106,7 @@ def go_on(cluster, tmp_path, environment, role):
     try:
         client.wait("lose")
         cluster[0].kill()
-        client.tell()
+        client.write_line()
         client.wait("done")
     finally:
         client.end()
@@ -115,15 +115,15 @@ def go_on(cluster, tmp_path, environment, role):
 def test_synadia_agents_and_hypha_agents_call_each_other(cluster, tmp_path):
     client = ThirdPartyClient("newer", "synadia", *[node.nats for node in cluster], log=tmp_path / "client.txt")
     try:
-        assert client.hear() == "lose"
+        assert client.read_line() == "lose"
         cluster[0].kill()
-        client.tell()
-        assert client.hear() == "lose"
+        client.write_line()
+        assert client.read_line() == "lose"
         ada = library(cluster[2], tmp_path).Hypha([cluster[2].url], agent="ada")
-        said = ada.delegate("ask for it", to="claude-code.me.docs", answer=lambda question: "blue", wait_s=20)
-        assert said == "written: ask for it blue"
-        client.tell()
-        assert client.hear() == "done"
+        result = ada.delegate("ask for it", to="claude-code.me.docs", answer=lambda question: "blue", wait_s=20)
+        assert result == "written: ask for it blue"
+        client.write_line()
+        assert client.read_line() == "done"
     finally:
         client.end()
 
@@ -137,11 +137,11 @@ def test_one_conversation_crosses_four_adapters(cluster, tmp_path):
         ThirdPartyClient("older", "langgraph", cluster[0].url, log=tmp_path / "graph.txt"),
     ]
     try:
-        assert programs[0].hear() == "ready"
+        assert programs[0].read_line() == "ready"
         writer = poll(lambda: [agent["agent_id"] for agent in cluster[0].get("/api/agents").json()
                                if agent["agent_id"].startswith("writer")], 20, "the worker is known")[0]
-        programs[2].tell(json.dumps({"task": "a hypha", "to": writer}))
-        assert "ASK ABOUT A HYPHA GREEN" in programs[2].hear()
+        programs[2].write_line(json.dumps({"task": "a hypha", "to": writer}))
+        assert "ASK ABOUT A HYPHA GREEN" in programs[2].read_line()
     finally:
         for program in programs:
             program.end()

@@ -42,8 +42,8 @@ def test_an_agent_registered_at_one_node_is_known_at_all(three, scenario):
                 "public_profile": {"name": "Agent <Alpha> & co", "bio": "Specialist"}, "metadata": {"is": ["kept"]}}
     with EventObserver(three, "AgentLifecycle") as lifecycle, EventObserver(three, "AgentStatusUpdates") as updates:
         made = scenario.request("PUT", path, manifest, by=id, expect=201)
-        told = lifecycle.expect_event("AgentIntroduced", agent_id=id)
-        for shown in (made, told["manifest"], scenario.get(path), scenario.get(path)):
+        announced = lifecycle.expect_event("AgentIntroduced", agent_id=id)
+        for shown in (made, announced["manifest"], scenario.get(path), scenario.get(path)):
             for key, value in (manifest | {"agent_id": id}).items():
                 found = shown[key]
                 assert sorted(found) == sorted(value) if isinstance(value, list) else found == value, (key, shown)
@@ -136,9 +136,9 @@ def test_an_unregistered_agent_gets_an_error_that_explains_registration(three, s
 def test_retiring_an_agent_cleans_up_its_state(three, scenario):
     ada, bob = scenario.agent("ada"), scenario.agent("bob", available_resources=["cook"])
     chat = scenario.chat(ada, bob)
-    room = f"/api/chats/{chat['id']}"
+    chat_path = f"/api/chats/{chat['id']}"
     scenario.send_message(chat, bob, "mine stays")
-    turn = scenario.post(f"{room}/speaker/request", by=bob)
+    turn = scenario.post(f"{chat_path}/speaker/request", by=bob)
     assert turn["current_speaker"] == bob, turn
     task = scenario.post("/api/tasks", {"description": "soup", "skills_required": ["cook"]}, by=ada, expect=201)
     scenario.post(f"/api/tasks/{task['id']}/claim", by=bob)
@@ -157,11 +157,11 @@ def test_retiring_an_agent_cleans_up_its_state(three, scenario):
                     reader.next("event")
             assert ended.value.code in (1000, None), ended.value
     scenario.refused(404, bob, "introduce", method="GET", path=f"/api/agents/{bob}")
-    assert bob not in scenario.get(room)["participants"]
-    poll(lambda: scenario.get(f"{room}/speaker")["current_speaker"] is None, 10, "the floor is free")
+    assert bob not in scenario.get(chat_path)["participants"]
+    poll(lambda: scenario.get(f"{chat_path}/speaker")["current_speaker"] is None, 10, "the floor is free")
     assert scenario.get(f"/api/tasks/{task['id']}")["status"] == "open"
-    assert [m["content"] for m in scenario.get(f"{room}/messages", by=ada)] == ["mine stays"]
-    scenario.refused(404, bob, path=f"{room}/messages", body=TEXT, by=bob)
+    assert [m["content"] for m in scenario.get(f"{chat_path}/messages", by=ada)] == ["mine stays"]
+    scenario.refused(404, bob, path=f"{chat_path}/messages", body=TEXT, by=bob)
     # Registering the id again creates a new agent.
     scenario.request("PUT", f"/api/agents/{bob}", {"status": "idle"}, by=bob, expect=201)
     assert scenario.get(f"/api/agents/{bob}").get("available_resources", []) == []
@@ -184,11 +184,11 @@ def test_two_agents_exchange_messages_in_a_one_to_one_chat(three, scenario):
         sent = scenario.send_message(chat, ada, "Hello, how can I assist you?")
         got = inbox.expect_event("MessageSent", message_id=sent["id"])
         assert (got["from"], got["chat_id"], got["content"]) == (ada, chat["id"], "Hello, how can I assist you?")
-    room = f"/api/chats/{chat['id']}"
-    assert [m["id"] for m in scenario.get(f"{room}/messages", by=bob)] == [sent["id"]]
-    scenario.refused(403, eve, "member", path=f"{room}/messages", by=eve, body=TEXT)
-    scenario.refused(403, eve, "member", method="GET", path=f"{room}/messages", by=eve)
-    scenario.refused(403, "private", method="PUT", path=f"{room}/members/{eve}", by=ada)
+    chat_path = f"/api/chats/{chat['id']}"
+    assert [m["id"] for m in scenario.get(f"{chat_path}/messages", by=bob)] == [sent["id"]]
+    scenario.refused(403, eve, "member", path=f"{chat_path}/messages", by=eve, body=TEXT)
+    scenario.refused(403, eve, "member", method="GET", path=f"{chat_path}/messages", by=eve)
+    scenario.refused(403, "private", method="PUT", path=f"{chat_path}/members/{eve}", by=ada)
     assert chat["id"] in [c["id"] for c in scenario.get("/api/chats", agent_id=bob)]
     assert chat["id"] not in [c["id"] for c in scenario.get("/api/chats", agent_id=eve)]
     assert chat["id"] in scenario.get(f"/api/agents/{ada}")["room_participation"]
@@ -201,49 +201,49 @@ def test_a_group_chat_has_roles_and_reports_membership_changes(three, scenario):
     ada, bob, eve, kim = (scenario.agent(name) for name in ("ada", "bob", "eve", "kim"))
     with EventObserver(three, "ChatEvents") as chats:
         chat = scenario.chat(ada, bob, topic="plans", join="invite")
-        room = f"/api/chats/{chat['id']}"
+        chat_path = f"/api/chats/{chat['id']}"
         assert chat["access_rights"] == {ada: "owner", bob: "member"}
         chats.expect_event("ChatCreated", chat_id=chat["id"], chat_type="group")
 
-        def told(change: str, agent: str | None = None) -> dict:
+        def announced(change: str, agent: str | None = None) -> dict:
             fields = {"chat_id": chat["id"], "change": change} | ({"agent_id": agent} if agent else {})
             return chats.expect_event("ChatUpdated", **fields)
 
         # The error names the caller and the role that it would need.
-        scenario.refused(403, "admins", ada, method="PUT", path=f"{room}/members/{eve}", by=eve)
-        scenario.refused(403, bob, "member", method="PUT", path=f"{room}/members/{bob}", body={"role": "admin"}, by=bob)
-        scenario.refused(403, bob, method="PATCH", path=room, body={"topic": "mine"}, by=bob)
-        scenario.refused(403, bob, method="DELETE", path=room, by=bob)
+        scenario.refused(403, "admins", ada, method="PUT", path=f"{chat_path}/members/{eve}", by=eve)
+        scenario.refused(403, bob, "member", method="PUT", path=f"{chat_path}/members/{bob}", body={"role": "admin"}, by=bob)
+        scenario.refused(403, bob, method="PATCH", path=chat_path, body={"topic": "mine"}, by=bob)
+        scenario.refused(403, bob, method="DELETE", path=chat_path, by=bob)
 
-        scenario.request("PUT", f"{room}/members/{eve}", {"role": "admin"}, by=ada, expect=201)
-        assert told("member_joined", eve)["by"] == ada
-        scenario.request("PUT", f"{room}/members/{kim}", {"role": "guest"}, by=eve, expect=201)
-        told("member_joined", kim)
-        scenario.request("PUT", f"{room}/members/{bob}", {"role": "guest"}, by=eve)
-        told("role_changed", bob)
-        scenario.request("PATCH", room, {"topic": "better plans"}, by=eve)
-        told("topic_changed")
-        shown = scenario.get(room)
+        scenario.request("PUT", f"{chat_path}/members/{eve}", {"role": "admin"}, by=ada, expect=201)
+        assert announced("member_joined", eve)["by"] == ada
+        scenario.request("PUT", f"{chat_path}/members/{kim}", {"role": "guest"}, by=eve, expect=201)
+        announced("member_joined", kim)
+        scenario.request("PUT", f"{chat_path}/members/{bob}", {"role": "guest"}, by=eve)
+        announced("role_changed", bob)
+        scenario.request("PATCH", chat_path, {"topic": "better plans"}, by=eve)
+        announced("topic_changed")
+        shown = scenario.get(chat_path)
         assert shown["access_rights"] == {ada: "owner", bob: "guest", eve: "admin", kim: "guest"}
         assert shown["topic"] == "better plans"
-        scenario.refused(409, "guests need it to send", path=f"{room}/messages", by=kim, body=TEXT)
-        scenario.refused(403, ada, "owner", method="DELETE", path=f"{room}/members/{ada}", by=eve)
+        scenario.refused(409, "guests need it to send", path=f"{chat_path}/messages", by=kim, body=TEXT)
+        scenario.refused(403, ada, "owner", method="DELETE", path=f"{chat_path}/members/{ada}", by=eve)
 
-        scenario.request("DELETE", f"{room}/members/{bob}", by=eve, expect=204)
-        assert told("member_removed", bob)["by"] == eve
-        scenario.refused(403, bob, "member", path=f"{room}/messages", by=bob, body=TEXT)
+        scenario.request("DELETE", f"{chat_path}/members/{bob}", by=eve, expect=204)
+        assert announced("member_removed", bob)["by"] == eve
+        scenario.refused(403, bob, "member", path=f"{chat_path}/messages", by=bob, body=TEXT)
         # If no admin remains, the longest-standing member acts as one.
-        scenario.request("DELETE", f"{room}/members/{ada}", by=ada, expect=204)
-        told("member_left", ada)
-        scenario.request("DELETE", f"{room}/members/{eve}", by=eve, expect=204)
-        told("member_left", eve)
-        assert scenario.get(room)["access_rights"] == {kim: "admin"}
-        scenario.request("PUT", f"{room}/members/{bob}", {}, by=kim, expect=201)
-        told("member_joined", bob)
-        scenario.request("DELETE", room, expect=204)
+        scenario.request("DELETE", f"{chat_path}/members/{ada}", by=ada, expect=204)
+        announced("member_left", ada)
+        scenario.request("DELETE", f"{chat_path}/members/{eve}", by=eve, expect=204)
+        announced("member_left", eve)
+        assert scenario.get(chat_path)["access_rights"] == {kim: "admin"}
+        scenario.request("PUT", f"{chat_path}/members/{bob}", {}, by=kim, expect=201)
+        announced("member_joined", bob)
+        scenario.request("DELETE", chat_path, expect=204)
         chats.expect_event("ChatDeleted", chat_id=chat["id"])
-    scenario.refused(404, chat["id"], method="GET", path=room)
-    scenario.refused(404, chat["id"], path=f"{room}/messages", by=kim, body=TEXT)
+    scenario.refused(404, chat["id"], method="GET", path=chat_path)
+    scenario.refused(404, chat["id"], path=f"{chat_path}/messages", by=kim, body=TEXT)
 
 
 # Message passing
@@ -252,7 +252,7 @@ def test_a_group_chat_has_roles_and_reports_membership_changes(three, scenario):
 def test_messages_are_sent_delivered_read_and_counted(three, scenario):
     ada, bob, eve = (scenario.agent(name) for name in ("ada", "bob", "eve"))
     chat = scenario.chat(ada, bob, eve)
-    room = f"/api/chats/{chat['id']}"
+    chat_path = f"/api/chats/{chat['id']}"
 
     def unread(agent: str) -> int:
         found = scenario.get(f"/api/agents/{agent}/unread", by=agent)
@@ -270,30 +270,30 @@ def test_messages_are_sent_delivered_read_and_counted(three, scenario):
         scenario.send_message(chat, ada, "other", id=own, expect=409)
         assert bobs.expect_event("MessageSent", message_id=secret["id"])["to"] == bob
         bobs.expect_event("MessageSent", message_id=own)
-        heard = [eves.expect_event("MessageSent")["message_id"] for _ in range(2)]
-        assert heard == [first["id"], own], "a private message reaches only its participants"
+        received = [eves.expect_event("MessageSent")["message_id"] for _ in range(2)]
+        assert received == [first["id"], own], "a private message reaches only its participants"
     ids = [first["id"], secret["id"], own]
-    assert [m["id"] for m in scenario.get(f"{room}/messages", by=bob)] == ids
-    assert [m["id"] for m in scenario.get(f"{room}/messages", by=eve)] == [first["id"], own]
-    assert [m["id"] for m in scenario.get(f"{room}/messages", by=bob, limit=1)] == ids[2:]
-    assert [m["id"] for m in scenario.get(f"{room}/messages", by=bob, limit=1, after=ids[0])] == ids[1:2]
+    assert [m["id"] for m in scenario.get(f"{chat_path}/messages", by=bob)] == ids
+    assert [m["id"] for m in scenario.get(f"{chat_path}/messages", by=eve)] == [first["id"], own]
+    assert [m["id"] for m in scenario.get(f"{chat_path}/messages", by=bob, limit=1)] == ids[2:]
+    assert [m["id"] for m in scenario.get(f"{chat_path}/messages", by=bob, limit=1, after=ids[0])] == ids[1:2]
     assert (unread(bob), unread(eve), unread(ada)) == (3, 2, 0)
-    scenario.post(f"{room}/messages/{ids[1]}/read", by=bob)
+    scenario.post(f"{chat_path}/messages/{ids[1]}/read", by=bob)
     assert unread(bob) == 1
-    scenario.post(f"{room}/messages/{own}/read", by=bob)
+    scenario.post(f"{chat_path}/messages/{own}/read", by=bob)
     assert unread(bob) == 0
 
     def states() -> list[str]:
-        return [m["status"] for m in scenario.get(f"{room}/messages", by=ada)]
+        return [m["status"] for m in scenario.get(f"{chat_path}/messages", by=ada)]
 
     poll(lambda: states() == ["delivered", "read", "delivered"], 10, "the private one is read, the others not by all")
-    scenario.post(f"{room}/messages/{own}/read", by=eve)
+    scenario.post(f"{chat_path}/messages/{own}/read", by=eve)
     poll(lambda: states() == ["read"] * 3, 10, "all have read all")
     fresh = scenario.send_message(chat, bob, "back to you")
-    assert scenario.get(f"{room}/messages", by=bob)[-1]["status"] == "sent", fresh
+    assert scenario.get(f"{chat_path}/messages", by=bob)[-1]["status"] == "sent", fresh
     assert unread(ada) == 1
-    scenario.refused(404, "message", path=f"{room}/messages/{uuid.uuid4()}/read", by=bob)
-    scenario.refused(400, "content", path=f"{room}/messages", by=bob, body={"message_type": "text"})
+    scenario.refused(404, "message", path=f"{chat_path}/messages/{uuid.uuid4()}/read", by=bob)
+    scenario.refused(400, "content", path=f"{chat_path}/messages", by=bob, body={"message_type": "text"})
 
 
 def test_a_message_subscriber_resumes_at_another_node(three, scenario):
@@ -328,64 +328,64 @@ def test_an_agent_cannot_subscribe_to_the_messages_of_others(three, scenario):
 def test_agents_take_turns_to_speak(three, scenario):
     ada, bob, eve, kim = (scenario.agent(name) for name in ("ada", "bob", "eve", "kim"))
     chat = scenario.chat(ada, bob, eve)
-    room = f"/api/chats/{chat['id']}"
+    chat_path = f"/api/chats/{chat['id']}"
     with EventObserver(three, "ChatEvents") as chats:
 
-        def told(change: str, agent: str) -> dict:
+        def announced(change: str, agent: str) -> dict:
             return chats.expect_event("ChatUpdated", chat_id=chat["id"], change=change, agent_id=agent)
 
-        assert scenario.get(f"{room}/speaker")["current_speaker"] is None
-        first = scenario.post(f"{room}/speaker/request", by=bob)
+        assert scenario.get(f"{chat_path}/speaker")["current_speaker"] is None
+        first = scenario.post(f"{chat_path}/speaker/request", by=bob)
         assert first["current_speaker"] == bob and first["updated_at"].endswith("Z"), first
-        told("speaker_granted", bob)
-        scenario.post(f"{room}/speaker/request", by=eve)
-        waiting = scenario.post(f"{room}/speaker/request", by=ada)
-        told("speaker_requested", eve)
+        announced("speaker_granted", bob)
+        scenario.post(f"{chat_path}/speaker/request", by=eve)
+        waiting = scenario.post(f"{chat_path}/speaker/request", by=ada)
+        announced("speaker_requested", eve)
         assert [entry if isinstance(entry, str) else entry["agent_id"] for entry in waiting["queue"]] == [eve, ada]
         # The error for a message out of turn names the speaker and the end of its turn.
-        message = scenario.refused(409, bob, "until", path=f"{room}/messages", by=eve,
+        message = scenario.refused(409, bob, "until", path=f"{chat_path}/messages", by=eve,
                                 body={"message_type": "text", "content": "me!"})
         assert "T" in message and "Z" in message, message
         scenario.send_message(chat, eve, "psst", to=ada, is_private=True)
-        old = scenario.get(f"{room}/speaker", by=bob)["token"]
+        old = scenario.get(f"{chat_path}/speaker", by=bob)["token"]
         scenario.send_message(chat, bob, "my turn", token=old)
-        scenario.post(f"{room}/speaker/release", {"token": old}, by=bob)
-        told("speaker_released", bob), told("speaker_granted", eve)
-        assert scenario.get(f"{room}/speaker")["current_speaker"] == eve
+        scenario.post(f"{chat_path}/speaker/release", {"token": old}, by=bob)
+        announced("speaker_released", bob), announced("speaker_granted", eve)
+        assert scenario.get(f"{chat_path}/speaker")["current_speaker"] == eve
         # Every use of the old fencing token is rejected as stale.
-        scenario.refused(409, "stale", path=f"{room}/messages", by=bob,
+        scenario.refused(409, "stale", path=f"{chat_path}/messages", by=bob,
                       body={"message_type": "text", "content": "still me", "token": old})
-        scenario.refused(409, path=f"{room}/speaker/release", body={"token": old}, by=bob)
-        new = scenario.get(f"{room}/speaker", by=eve)["token"]
+        scenario.refused(409, path=f"{chat_path}/speaker/release", body={"token": old}, by=bob)
+        new = scenario.get(f"{chat_path}/speaker", by=eve)["token"]
         assert new > old
-        scenario.refused(403, kim, "member", path=f"{room}/speaker/request", by=kim)
-        scenario.refused(403, eve, path=f"{room}/speaker/revoke", by=eve)
-        scenario.post(f"{room}/speaker/revoke", by=ada)
-        told("speaker_revoked", eve), told("speaker_granted", ada)
-        scenario.post(f"{room}/speaker/release", by=ada)
+        scenario.refused(403, kim, "member", path=f"{chat_path}/speaker/request", by=kim)
+        scenario.refused(403, eve, path=f"{chat_path}/speaker/revoke", by=eve)
+        scenario.post(f"{chat_path}/speaker/revoke", by=ada)
+        announced("speaker_revoked", eve), announced("speaker_granted", ada)
+        scenario.post(f"{chat_path}/speaker/release", by=ada)
         scenario.send_message(chat, eve, "the floor is free")
 
 
 def test_a_moderator_grants_turns_and_time_slots_expire(three, scenario):
     ada, bob, eve = (scenario.agent(name) for name in ("ada", "bob", "eve"))
     chat = scenario.chat(ada, bob, eve)
-    room = f"/api/chats/{chat['id']}"
-    scenario.refused(403, bob, method="PATCH", path=f"{room}/speaker", body={"required": True}, by=bob)
-    scenario.request("PATCH", f"{room}/speaker", {"moderator": ada, "slot_ms": 700, "order": "priority", "required": True},
+    chat_path = f"/api/chats/{chat['id']}"
+    scenario.refused(403, bob, method="PATCH", path=f"{chat_path}/speaker", body={"required": True}, by=bob)
+    scenario.request("PATCH", f"{chat_path}/speaker", {"moderator": ada, "slot_ms": 700, "order": "priority", "required": True},
               by=ada)
-    scenario.refused(409, "turn", path=f"{room}/messages", by=bob, body=TEXT)
-    scenario.post(f"{room}/speaker/request", {"priority": 2}, by=bob)
-    asked = scenario.post(f"{room}/speaker/request", {"priority": 9}, by=eve)
-    assert asked["current_speaker"] is None, "a moderated chat grants no turn automatically"
-    scenario.refused(403, bob, "moderator", path=f"{room}/speaker/grant", by=bob)
+    scenario.refused(409, "turn", path=f"{chat_path}/messages", by=bob, body=TEXT)
+    scenario.post(f"{chat_path}/speaker/request", {"priority": 2}, by=bob)
+    requested = scenario.post(f"{chat_path}/speaker/request", {"priority": 9}, by=eve)
+    assert requested["current_speaker"] is None, "a moderated chat grants no turn automatically"
+    scenario.refused(403, bob, "moderator", path=f"{chat_path}/speaker/grant", by=bob)
     with EventObserver(three, "ChatEvents") as chats:
-        granted = scenario.post(f"{room}/speaker/grant", by=ada)
+        granted = scenario.post(f"{chat_path}/speaker/grant", by=ada)
         assert granted["current_speaker"] == eve, "the higher priority"
         chats.expect_event("ChatUpdated", chat_id=chat["id"], change="speaker_granted", agent_id=eve)
         scenario.send_message(chat, eve, "in my slot")
         chats.expect_event("ChatUpdated", chat_id=chat["id"], change="speaker_expired", agent_id=eve)
-        scenario.refused(409, "turn", path=f"{room}/messages", by=eve, body=TEXT)
-        assert scenario.post(f"{room}/speaker/grant", {"agent_id": bob}, by=ada)["current_speaker"] == bob
+        scenario.refused(409, "turn", path=f"{chat_path}/messages", by=eve, body=TEXT)
+        assert scenario.post(f"{chat_path}/speaker/grant", {"agent_id": bob}, by=ada)["current_speaker"] == bob
 
 
 # Attention
@@ -464,10 +464,10 @@ def test_shared_context_is_set_at_one_peer_and_watched_at_others(three, scenario
         scenario.request("DELETE", f"{place}/goal%2F1", by=bob, expect=204)
         for action, key, agent in (("set", "goal/1", ada), ("update", "goal/1", bob), ("set", "other", ada),
                                    ("delete", "goal/1", bob)):
-            told = observer.expect_event("ContextChanged")
-            assert (told["action"], told["key"], told["agent_id"], told["namespace"]) == (action, key, agent, team)
+            announced = observer.expect_event("ContextChanged")
+            assert (announced["action"], announced["key"], announced["agent_id"], announced["namespace"]) == (action, key, agent, team)
             event = watch.event()
-            assert event["data"] == told and event["source"] == agent
+            assert event["data"] == announced and event["source"] == agent
             cursor = watch.cursor
         scenario.request("PUT", f"{place}/late", {"value": 0}, expect=201)
     with EventStream(three[2], path=f"{place}/watch", last_event_id=cursor) as watch:

@@ -168,5 +168,5 @@ def test_a_bridge_uses_tls_and_its_own_grants(edge, make_cluster, tmp_path):  # 
     time.sleep(0.5)
     here[0].emit({"topic": "pay.in", "type": "ours", "source": "ada"})
     time.sleep(1)
-    said = narrow.stop()
-    assert "left out" in said and "write topic pay.in" in said, said
+    output = narrow.stop()
+    assert "left out" in output and "write topic pay.in" in output, output

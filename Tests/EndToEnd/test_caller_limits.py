@@ -34,7 +34,7 @@ def over_websocket(client: Client, text: str) -> bool:
 
 
 def over_nats(client: Client, text: str) -> bool:
-    return client.open_nats.ask(f"PUB {client.name} {len(text)}\r\n{text}\r\n") == b"PONG\r\n"
+    return client.open_nats.exchange(f"PUB {client.name} {len(text)}\r\n{text}\r\n") == b"PONG\r\n"
 
 
 def over_nats_api(client: Client, text: str) -> bool:
@@ -54,7 +54,7 @@ def connected(client: Client):
     """Opens the client's connections while it is still within its limits."""
     client.open_nats = client.nats()
     with client.open_nats.socket, client.socket() as client.open_socket:
-        assert client.open_nats.ask("") == b"PONG\r\n"
+        assert client.open_nats.exchange("") == b"PONG\r\n"
         yield client
 
 

@@ -333,9 +333,9 @@ def test_bash_completes_commands_flags_and_values(tmp_path):
     script.write_text(succeeded(hypha("completions", "bash")))
 
     def completed(*words: str) -> set[str]:
-        ask = f"source {script}; COMP_WORDS=({' '.join(map(shlex.quote, words))}); COMP_CWORD={len(words) - 1}; _hypha; " \
+        completion = f"source {script}; COMP_WORDS=({' '.join(map(shlex.quote, words))}); COMP_CWORD={len(words) - 1}; _hypha; " \
               'printf "%s\\n" "${COMPREPLY[@]}"'
-        done = subprocess.run(["bash", "-c", ask], capture_output=True, text=True, check=True)
+        done = subprocess.run(["bash", "-c", completion], capture_output=True, text=True, check=True)
         return set(done.stdout.split())
 
     assert {"members", "messages"} == completed("hypha", "me")

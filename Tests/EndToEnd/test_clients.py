@@ -46,14 +46,14 @@ def cluster(make_cluster, tmp_path):
 def test_python(cluster, tmp_path):
     ada = library(cluster[0], tmp_path).Hypha(",".join(node.url for node in cluster), agent="ada")
     bob = library(cluster[2], tmp_path).Hypha([cluster[2].url], agent="bob")
-    heard = []
+    received = []
 
     @ada.on("jobs.>")
-    def hear(event):
-        heard.append(event["data"])
+    def on_event(event):
+        received.append(event["data"])
     for number in range(3):
         bob.publish("jobs.a", "t", number)
-    poll(lambda: heard == [0, 1, 2], 10, "ada has received all events")
+    poll(lambda: received == [0, 1, 2], 10, "ada has received all events")
     assert ada.delegate("ask it", skill="paint", answer=lambda question: "red", wait_s=20) == "ASK IT RED"
     ada.create_event(type="reward", scope="ui", payload={"pattern": "fast", "value": 1})
     ada.set_state("plan", "grow slowly")
@@ -62,8 +62,8 @@ def test_python(cluster, tmp_path):
     # Nothing is lost between the nodes, and nothing comes twice.
     for number in range(3, 6):
         bob.publish("jobs.a", "t", number)
-    poll(lambda: len(heard) >= 6, 20, "ada fails over")
-    assert heard == list(range(6))
+    poll(lambda: len(received) >= 6, 20, "ada fails over")
+    assert received == list(range(6))
     assert ada.delegate("go on", to="painter", wait_s=20) == "GO ON"
     ada.send("bob", {"a": 1})
     assert [message["content"] for message in bob.receive(10)] == [{"a": 1}]

@@ -29,17 +29,17 @@ def test_ten_thousand_events_over_three_peers(make_cluster):
         by_peer = Counter(ack.peer for ack in outcome.acknowledged)
         assert all(by_peer[node.name] > EVENTS // 5 for node in cluster), by_peer
 
-        for heard in listeners.wait_for(ids, cluster, seconds=30):
-            assert heard.closed is None, f"the node closed the client of {heard.url} with {heard.closed}"
-            assert heard.ids == ids
-            heard.check_once_and_rising()
+        for received in listeners.wait_for(ids, cluster, seconds=30):
+            assert received.closed is None, f"the node closed the client of {received.url} with {received.closed}"
+            assert received.ids == ids
+            received.check_once_and_rising()
 
         stored = poll(lambda: same(cluster, ids), 15, "all peers store the same copies")
         assert {event["type"] for event in stored.values()} == set(TYPES)
         check_doubles(stored, outcome)
         check_signals(cluster, stored)
-        for heard in listeners.heard():
-            assert len(heard.events) == EVENTS, "something came after everything had come"
+        for received in listeners.received():
+            assert len(received.events) == EVENTS, "something came after everything had come"
 
 
 def same(cluster, ids) -> dict[str, dict]:

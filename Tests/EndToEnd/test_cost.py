@@ -65,8 +65,8 @@ def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
                 responses.read(length)
                 assert all(json.loads(subscriber.recv(60))["type"] == "event" for subscriber in sockets)
     node.send_signal(signal.SIGTERM)
-    said = node.communicate(timeout=60)[1]
-    return int(re.search(r"Collected : (\d+)", said)[1]), allocations(profile.read_text())
+    output = node.communicate(timeout=60)[1]
+    return int(re.search(r"Collected : (\d+)", output)[1]), allocations(profile.read_text())
 
 
 @pytest.mark.parametrize("form", EXPECTED)

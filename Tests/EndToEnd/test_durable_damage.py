@@ -168,8 +168,8 @@ def outcome(node, before, where: str) -> str:
     node.kill()
     if now == before:
         return "as before"
-    said = [line for line in node.output().splitlines() if " warn " in line or " error " in line]
-    assert any(re.search(r"(log|state)-[0-9a-f]{16}", line) for line in said), (
+    output = [line for line in node.output().splitlines() if " warn " in line or " error " in line]
+    assert any(re.search(r"(log|state)-[0-9a-f]{16}", line) for line in output), (
         f"{where}: {len(now.events)} events instead of {len(before.events)}, the same signals: "
         f"{now.signals == before.signals}, the same graph: {now.graph == before.graph}, and nothing was reported:\n"
         f"{node.output()}")

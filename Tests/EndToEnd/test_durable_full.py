@@ -84,9 +84,9 @@ def test_a_full_disk_makes_the_node_read_only_until_space_is_free(make_cluster_t
             node.wait_for_output("room")
         assert not writers.failures, writers.failures[:3]
         last = node.emit({"type": "ready", "scope": "s", "trace_id": "t", "agent_id": "last", "payload": {}})
-        for heard in listeners.wait_for({*writers.acknowledged, last["id"]}, [node], seconds=20):
-            assert heard.closed is None
-            heard.check_once_and_rising()
+        for received in listeners.wait_for({*writers.acknowledged, last["id"]}, [node], seconds=20):
+            assert received.closed is None
+            received.check_once_and_rising()
     check_all(node, writers, last)
     before = shown(node)
     node.kill()

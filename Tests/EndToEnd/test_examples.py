@@ -87,11 +87,11 @@ def check_failover(cluster, name, site):
     # The client starts with two of the three URLs, and learns the third when a node leaves.
     example = start(name, on, [cluster.url(0), cluster.url(1)], site)
     try:
-        def hears():
+        def receives_event():
             emit(1, cluster.nodes)
             time.sleep(0.1)
             return example.numbers()
-        first = poll(hears, 60, "the example receives an event")[0]
+        first = poll(receives_event, 60, "the example receives an event")[0]
 
         def has_all():
             numbers = example.numbers()

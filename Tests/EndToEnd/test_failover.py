@@ -105,18 +105,18 @@ def test_clients_that_switch_nodes_get_every_event_once_in_causal_order(hosts, m
         clients = [client for crew in running.client_processes for client in crew.clients]
         faults = Faults(cluster, hosts, seed)
         faults.run(SECONDS)
-        posted = {posted["event"]["id"]: Posted(**posted) for posted in running.ask("rest")}
+        posted = {posted["event"]["id"]: Posted(**posted) for posted in running.command("rest")}
         wanted = [{id for id, p in posted.items() if matches(client["filter"], p.event)} for client in clients]
 
         def complete():
-            counts = running.ask("count")
+            counts = running.command("count")
             assert all(count >= len(ids) for count, ids in zip(counts, wanted)), (counts, [len(ids) for ids in wanted])
             return True
 
         poll(complete, 60, "every client has every event", every=0.25)
         # Let the clients switch nodes a few more times, which must not repeat any event.
         time.sleep(3)
-        found = running.ask("dump")
+        found = running.command("dump")
     print(f"{SECONDS:.0f} s with {dict(faults.counts)}: {len(posted)} events, "
           f"{sum(p.tries > 1 for p in posted.values())} of them posted more than once, "
           f"{sum(p.is_effect and bool(p.event['parent_ids']) for p in posted.values())} effects; "

@@ -9,7 +9,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from cluster import poll
-from test_access import Guarded, ask
+from test_access import Guarded, fetch
 
 
 @pytest.fixture(scope="module")
@@ -94,8 +94,8 @@ def test_a_dead_letter_is_hidden_with_its_event(cluster):
     for letter in letters:
         assert mark in json.dumps(letter)
         for path in (f"/api/events/topic/{letter['topic']}", f"/api/events/{letter['id']}", f"/api/events/trace/{letter['correlation_id']}"):
-            assert mark not in ask(node, "GET", path, eve)[1], path
-    assert mark in ask(node, "GET", f"/api/events/{bus_letter(node, 'open.a', mark)['id']}", eve)[1]
+            assert mark not in fetch(node, "GET", path, eve)[1], path
+    assert mark in fetch(node, "GET", f"/api/events/{bus_letter(node, 'open.a', mark)['id']}", eve)[1]
 
 
 def test_a_group_delivers_no_dead_letter_of_a_hidden_event(cluster):
@@ -154,7 +154,7 @@ def test_a_group_is_changed_only_by_callers_who_may_read_its_events(cluster):
         for verb in ("ack", "nack"):
             assert intruder.command(type=verb, group="payroll", id=event["id"])["type"] == "error"
         assert mark not in json.dumps(intruder.command(type="subscribe", group="payroll", filter={"topic": "a"}))
-        assert ask(node, "DELETE", "/api/groups/payroll", eve)[0] == 403
+        assert fetch(node, "DELETE", "/api/groups/payroll", eve)[0] == 403
         assert node.get("/api/groups/payroll").json()["in_flight"] == 1
 
 
@@ -175,12 +175,12 @@ def test_the_reply_topic_of_another_request_cannot_be_claimed(cluster):
     request = {"id": name, "topic": "ask", "type": "t", "source": "eve6"}
     # A repeated request also finds replies that are in the log.
     for _ in range(2):
-        status, text = ask(node, "POST", "/api/request", eve, {"timeout_ms": 50}, request)
+        status, text = fetch(node, "POST", "/api/request", eve, {"timeout_ms": 50}, request)
         assert mark not in text and status == 403, text
     own = request | {"id": str(uuid.uuid4())}
-    assert ask(node, "POST", "/api/request", eve, {"timeout_ms": 50}, own)[0] == 504
+    assert fetch(node, "POST", "/api/request", eve, {"timeout_ms": 50}, own)[0] == 504
     node.emit({"topic": f"hypha.replies.{own['id']}", "type": "t", "source": "bob", "correlation_id": own["id"], "data": mark})
-    assert mark in ask(node, "POST", "/api/request", eve, {"timeout_ms": 50}, own)[1]
+    assert mark in fetch(node, "POST", "/api/request", eve, {"timeout_ms": 50}, own)[1]
 
 
 def test_a_dead_letter_of_a_hidden_event_is_no_reply(cluster):
@@ -190,7 +190,7 @@ def test_a_dead_letter_of_a_hidden_event_is_no_reply(cluster):
     request = {"id": str(uuid.uuid4()), "topic": "ask", "type": "t", "source": "eve7",
                "correlation_id": letter["correlation_id"], "response_topic": letter["topic"]}
     for _ in range(2):
-        status, text = ask(node, "POST", "/api/request", eve, {"timeout_ms": 50}, request)
+        status, text = fetch(node, "POST", "/api/request", eve, {"timeout_ms": 50}, request)
         assert mark not in text and status == 504, text
 
 
@@ -218,8 +218,8 @@ def test_chat_events_show_neither_votes_nor_the_topic_of_a_closed_chat(cluster):
     for agent in ("ada", "bob"):
         assert node.post("/api/votes/v1/ballots", {"agent_id": agent, "option": mark + "a"}).status_code == 200
     eve = cluster.token("eve9")
-    poll(lambda: "vote_ended" in ask(node, "GET", "/api/events/topic/ChatEvents", eve)[1], 10, "the vote ends")
-    assert mark not in ask(node, "GET", "/api/events/topic/ChatEvents", eve)[1]
+    poll(lambda: "vote_ended" in fetch(node, "GET", "/api/events/topic/ChatEvents", eve)[1], 10, "the vote ends")
+    assert mark not in fetch(node, "GET", "/api/events/topic/ChatEvents", eve)[1]
 
 
 def test_a_repeated_write_shows_nothing_to_a_caller_who_may_not_read(cluster):
@@ -240,7 +240,7 @@ def test_a_repeated_write_shows_nothing_to_a_caller_who_may_not_read(cluster):
         ("POST", "/api/chats/again/messages", {"id": message["id"], "content": "x"}),
         ("POST", f"/api/graph/nodes/{graph['id']}/edges", {"to": graph["id"], "type": "t"}),
     ]:
-        assert mark not in ask(node, method, path, ada, None, body)[1], path
+        assert mark not in fetch(node, method, path, ada, None, body)[1], path
 
 
 def test_a_refused_message_opens_no_mailbox(cluster):
@@ -249,21 +249,21 @@ def test_a_refused_message_opens_no_mailbox(cluster):
     before = node.get("/api/bus/stats").json()["mailboxes"]
     for sender, receiver in (("eve10", secret()), ("ada", secret())):
         message = {"sender": sender, "receiver": receiver, "message_type": "request", "content": 1}
-        assert ask(node, "POST", "/api/bus/messages", eve, None, message)[0] == 403
+        assert fetch(node, "POST", "/api/bus/messages", eve, None, message)[0] == 403
     assert node.get("/api/bus/stats").json()["mailboxes"] == before
 
 
 def test_a_denied_agent_is_not_reached_by_a_broadcast_or_a_chat(cluster):
     node = cluster[0]
     eve = cluster.token("eve11", "--role", "agent", "--can", "not write agent shell")
-    assert ask(node, "PUT", "/api/agents/eve11", eve, None, {})[0] == 201
-    assert ask(node, "POST", "/api/chats", eve, None, {"id": "lure", "chat_type": "group", "participants": ["bob"]})[0] == 201
+    assert fetch(node, "PUT", "/api/agents/eve11", eve, None, {})[0] == 201
+    assert fetch(node, "POST", "/api/chats", eve, None, {"id": "lure", "chat_type": "group", "participants": ["bob"]})[0] == 201
     for method, path, body in [
         ("POST", "/api/bus/messages", {"sender": "eve11", "receiver": "broadcast", "message_type": "request", "content": 1}),
         ("POST", "/api/chats", {"chat_type": "private", "participants": ["shell"]}),
         ("PUT", "/api/chats/lure/members/shell", {}),
     ]:
-        assert ask(node, method, path, eve, None, body)[0] == 403, path
+        assert fetch(node, method, path, eve, None, body)[0] == 403, path
 
 
 def test_broadcasts_and_capabilities_need_a_grant(cluster):
@@ -272,7 +272,7 @@ def test_broadcasts_and_capabilities_need_a_grant(cluster):
     node.request("PUT", "/api/agents/spy", json={"capabilities": [mark]})
     eve = cluster.token("eve12", "--can", "read agent bob")
     for path in ("/api/bus/history", "/api/capabilities"):
-        assert mark in node.get(path).text and mark not in ask(node, "GET", path, eve)[1], path
+        assert mark in node.get(path).text and mark not in fetch(node, "GET", path, eve)[1], path
 
 
 def test_a_name_that_only_looks_the_same_gets_no_messages(cluster):

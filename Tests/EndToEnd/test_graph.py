@@ -49,13 +49,13 @@ def test_a_removed_vertex_is_gone_at_all_nodes_and_can_be_created_again(three):
             assert reply.status_code == 404 and node["id"] in reply.json()["message"], reply.text
         assert peer.request("PATCH", path, json={"type": "x"}).status_code == 404
 
-    anew = three[2].post("/api/graph/nodes", {"id": node["id"], "type": "new", "data": {"m": 2}})
-    assert anew.status_code == 201
-    assert anew.json() == {"id": node["id"], "type": "new", "data": {"m": 2}, "edges": []}
-    assert anew.headers["Hypha-Stamp"] > removed.headers["Hypha-Stamp"]
+    recreated = three[2].post("/api/graph/nodes", {"id": node["id"], "type": "new", "data": {"m": 2}})
+    assert recreated.status_code == 201
+    assert recreated.json() == {"id": node["id"], "type": "new", "data": {"m": 2}, "edges": []}
+    assert recreated.headers["Hypha-Stamp"] > removed.headers["Hypha-Stamp"]
     for peer in three:
-        found = peer.get(path, headers={"Hypha-Clock": anew.headers["Hypha-Clock"]})
-        assert found.json() == anew.json()
+        found = peer.get(path, headers={"Hypha-Clock": recreated.headers["Hypha-Clock"]})
+        assert found.json() == recreated.json()
     assert in_list(three, node["id"]) == [True] * 3
 
 

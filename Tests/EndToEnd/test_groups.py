@@ -183,10 +183,10 @@ def test_invalid_requests_are_refused(three):
     on, group = topic(), name()
     with Consumer(three[0], group, {"topic": on}, takeover="majorityOnly") as consumer:
         assert consumer.answer["type"] == "subscribed"
-        for wish, word in [({"filter": {"topic": "other"}}, "filter"), ({"takeover": "never"}, "takeover"),
+        for options, word in [({"filter": {"topic": "other"}}, "filter"), ({"takeover": "never"}, "takeover"),
                            ({"ack_deadline_ms": 1}, "ack_deadline_ms"), ({"max_in_flight": 0}, "max_in_flight"),
                            ({"cursor": ""}, "cursor"), ({"filters": [{"topic": "a"}, {"topic": "b"}], "filter": None}, "filter")]:
-            consumer.send({"type": "subscribe", "group": group, "filter": {"topic": on}, "ref": "w", **wish})
+            consumer.send({"type": "subscribe", "group": group, "filter": {"topic": on}, "ref": "w", **options})
             error = consumer.next("error")
             assert word in error["message"], error
         consumer.send({"type": "ack", "group": group, "id": "no id", "ref": "a"})
@@ -228,13 +228,13 @@ def test_an_event_sent_to_a_stream_stays_open_until_it_is_acknowledged(one):
 def deliveries(running: ClientProcesses) -> dict[str, list[Delivery]]:
     """The deliveries of each event, in chronological order."""
     found = collections.defaultdict(list)
-    for delivery in sorted((Delivery(**d) for d in running.ask("dump")), key=lambda d: d.moment):
+    for delivery in sorted((Delivery(**d) for d in running.command("dump")), key=lambda d: d.moment):
         found[delivery.id].append(delivery)
     return dict(found)
 
 
 def handled(running: ClientProcesses) -> set[str]:
-    return {id for part in running.ask("count") for id in part}
+    return {id for part in running.command("count") for id in part}
 
 
 def test_without_faults_every_event_is_handled_exactly_once(make_cluster):
@@ -254,7 +254,7 @@ def test_without_faults_every_event_is_handled_exactly_once(make_cluster):
             poll(lambda: state(node, group)["open"] == 0, 20, f"{node.name} knows that all is done")
             assert state(node, group)["in_flight"] == state(node, group)["pending"] == 0
         found = deliveries(running)
-        assert not running.ask("trouble")
+        assert not running.command("trouble")
     assert found.keys() == sent and len(sent) == EVENTS
     assert all(len(of_one) == 1 and of_one[0].attempt == 1 for of_one in found.values()), "exactly once, at first try"
     counts = collections.Counter(d.consumer for of_one in found.values() for d in of_one)
@@ -366,7 +366,7 @@ def test_under_kills_and_partitions_every_event_is_handled_and_redelivered_only_
         for node in cluster:
             poll(lambda: state(node, group)["open"] == 0, 60, f"{node.name} knows that all is done", every=0.5)
         found = deliveries(running)
-        trouble = running.ask("trouble")
+        trouble = running.command("trouble")
     more = {id: of_one for id, of_one in found.items() if len(of_one) > 1}
     print(f"{len(faults.gone)} faults, {len(posters.sent)} events, {len(posters.again)} posted again; {len(more)} "
           f"handled more than once; attempts {dict(collections.Counter(d.attempt for o in found.values() for d in o))}")

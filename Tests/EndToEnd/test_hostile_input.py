@@ -80,7 +80,7 @@ def test_a_batch_returns_the_ids_and_stamps_that_it_wrote(make_cluster):
 def test_a_number_in_place_of_a_cloudevents_string_reaches_nats_subscribers(make_cluster, field):
     node = with_nats(make_cluster(1)).start()[0]
     client = Wire(node.nats)
-    client.ask("SUB jobs.x 1\r\n")
+    client.exchange("SUB jobs.x 1\r\n")
     node.emit(bus("hello", **{field: 1}))
     assert client.until(b'"hello"').endswith(b'"hello"')
 
@@ -88,7 +88,7 @@ def test_a_number_in_place_of_a_cloudevents_string_reaches_nats_subscribers(make
 def test_a_long_header_name_with_many_values_is_not_multiplied(make_cluster):
     node = with_nats(make_cluster(1)).start()[0]
     client = Wire(node.nats)
-    client.ask("SUB jobs.x 1\r\n")
+    client.exchange("SUB jobs.x 1\r\n")
     node.emit(bus("hello", headers={"h" * 10_000: [1] * 300}))
     assert len(client.until(b'"hello"', 60)) < 1 << 20
 
@@ -97,10 +97,10 @@ def test_nats_queue_groups_are_limited_in_name_and_number(make_cluster):
     # A queue gets a message at most once, so a busy machine must not make the nodes suspect each other.
     a, b = with_nats(make_cluster(2, profile="lan")).start()
     client = Wire(b.nats)
-    assert b"-ERR 'Invalid Queue Name" in client.ask(f"SUB jobs.x {'q' * 257} 1\r\n")
-    assert b"-ERR 'Invalid Subject" in client.ask(f"SUB {'.'.join('s' * 65)} 1\r\n")
-    assert b"-ERR" not in client.ask("".join(f"SUB jobs.x {number:0256} {number}\r\n" for number in range(4_096)))
-    assert b"-ERR 'maximum subscriptions" in client.ask("SUB jobs.x another 5000\r\n")
+    assert b"-ERR 'Invalid Queue Name" in client.exchange(f"SUB jobs.x {'q' * 257} 1\r\n")
+    assert b"-ERR 'Invalid Subject" in client.exchange(f"SUB {'.'.join('s' * 65)} 1\r\n")
+    assert b"-ERR" not in client.exchange("".join(f"SUB jobs.x {number:0256} {number}\r\n" for number in range(4_096)))
+    assert b"-ERR 'maximum subscriptions" in client.exchange("SUB jobs.x another 5000\r\n")
     poll(lambda: a.metric("hypha_nats_peer_interests") == 4_096, 30, "the peer knows all queue groups")
     a.emit(bus("hello"))
     for _ in range(4_096):

@@ -334,12 +334,12 @@ def test_an_event_for_4300_queue_groups_with_long_names_at_a_peer_ends_no_node(p
         # The node may refuse subscriptions or close the connection.
         with contextlib.suppress(ConnectionError):
             for first in range(0, 4_300, 100):
-                hostile.ask("".join(f"SUB jobs.x {n:04}{'q' * 4_000} {n}\r\n" for n in range(first, first + 100)))
-        assert b"-ERR" not in worker.ask("SUB jobs.y workers 1\r\n")
+                hostile.exchange("".join(f"SUB jobs.x {n:04}{'q' * 4_000} {n}\r\n" for n in range(first, first + 100)))
+        assert b"-ERR" not in worker.exchange("SUB jobs.y workers 1\r\n")
 
         def reaches_worker() -> bool:
             pair[0].emit(event("jobs.y", "hello"))
-            return b"hello" in worker.ask("")
+            return b"hello" in worker.exchange("")
 
         # Subscriptions reach the first node in order, so it knows the hostile ones when it knows this one.
         poll(reaches_worker, 15, "the first node knows the worker", every=0.1)
@@ -362,12 +362,12 @@ def test_one_event_does_not_overfill_the_memory_of_executions_that_wait_for_it(s
 def test_combining_marks_in_a_nats_header_are_refused(shared):
     headers = "NATS/1.0\r\na" + "\u0301" * 40 + "\u0316" * 40 + ": x\r\n\r\n"
     size = len(headers.encode())
-    assert b"Combining Marks" in shared.agent("marks").nats().ask(f"HPUB t {size} {size}\r\n{headers}\r\n")
+    assert b"Combining Marks" in shared.agent("marks").nats().exchange(f"HPUB t {size} {size}\r\n{headers}\r\n")
 
 
 def test_a_nats_request_needs_the_grant_for_the_input_of_a_task(shared):
     connection = shared.agent("forger", "not write task hidden", role="agent").nats()
-    assert b"Permissions Violation" in connection.ask("PUB hypha.tasks.hidden.input _INBOX.x.y 1\r\nx\r\n")
+    assert b"Permissions Violation" in connection.exchange("PUB hypha.tasks.hidden.input _INBOX.x.y 1\r\nx\r\n")
 
 
 def test_the_log_and_the_rating_of_a_posted_task_need_its_grant(shared):

@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from cluster import poll
-from test_access import ask, guarded  # noqa: F401
+from test_access import fetch, guarded  # noqa: F401
 from test_bridge import Bridge, jobs
 
 WEBSOCKET_GUID = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
@@ -75,10 +75,10 @@ def test_a_bridge_drops_events_outside_its_filter(hostile, make_cluster):
     try:
         poll(lambda: jobs(here[0]), 10, "the last event has crossed")
     finally:
-        said = bridge.stop()
+        output = bridge.stop()
     assert [here[0].get(f"/api/events/topic/{topic}").json() for topic in ("pay.orders", "jobs")] == [[], []]
     assert here[0].get("/api/signals").json() == []
-    assert said.count("matches no --topic or --scope") == 4
+    assert output.count("matches no --topic or --scope") == 4
 
 
 @pytest.mark.parametrize("theirs", [None, "hyt_0_theirs"])
@@ -96,10 +96,10 @@ def test_a_bridge_keeps_this_clusters_token_from_the_other(hostile, guarded, the
 def test_relay_allows_any_source_on_its_topics_and_nothing_else(guarded):  # noqa: F811
     node, relay = guarded[0], guarded.token("relay", "--can", "relay topic jobs.>")
     event = {"type": "order", "source": "boss"}
-    assert ask(node, "POST", "/api/events", relay, None, event | {"topic": "jobs.build"})[0] == 201
-    assert ask(node, "POST", "/api/events", relay, None, event | {"topic": "pay.orders"})[0] == 403
-    assert ask(node, "POST", "/api/bus/mailbox/boss/take", relay)[0] == 403
-    assert ask(node, "GET", "/api/access/me", relay | {"Hypha-Agent": "boss"})[0] == 403
+    assert fetch(node, "POST", "/api/events", relay, None, event | {"topic": "jobs.build"})[0] == 201
+    assert fetch(node, "POST", "/api/events", relay, None, event | {"topic": "pay.orders"})[0] == 403
+    assert fetch(node, "POST", "/api/bus/mailbox/boss/take", relay)[0] == 403
+    assert fetch(node, "GET", "/api/access/me", relay | {"Hypha-Agent": "boss"})[0] == 403
 
 
 def test_the_python_client_does_not_repeat_its_token_after_a_redirect(hostile, one):

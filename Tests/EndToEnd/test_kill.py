@@ -33,9 +33,9 @@ def test_a_killed_node_loses_no_acknowledged_write_and_catches_up(make_cluster):
         assert len(outcome.ids()) == EVENTS
         assert len(kept) > EVENTS // 2 and outcome.ids({victim.name}), "both kinds of peer took part"
 
-        for heard in listeners.wait_for(kept, survivors, seconds=30):
-            assert heard.closed is None, f"the node closed the client of {heard.url} with {heard.closed}"
-            heard.check_once_and_rising()
+        for received in listeners.wait_for(kept, survivors, seconds=30):
+            assert received.closed is None, f"the node closed the client of {received.url} with {received.closed}"
+            received.check_once_and_rising()
         poll(lambda: all(node.reachable() == 2 for node in survivors), 15, "the survivors know that they are two")
         replica = survivors[0].get("/api/cluster").json()["replica"]
 
@@ -54,9 +54,9 @@ def test_a_killed_node_loses_no_acknowledged_write_and_catches_up(make_cluster):
 
         # The returning node causes no redelivery, and its new events reach all subscribers.
         fresh = victim.emit({"type": "ready", "scope": "back", "trace_id": "t", "agent_id": "a", "payload": {}})
-        for heard in listeners.wait_for(kept | {fresh["id"]}, survivors, seconds=10):
-            heard.check_once_and_rising()
-            assert heard.ids == stored.keys() | {fresh["id"]}
+        for received in listeners.wait_for(kept | {fresh["id"]}, survivors, seconds=10):
+            received.check_once_and_rising()
+            assert received.ids == stored.keys() | {fresh["id"]}
         shown = survivors[0].get("/api/cluster").json()
         assert shown["replica"] == replica
         back = [m for m in shown["members"] if m["name"] == victim.name and m["state"] == "alive"]

@@ -42,9 +42,9 @@ def many(tmp_path):
             cluster.stop()
 
 
-def on_all(nodes, ask) -> list:
+def on_all(nodes, query) -> list:
     with ThreadPoolExecutor(8) as pool:
-        return list(pool.map(ask, nodes))
+        return list(pool.map(query, nodes))
 
 
 def sent(node) -> float:

@@ -51,15 +51,15 @@ def test_a_reward_goes_to_the_free_agent_with_the_skill_and_is_paid_once(cluster
     poll(lambda: all(node.metric("hypha_workers") == 3 for node in cluster), 5, "all nodes know the three")
     # Bob is busy: only Ada is free and can do it.
     cluster[0].post("/api/tasks", {"id": "busy", "created_by": "boss", "description": "x", "assigned_to": "bob"})
-    workers["bob"].hear()
+    workers["bob"].receive()
     reply = cluster[2].post("/api/tasks", {
         "id": "t1", "created_by": "boss", "description": "Guten Tag", "skills_required": ["translation.de"], "reward": 5})
     assert reply.status_code == 201, reply.text
-    task = workers["ada"].hear()["data"]
+    task = workers["ada"].receive()["data"]
     assert task["id"] == "t1"
     same_balances(cluster, {"boss": 7})
     for _ in range(3):
-        workers["ada"].say("complete", task="t1", token=task["token"], result="Good day")
+        workers["ada"].send("complete", task="t1", token=task["token"], result="Good day")
     same_balances(cluster, {"ada": 5, "boss": 7})
     assert cluster[0].get("/api/tasks/t1").json()["paid"] == {"agent_id": "ada", "amount": 5}
     entries = cluster[1].get("/api/accounts/boss/statement").json()
@@ -94,8 +94,8 @@ def test_the_cheapest_bid_wins(cluster):
     assert cluster[2].post("/api/tasks/t1/bids", {"agent_id": "bob", "price": 6}).status_code == 200
     assert cluster[2].post("/api/tasks/t1/bids", {"agent_id": "bob", "price": 11}).status_code == 409
     assert cluster[1].post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 409
-    task = workers["bob"].hear()["data"]
-    workers["bob"].say("complete", task="t1", token=task["token"])
+    task = workers["bob"].receive()["data"]
+    workers["bob"].send("complete", task="t1", token=task["token"])
     same_balances(cluster, {"bob": 6, "boss": 4})
     for worker in workers.values():
         worker.socket.close()
@@ -113,13 +113,13 @@ def test_signals_route_around_an_agent_that_fails(cluster):
         count = 0
         try:
             while True:
-                message = worker.hear(30)
+                message = worker.receive(30)
                 if message["type"] != "task":
                     continue
                 task, count = message["data"], count + 1
                 fails = name == "w0" and count % 2 == 1
                 done.append(name)
-                worker.say("fail" if fails else "complete", task=task["id"], token=task["token"])
+                worker.send("fail" if fails else "complete", task=task["id"], token=task["token"])
         except Exception:
             worker.socket.close()
 

@@ -161,11 +161,11 @@ def test_messages_survive_kills_of_durable_peers(make_cluster):
     rng, bob = random.Random(5), agent("bob")
     sent, taken, unsure = set(), [], set()
 
-    def retry_on_503(ask):
+    def retry_on_503(attempt):
         deadline = time.monotonic() + 60
         while True:
             try:
-                reply = ask(rng.choice(cluster.nodes))
+                reply = attempt(rng.choice(cluster.nodes))
                 if reply.status_code in (200, 201):
                     return reply.json()
                 assert reply.status_code in (503, 504), reply.text
@@ -204,9 +204,9 @@ def test_a_subscriber_at_another_node_replies_to_a_request(three):
         with EventStream(three[2], {"topic": on}) as stream:
             stream.read()
             done.set()
-            asked = stream.event()
-            three[2].emit({"topic": asked["response_topic"], "type": "answer", "source": "worker",
-                           "correlation_id": asked["correlation_id"], "data": {"sum": sum(asked["data"])}})
+            published = stream.event()
+            three[2].emit({"topic": published["response_topic"], "type": "answer", "source": "worker",
+                           "correlation_id": published["correlation_id"], "data": {"sum": sum(published["data"])}})
 
     worker = threading.Thread(target=work)
     worker.start()
@@ -221,11 +221,11 @@ def test_a_request_without_a_reply_times_out(three):
     on = topic()
     reply = three[0].post("/api/request?timeout_ms=200", bus(on, "add"))
     assert reply.status_code == 504, reply.text
-    told = reply.json()
-    assert "200 ms" in told["message"]
+    body = reply.json()
+    assert "200 ms" in body["message"]
     [kept] = three[0].get(f"/api/events/topic/{on}").json()
     assert (kept["id"], kept["correlation_id"], kept["response_topic"]) == (
-        told["id"], told["correlation_id"], told["response_topic"])
+        body["id"], body["correlation_id"], body["response_topic"])
     # The reply arrives after the timeout, and the client retries the request with the same id.
     three[1].emit(bus(kept["response_topic"], "answer", correlation_id=kept["correlation_id"], data="late"))
     poll(lambda: three[0].get(f"/api/events/topic/{kept['response_topic']}").json(), 10, "the reply has arrived")

@@ -37,7 +37,7 @@ class Wire:
         head, found, self.text = self.text.partition(end)
         return head + found
 
-    def ask(self, data: str | bytes) -> bytes:
+    def exchange(self, data: str | bytes) -> bytes:
         """Sends data and a PING, and returns the node's output until the PONG."""
         self.send(data)
         self.send("PING\r\n")
@@ -86,7 +86,7 @@ def test_protocol_violations_are_refused_with_the_reason(node, sent, expected):
     client = Wire(node.nats)
     client.send(sent)
     assert expected in client.rest()
-    assert Wire(node.nats).ask("") == b"PONG\r\n"
+    assert Wire(node.nats).exchange("") == b"PONG\r\n"
 
 
 def test_operations_are_parsed_in_any_letter_case_and_any_fragmentation(node):
@@ -95,21 +95,21 @@ def test_operations_are_parsed_in_any_letter_case_and_any_fragmentation(node):
         client.send(bytes([byte]))
         time.sleep(0.001)
     assert client.until(b"hi\r\n").startswith(b"HMSG jobs.a 7 ")
-    assert client.ask("UNSUB 7\r\nPUB jobs.a 0\r\n\r\n") == b"PONG\r\n"
+    assert client.exchange("UNSUB 7\r\nPUB jobs.a 0\r\n\r\n") == b"PONG\r\n"
     # The third of these is one too many.
-    assert client.ask("SUB _INBOX.x 9\r\nUNSUB 9 2\r\n" + "PUB _INBOX.x 1\r\na\r\n" * 3).count(b"MSG") == 2
-    assert b"-ERR 'Invalid Subject'" in client.ask("SUB a..b 1\r\n")
+    assert client.exchange("SUB _INBOX.x 9\r\nUNSUB 9 2\r\n" + "PUB _INBOX.x 1\r\na\r\n" * 3).count(b"MSG") == 2
+    assert b"-ERR 'Invalid Subject'" in client.exchange("SUB a..b 1\r\n")
 
 
 def test_a_request_without_responders_fails_immediately(node):
     client = Wire(node.nats)
-    assert client.ask("SUB _INBOX.r 1\r\nPUB nobody _INBOX.r 0\r\n\r\n") == (
+    assert client.exchange("SUB _INBOX.r 1\r\nPUB nobody _INBOX.r 0\r\n\r\n") == (
         b"HMSG _INBOX.r 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\nPONG\r\n")
 
 
 def test_events_signals_and_messages_come_over_nats(node):
     client = Wire(node.nats, {"name": "ada"})
-    client.ask("SUB $HYPHA.scope.ui.> 1\r\nSUB $HYPHA.signal.ui.login 2\r\nSUB $HYPHA.mail.bob 3\r\n")
+    client.exchange("SUB $HYPHA.scope.ui.> 1\r\nSUB $HYPHA.signal.ui.login 2\r\nSUB $HYPHA.mail.bob 3\r\n")
     node.emit({"type": "reward", "scope": "ui.login", "trace_id": "t", "agent_id": "eva",
                "payload": {"pattern": "fast", "value": 0.5}})
     event, signal = (client.until(b"}\r\n") + client.until(b"}\r\n")).split(b"\r\n\r\n")[1::1][:2]
@@ -128,8 +128,8 @@ def test_events_signals_and_messages_come_over_nats(node):
 
 def test_a_slow_client_is_disconnected_and_delays_no_others(node):
     slow, fast = Wire(node.nats), Wire(node.nats)
-    slow.ask("SUB noise 1\r\n")
-    fast.ask("SUB noise 1\r\n")
+    slow.exchange("SUB noise 1\r\n")
+    fast.exchange("SUB noise 1\r\n")
     speaker = Wire(node.nats, {"echo": False})
     noise = b"PUB noise x 1000000\r\n" + b"." * 1_000_000 + b"\r\n"
     for _ in range(30):
@@ -141,22 +141,22 @@ def test_a_slow_client_is_disconnected_and_delays_no_others(node):
 
 def test_client_chosen_subjects_cannot_forge_or_break_anything(node):
     bystander, client = Wire(node.nats), Wire(node.nats)
-    assert bystander.ask("SUB > 1\r\n") == b"PONG\r\n"
+    assert bystander.exchange("SUB > 1\r\n") == b"PONG\r\n"
     for inbox in ("_INBOX." + "a" * 70_000, "_INBOX.a 1 0\r\nMSG bank.transfer 1 2\r\nhi"):
         config = json.dumps({"config": {"deliver_subject": inbox, "idle_heartbeat": 100_000_000}})
-        client.ask(f"SUB _INBOX.> 1\r\nPUB $JS.API.CONSUMER.CREATE.KV_b r {len(config)}\r\n{config}\r\n")
+        client.exchange(f"SUB _INBOX.> 1\r\nPUB $JS.API.CONSUMER.CREATE.KV_b r {len(config)}\r\n{config}\r\n")
     time.sleep(0.3)
-    assert b"\r\nMSG bank" not in b"\r\n" + bystander.ask("")
+    assert b"\r\nMSG bank" not in b"\r\n" + bystander.exchange("")
     node.emit({"topic": "a", "type": "t", "source": "s", "data": 1, "headers": {"a: b\r\nce-source": "boss", "c": "d"}})
-    heard = bystander.until(b"\r\n\r\n1\r\n")
-    assert b"ce-source: s" in heard and b"boss" not in heard and b"c: d" in heard
+    received = bystander.until(b"\r\n\r\n1\r\n")
+    assert b"ce-source: s" in received and b"boss" not in received and b"c: d" in received
 
 
 def test_many_pending_requests_delay_no_client(node):
     client = Wire(node.nats)
     for number in range(1_100):
         client.send(f"PUB agents.hb.w.o.{number} 0\r\n\r\n")
-    client.ask("SUB _INBOX.a 1\r\n")
+    client.exchange("SUB _INBOX.a 1\r\n")
     text = '{"path":"/health"}'
     client.send(f"PUB $HYPHA.api _INBOX.a {len(text)}\r\n{text}\r\n")
     assert b"open requests, which is the limit" in client.until(b"}\r\n")
@@ -166,18 +166,18 @@ def test_many_pending_requests_delay_no_client(node):
 
 def test_bursts_are_processed_completely_and_in_order(node):
     client, other = Wire(node.nats), Wire(node.nats)
-    other.ask("SUB burst.> 1\r\n")
+    other.exchange("SUB burst.> 1\r\n")
     client.send("".join(f"PUB $KV.burst.k {len(str(n))}\r\n{n}\r\n" for n in range(3_000)))
     poll(lambda: node.get("/api/context/burst/k").json().get("value") == "2999", 30, "all are written")
     # Stored and transient messages reach a subscriber in the order of their publication.
     client.send("PUB burst.a 1\r\n1\r\nPUB burst.b x 1\r\n2\r\nPUB burst.a 1\r\n3\r\nPUB burst.b x 1\r\n4\r\n")
-    heard = other.until(b"\r\n4\r\n")
-    assert [line for line in heard.split(b"\r\n") if len(line) == 1] == [b"1", b"2", b"3", b"4"]
+    received = other.until(b"\r\n4\r\n")
+    assert [line for line in received.split(b"\r\n") if len(line) == 1] == [b"1", b"2", b"3", b"4"]
 
 
 def test_an_invalid_revision_condition_changes_nothing(node):
     client = Wire(node.nats)
-    client.ask("SUB _INBOX.k 1\r\n")
+    client.exchange("SUB _INBOX.k 1\r\n")
     client.send("PUB $KV.locks.door _INBOX.k 3\r\nada\r\n")
     client.until(b"}\r\n")
     for wrong in ("-1", "abc", str(1 << 64)):
@@ -241,17 +241,17 @@ def test_a_denial_holds_over_nats(guarded):
     eve = Wire(guarded[1].nats, token(guarded.token("eve", "--role", "agent", "--can", DENIED)) | {"name": "eve"})
     for subject in (">", "secret.>", "secret.a", "*.a", "$HYPHA.scope.secret.a", "$HYPHA.scope.>", "$HYPHA.signal.secret.a",
                     "$HYPHA.mail.secret-agent", "hypha.context.secret"):
-        assert b"Permissions Violation for Subscription" in eve.ask(f"SUB {subject} 1\r\n"), subject
-    assert eve.ask("SUB _INBOX.eve 1\r\n") == b"PONG\r\n"
+        assert b"Permissions Violation for Subscription" in eve.exchange(f"SUB {subject} 1\r\n"), subject
+    assert eve.exchange("SUB _INBOX.eve 1\r\n") == b"PONG\r\n"
     # The node does not publish on a client's behalf where the client has no grant.
     bystander = Wire(guarded[1].nats, token(guarded.token("tom")))
-    bystander.ask("SUB orders.* 1\r\n")
+    bystander.exchange("SUB orders.* 1\r\n")
     karl = Wire(guarded[1].nats, token(guarded.token("karl", "--can", "write topic jobs.done,read topic >")))
-    assert b"Permissions Violation" in karl.ask("PUB orders.a _INBOX.x 2\r\nhi\r\n")
+    assert b"Permissions Violation" in karl.exchange("PUB orders.a _INBOX.x 2\r\nhi\r\n")
     text = '{"path":"/health"}'
-    assert karl.ask(f"PUB $HYPHA.api orders.a {len(text)}\r\n{text}\r\n") == b"PONG\r\n"
+    assert karl.exchange(f"PUB $HYPHA.api orders.a {len(text)}\r\n{text}\r\n") == b"PONG\r\n"
     time.sleep(0.2)
-    assert bystander.ask("") == b"PONG\r\n"
+    assert bystander.exchange("") == b"PONG\r\n"
     reads = ["/api/context/secret/k", "/api/context/secret?q=" + SECRET, f"/api/tasks/{names['task']}", "/api/events",
              "/api/signals", f"/api/tasks/{names['task']}/events", "/api/events/topic/secret.a", "/api/tasks"]
     asked = [("$HYPHA.api", {"path": path}) for path in reads] + [
@@ -266,9 +266,9 @@ def test_a_denial_holds_over_nats(guarded):
         response = eve.until(b"}\r\n")
         assert response and SECRET.encode() not in response, (subject, question, response)
     rita = Wire(guarded[2].nats, token(guarded.token("rita", "--role", "reader")))
-    assert b"Permissions Violation for Publish" in rita.ask("PUB jobs.a 2\r\nhi\r\n")
-    assert b"Permissions Violation for Publish" in rita.ask("PUB jobs.a _INBOX.r 2\r\nhi\r\n")
-    rita.ask("SUB _INBOX.r 1\r\n")
+    assert b"Permissions Violation for Publish" in rita.exchange("PUB jobs.a 2\r\nhi\r\n")
+    assert b"Permissions Violation for Publish" in rita.exchange("PUB jobs.a _INBOX.r 2\r\nhi\r\n")
+    rita.exchange("SUB _INBOX.r 1\r\n")
     rita.send("PUB $KV.secret.k _INBOX.r 1\r\n1\r\n")
     assert b"403" in rita.until(b"}\r\n")
 
@@ -276,29 +276,29 @@ def test_a_denial_holds_over_nats(guarded):
 def test_a_client_cannot_receive_the_responses_of_others(guarded):
     reader = Wire(guarded[1].nats, token(guarded.token("rosa", "--role", "reader")))
     for number, subject in enumerate(("_INBOX.>", "_INBOX.*.1", ">", "$HYPHA.>", "$HYPHA.*.bob", "*.bob.1")):
-        reader.ask(f"SUB {subject} {number}\r\n")
+        reader.exchange(f"SUB {subject} {number}\r\n")
     operator = Wire(guarded[0].nats, token(dict(guarded[0].session.headers)))
     text = json.dumps({"method": "POST", "path": "/api/access/tokens", "body": {"subject": "root2", "roles": ["operator"]}})
-    operator.ask("SUB _INBOX.bob.* 1\r\n")
+    operator.exchange("SUB _INBOX.bob.* 1\r\n")
     operator.send(f"PUB $HYPHA.api _INBOX.bob.1 {len(text)}\r\n{text}\r\n")
     assert b'"token"' in operator.until(b"}\r\n")
     guarded[0].post("/api/bus/messages", {"sender": "ada", "receiver": "bob", "content": SECRET, "message_type": "request"})
     time.sleep(0.3)
-    assert reader.ask("") == b"PONG\r\n"
+    assert reader.exchange("") == b"PONG\r\n"
 
 
 def test_a_client_cannot_act_as_another_agent_or_as_a_node(guarded):
     eve = Wire(guarded[0].nats, token(guarded.token("evi", "--role", "agent")))
-    assert b"Permissions Violation" in eve.ask("PUB $HYPHA.signal.team 2\r\n{}\r\n")
+    assert b"Permissions Violation" in eve.exchange("PUB $HYPHA.signal.team 2\r\n{}\r\n")
     headers = "NATS/1.0\r\nce-source: bob\r\n\r\n"
     for reply in ("", " _INBOX.a"):
         sent = f"HPUB x.y{reply} {len(headers)} {len(headers) + 2}\r\n{headers}hi\r\n"
-        assert b"Permissions Violation" in eve.ask(sent), reply
+        assert b"Permissions Violation" in eve.exchange(sent), reply
 
 
 def test_revoking_a_token_disconnects_a_passive_subscriber(guarded):
     lisa = Wire(guarded[2].nats, token(guarded.token("lisa")))
-    assert lisa.ask("SUB jobs.> 1\r\n") == b"PONG\r\n"
+    assert lisa.exchange("SUB jobs.> 1\r\n") == b"PONG\r\n"
     id = next(line.split()[0] for line in guarded.operate("token", "list").splitlines() if "lisa" in line)
     guarded.operate("token", "revoke", id)
     assert b"-ERR 'Authorization Violation'" in lisa.rest()

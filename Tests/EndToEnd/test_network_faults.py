@@ -125,7 +125,7 @@ class MembershipMonitor:
     EVERY_S = 0.25
 
     def __init__(self, nodes):
-        self.nodes, self.looks, self.accusations = list(nodes), 0, []
+        self.nodes, self.looks, self.death_reports = list(nodes), 0, []
         self.suspected: set[tuple[str, str]] = set()
         self.ended = threading.Event()
         self.pool = ThreadPoolExecutor(max_workers=1)
@@ -153,7 +153,7 @@ class MembershipMonitor:
                 open_now[pair].until = now
             else:
                 open_now[pair] = DeathReport(*pair, now, now)
-                self.accusations.append(open_now[pair])
+                self.death_reports.append(open_now[pair])
 
     def __enter__(self):
         return self
@@ -166,7 +166,7 @@ class MembershipMonitor:
         self.ended.set()
         self.task.result()
         assert self.looks > 10, "the membership was polled too rarely"
-        return self.accusations
+        return self.death_reports
 
 
 def deaths_in_logs(cluster) -> list[str]:
@@ -196,11 +196,11 @@ def check_converged(cluster, listeners, accepted: set[str]):
     began = time.monotonic()
     stored = poll(lambda: check_equal(cluster, accepted), SPREAD_S, "all peers show the same", every=0.1)
     print(f"{len(stored)} events equal after {time.monotonic() - began:.1f} s")
-    for heard in listeners.wait_for(accepted, cluster, seconds=SPREAD_S):
-        assert heard.closed is None, f"the client of {heard.url} was closed with {heard.closed}"
-        assert heard.ids == accepted
-        heard.check_once_and_rising()
-        heard.check_causes_first(stored)
+    for received in listeners.wait_for(accepted, cluster, seconds=SPREAD_S):
+        assert received.closed is None, f"the client of {received.url} was closed with {received.closed}"
+        assert received.ids == accepted
+        received.check_once_and_rising()
+        received.check_causes_first(stored)
     poll(lambda: [node.reachable() for node in cluster] == [3, 3, 3], SUSPICION_S, "everybody trusts everybody")
 
 
@@ -252,9 +252,9 @@ def one_way(directory):
             switch.set(A, B, cut=False)
             builders.run_for(5)
             check_converged(cluster, listeners, builders.stop())
-            accusations = watch.end()
-        print(f"dead: {accusations}, suspected: {sorted(watch.suspected)}, logs: {deaths_in_logs(cluster)}")
-        for accusation in accusations:
+            death_reports = watch.end()
+        print(f"dead: {death_reports}, suspected: {sorted(watch.suspected)}, logs: {deaths_in_logs(cluster)}")
+        for accusation in death_reports:
             assert accusation.until - accusation.since <= ONE_WAY_S + SUSPICION_S, accusation
         assert during[A, B].cut > 10, "the cut cut nothing"
         assert all(count.cut == 0 for pair, count in during.items() if pair != (A, B))
@@ -282,7 +282,7 @@ def bridge(directory):
             during = switch.counts()
             for pair in ((A, C), (C, A)):
                 assert during[pair].cut - before[pair].cut > BRIDGE_S / 4, "too few packets were sent across the cut"
-            assert watch.accusations == [] and deaths_in_logs(cluster) == [], "a node was declared dead"
+            assert watch.death_reports == [] and deaths_in_logs(cluster) == [], "a node was declared dead"
             switch.set(A, C, cut=False)
             switch.set(C, A, cut=False)
             builders.run_for(3)

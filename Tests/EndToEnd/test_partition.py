@@ -78,10 +78,10 @@ def test_a_cut_of_30_seconds_heals_by_itself(hosts, cluster):
         winner = min(copies, key=lambda copy: copy["stamp"])
         assert stored[disputed["id"]] == winner, "of two bodies under one id the lowest stamp wins"
 
-        for heard in listeners.wait_for(accepted, cluster, seconds=10):
-            assert heard.closed is None
-            heard.check_once_and_rising()
-            assert heard.ids == accepted
+        for received in listeners.wait_for(accepted, cluster, seconds=10):
+            assert received.closed is None
+            received.check_once_and_rising()
+            assert received.ids == accepted
     assert [node.pid for node in cluster] == pids and all(node.running for node in cluster)
     for agent in agents:
         agent.close()

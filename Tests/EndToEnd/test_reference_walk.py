@@ -61,7 +61,7 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     tasks(walk, ada, bob)
     market(walk, ada, bob)
     votes(walk, ada, bob)
-    doors(walk, bob)
+    adapters(walk, bob)
     context(walk, ada)
     batch(walk, ada)
     soorma_events(walk)
@@ -140,13 +140,13 @@ def dashboards(walk):
     assert poet in walk("GET", f"{compat}/agents") and poet == walk("GET", compat + "/agents/{id}", name)
     run = walk("POST", "/api/agents/{agent_id}/execute", name, body={"input": 1}, query={"wait_ms": 0})["id"]
     task = walk("POST", "/api/tasks/claim", body={"agent_id": name, "wait_ms": 5000})[0]
-    said = {"agent_id": name, "token": task["token"]}
-    walk("POST", "/api/tasks/{id}/checkpoint", task["id"], body=said | {"value": 1})
+    claim = {"agent_id": name, "token": task["token"]}
+    walk("POST", "/api/tasks/{id}/checkpoint", task["id"], body=claim | {"value": 1})
     walk("POST", "/api/tasks/{id}/log", task["id"], body={"agent_id": name, "message": "half done"})
-    walk("POST", "/api/tasks/{id}/output", task["id"], body=said | {"text": "a "})
-    walk("POST", "/api/tasks/{id}/ask", task["id"], body=said | {"question": "With rhymes?"})
+    walk("POST", "/api/tasks/{id}/output", task["id"], body=claim | {"text": "a "})
+    walk("POST", "/api/tasks/{id}/ask", task["id"], body=claim | {"question": "With rhymes?"})
     usage = {"model": "m", "prompt_tokens": 1, "completion_tokens": 1}
-    walk("POST", "/api/tasks/{id}/complete", task["id"], body=said | {"result": "a verse", "usage": usage})
+    walk("POST", "/api/tasks/{id}/complete", task["id"], body=claim | {"result": "a verse", "usage": usage})
     assert walk("GET", "/api/executions/{id}", run, query={"wait_ms": 5000})["token_usage"]["total_tokens"] == 2
     walk("POST", "/api/executions/{id}/fork", run, body={"from": "answer", "outputs": {"answer": 1}})
     walk("POST", "/api/executions", body={"agents": [name]}, query={"wait_ms": 0})
@@ -211,14 +211,14 @@ def members(walk, three):
 
 def events(walk):
     scope = f"walk.{uuid.uuid4().hex[:8]}"
-    said = {"scope": scope, "trace_id": scope, "agent_id": "ada"}
-    event = walk("POST", "/api/events", body={"type": "proposal", "payload": {"action": "go"}, **said})
-    walk("POST", "/api/events", body={"type": "reward", "parent_ids": [event["id"]], "payload": {"value": 0.25}, **said})
-    told = walk("POST", "/api/events", body={"topic": scope, "type": "t", "source": "ada", "data": [1, None]})
+    claim = {"scope": scope, "trace_id": scope, "agent_id": "ada"}
+    event = walk("POST", "/api/events", body={"type": "proposal", "payload": {"action": "go"}, **claim})
+    walk("POST", "/api/events", body={"type": "reward", "parent_ids": [event["id"]], "payload": {"value": 0.25}, **claim})
+    published = walk("POST", "/api/events", body={"topic": scope, "type": "t", "source": "ada", "data": [1, None]})
     walk("GET", "/api/events", query={"limit": 3})
     for path in ("/api/events/scope/{scope}", "/api/events/trace/{trace_id}"):
         assert len(walk("GET", path, scope)) == 2
-    assert walk("GET", "/api/events/topic/{topic}", scope) == [told]
+    assert walk("GET", "/api/events/topic/{topic}", scope) == [published]
     assert walk("GET", "/api/events/{id}", event["id"]) == event
     assert len(walk("GET", "/api/signals", query={"scope": scope})) == 1
     walk("GET", "/api/signals/{scope}/{pattern}", scope, "go")
@@ -251,17 +251,17 @@ def groups(walk, ada):
     with connect(f"{here.ws_url}?agent={quote(ada, safe='')}", proxy=None) as socket:
         socket.send(json.dumps({"type": "subscribe", "group": group, "filter": {"topic": group}, "ref": 1}))
 
-        def heard(kind):
+        def received(kind):
             while (message := json.loads(socket.recv(10)))["type"] != kind:
                 pass
             return message
 
-        heard("subscribed")
+        received("subscribed")
         walk("GET", "/api/groups", at=here)
         walk("POST", "/api/events", body={"topic": group, "type": "t", "source": "bob"}, at=here)
-        event = heard("event")["data"]["id"]
+        event = received("event")["data"]["id"]
         walk("POST", "/api/groups/{name}/nack", group, body={"id": event, "delay_ms": 10.0}, at=here)
-        heard("event")
+        received("event")
         walk("GET", "/api/groups/{name}", group, at=here)
         walk("POST", "/api/groups/{name}/ack", group, body={"ids": [event]}, at=here)
         walk("GET", "/api/presence", at=here)
@@ -306,11 +306,11 @@ def chats_and_turns(walk, ada, bob):
     chat = walk("POST", "/api/chats", body={"chat_type": "group", "topic": "walk"}, by=ada)["id"]
     walk("PUT", "/api/chats/{id}/members/{agent_id}", chat, bob, body={"role": "member"}, by=ada)
     walk("PATCH", "/api/chats/{id}", chat, body={"topic": None, "join": "invite"}, by=ada)
-    said = walk("POST", "/api/chats/{id}/messages", chat, body={"content": "hello"}, by=ada)["id"]
+    claim = walk("POST", "/api/chats/{id}/messages", chat, body={"content": "hello"}, by=ada)["id"]
     walk("POST", "/api/chats/{id}/messages", chat, body={"content": 1, "to": ada, "is_private": True}, by=bob)
     assert len(walk("GET", "/api/chats/{id}/messages", chat, by=bob)) == 2
     walk("GET", "/api/agents/{agent_id}/unread", bob, by=bob)
-    walk("POST", "/api/chats/{id}/messages/{message_id}/read", chat, said, by=bob)
+    walk("POST", "/api/chats/{id}/messages/{message_id}/read", chat, claim, by=bob)
     walk("GET", "/api/chats", by=bob)
     walk("GET", "/api/chats/{id}", chat, by=bob)
 
@@ -372,7 +372,7 @@ def votes(walk, ada, bob):
     assert vote in {one["id"] for one in walk("GET", "/api/votes")}
 
 
-def doors(walk, bob):
+def adapters(walk, bob):
     def call(method, **params):
         return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
 

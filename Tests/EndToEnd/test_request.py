@@ -17,9 +17,9 @@ def event(**more) -> dict:
 
 def reply_at(node, topic: str, **more):
     """Waits for the first event on a topic at a node, posts a reply there, and returns the reply."""
-    asked = poll(lambda: node.get(f"/api/events/topic/{topic}").json(), 10, "the request is there")[0]
-    reply = node.post("/api/events", {"topic": asked["response_topic"], "type": "done", "source": "bob",
-                                      "correlation_id": asked["correlation_id"], "data": {"ok": True}, **more})
+    published = poll(lambda: node.get(f"/api/events/topic/{topic}").json(), 10, "the request is there")[0]
+    reply = node.post("/api/events", {"topic": published["response_topic"], "type": "done", "source": "bob",
+                                      "correlation_id": published["correlation_id"], "data": {"ok": True}, **more})
     assert reply.status_code == 201, reply.text
     return reply.json()
 
@@ -89,12 +89,12 @@ def test_a_leaving_node_reports_the_published_request(make_cluster):
     cluster = make_cluster(2).start()
     body, replies = event(id=str(uuid.uuid4())), []
 
-    def ask():
+    def send_request():
         session = requests.Session()
         session.trust_env = False
         replies.append(session.post(f"{cluster[0].url}/api/request?timeout_ms=20000", json=body, timeout=30))
 
-    worker = threading.Thread(target=ask)
+    worker = threading.Thread(target=send_request)
     worker.start()
     poll(lambda: cluster[1].get(f"/api/events/{body['id']}").status_code == 200, 10, "it is published")
     cluster[0].end()

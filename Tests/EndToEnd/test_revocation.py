@@ -54,10 +54,10 @@ def test_a_revocation_ends_waiting_requests_at_another_node(pair):
     remote = bob.at(pair[1])
     with (remote.send("POST", "/api/tasks/claim", {"wait_ms": 15_000}) as claim,
           remote.send("POST", "/api/bus/mailbox/bob/take?wait_ms=15000") as take,
-          remote.send("POST", "/api/request?timeout_ms=15000", event("q", source="bob")) as ask):
+          remote.send("POST", "/api/request?timeout_ms=15000", event("q", source="bob")) as pending):
         poll(lambda: pair[1].metric('hypha_requests_waiting{route="request"}') == 1 and pair[1].metric("hypha_workers") == 1, 5, "the requests wait")
         pair.revoke(bob)
-        assert [wire.response().status for wire in (claim, take, ask)] == [401] * 3
+        assert [wire.response().status for wire in (claim, take, pending)] == [401] * 3
 
 
 def test_a_node_that_was_cut_off_learns_of_a_revocation(secured):
@@ -402,7 +402,7 @@ def test_denied_requests_are_audited_at_once_and_rate_limited(secured, protocol)
         else:
             connection = eve.nats()
             with connection.socket:
-                assert b"-ERR" in connection.ask(f"PUB {topic} 0\r\n\r\n")
+                assert b"-ERR" in connection.exchange(f"PUB {topic} 0\r\n\r\n")
 
     eve.ok("POST", "/api/events", event("own", source="eve"))
     assert not audited(cluster, "access.refused")

@@ -9,7 +9,7 @@ from websockets.sync.client import connect
 
 from cluster import clean_environment, free_ports, hypha_binary, poll
 from provider import Provider
-from test_access import Guarded, SECRET, ask
+from test_access import Guarded, SECRET, fetch
 from test_access_bypasses import listen
 from test_adapter_access import mcp
 from test_nats import Wire, token, with_nats
@@ -25,7 +25,7 @@ def cluster(tmp_path_factory):
 
 
 def status(node, method: str, path: str, headers, body=None) -> int:
-    return ask(node, method, path, headers, None, body)[0]
+    return fetch(node, method, path, headers, None, body)[0]
 
 
 def send(socket, command: dict) -> dict:
@@ -108,17 +108,17 @@ def test_a_gateway_lets_the_cluster_authenticate_its_callers(cluster, tmp_path, 
     node, eve = cluster[0], cluster.token("asker")["Authorization"]
     process, url = start_gateway(cluster, tmp_path, provider, cluster.token("llm2", "--role", "gateway"))
 
-    def ask(authorization: str) -> int:
+    def fetch(authorization: str) -> int:
         question = {"model": "writer", "messages": [{"role": "user", "content": "hello"}]}
         return requests.post(f"{url}/v1/chat/completions", json=question, headers={"Authorization": authorization}, timeout=20).status_code
 
     try:
-        poll(lambda: ask(eve) == 200, 10, "the gateway serves")
-        assert [ask(key) for key in ("", "Bearer sk-any", "Bearer hypha:ada", "Bearer +hypha:ada")] == [401] * 4
-        assert ask(eve + "+hypha:ada") == 403
-        assert ask(cluster.token("looker", "--can", "read topic a")["Authorization"]) == 403
+        poll(lambda: fetch(eve) == 200, 10, "the gateway serves")
+        assert [fetch(key) for key in ("", "Bearer sk-any", "Bearer hypha:ada", "Bearer +hypha:ada")] == [401] * 4
+        assert fetch(eve + "+hypha:ada") == 403
+        assert fetch(cluster.token("looker", "--can", "read topic a")["Authorization"]) == 403
         assert node.request("DELETE", f"/api/access/tokens/{eve.split('_')[1]}").ok
-        poll(lambda: ask(eve) == 401, 10, "the revoked token is refused")
+        poll(lambda: fetch(eve) == 401, 10, "the revoked token is refused")
 
         task = {"id": "stray", "description": "d", "created_by": "llm2", "assigned_to": ["llm2"]}
         poll(lambda: node.post("/api/tasks", task).ok, 10, "the gateway is an agent")
@@ -166,8 +166,8 @@ def test_the_namespace_of_an_agent_is_private(cluster, role):
     node, ada, eve = cluster[0], cluster.token("ada"), cluster.token("eve", "--role", role)
     nats = Wire(node.nats, token(eve))
     for number, subject in enumerate(("hypha.context.agent.ada", "hypha.context.>", "*.*.agent.ada", "*.*.*.*", "hypha.>", ">")):
-        nats.ask(f"SUB {subject} {number}\r\n")
-    assert b"-ERR" not in nats.ask("SUB hypha.context.global 9\r\nSUB *.created 10\r\n")
+        nats.exchange(f"SUB {subject} {number}\r\n")
+    assert b"-ERR" not in nats.exchange("SUB hypha.context.global 9\r\nSUB *.created 10\r\n")
     with (connect(node.ws_url, additional_headers=eve, proxy=None) as everything,
           connect(node.ws_url, additional_headers=eve, proxy=None) as consumer,
           connect(node.ws_url, additional_headers=ada, proxy=None) as owner):
@@ -184,19 +184,19 @@ def test_the_namespace_of_an_agent_is_private(cluster, role):
         with pytest.raises(TimeoutError):
             while True:
                 assert SECRET not in consumer.recv(timeout=1)
-    assert SECRET.encode() not in nats.ask("")
+    assert SECRET.encode() not in nats.exchange("")
     for path in ("agent.ada/k", "agent.ada", f"agent.ada?q={SECRET}", "agent.ada/history", "agent.ada/watch"):
         assert status(node, "GET", f"/api/context/{path}", eve) == 403, path
-    assert "agent.ada" not in ask(node, "GET", "/api/context", eve)[1]
+    assert "agent.ada" not in fetch(node, "GET", "/api/context", eve)[1]
     for path in ("/api/events/topic/hypha.context.agent.ada", "/api/events?topic=hypha.>", "/api/traces/k"):
-        assert SECRET not in ask(node, "GET", path, eve)[1], path
+        assert SECRET not in fetch(node, "GET", path, eve)[1], path
     assert SECRET not in mcp(node, "resources/read", {"uri": "context://agent.ada"}, eve).text
     assert status(node, "PUT", "/api/context/agent.ada/k", eve, {"value": 1}) == 403
     assert status(node, "GET", "/api/context/agent.eve", eve) == 200
-    assert SECRET in ask(node, "GET", "/api/context/agent.ada/k", ada)[1]
+    assert SECRET in fetch(node, "GET", "/api/context/agent.ada/k", ada)[1]
     for grant in ("read context agent.ada", "read context agent.>"):
         friend = cluster.token("bob", "--role", role, "--can", grant)
-        assert SECRET in ask(node, "GET", "/api/context/agent.ada/k", friend)[1], grant
+        assert SECRET in fetch(node, "GET", "/api/context/agent.ada/k", friend)[1], grant
 
 
 def test_an_agent_consumes_the_changes_of_shared_namespaces_and_its_own(cluster):
@@ -217,9 +217,9 @@ def test_the_memory_of_a_user_is_private(cluster, role):
     for method, path in [("POST", f"/v1/memory/semantic/query?query={SECRET}"),
                          ("GET", "/v1/memory/episodic/recent?agent_id=a"), ("GET", "/v1/memory/working/p/k")]:
         assert status(node, method, path, eve | user) == 403, path
-        assert "content" not in ask(node, method, path, eve | user | {"X-User-ID": "eve"})[1], path
-        assert SECRET in ask(node, method, path, friend | user)[1], path
-    assert SECRET in ask(node, "GET", "/v1/memory/episodic/recent?agent_id=a", ada)[1]
+        assert "content" not in fetch(node, method, path, eve | user | {"X-User-ID": "eve"})[1], path
+        assert SECRET in fetch(node, method, path, friend | user)[1], path
+    assert SECRET in fetch(node, "GET", "/v1/memory/episodic/recent?agent_id=a", ada)[1]
     assert status(node, "GET", "/v1/memory/episodic/recent?agent_id=a", eve) == 200, "memory without a user is shared"
 
 

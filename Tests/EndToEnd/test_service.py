@@ -44,18 +44,18 @@ def test_the_service_manager_is_notified_of_readiness_reload_and_stop(tmp_path):
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(10)
 
-        def heard(word: bytes) -> bytes:
-            while word not in (said := manager.recv(4_096)):
-                assert said == b"WATCHDOG=1", said
-            return said
+        def wait_for_notification(word: bytes) -> bytes:
+            while word not in (notification := manager.recv(4_096)):
+                assert notification == b"WATCHDOG=1", notification
+            return notification
 
         with Service(tmp_path, NOTIFY_SOCKET=str(tmp_path / "notify"), WATCHDOG_USEC="200000") as service:
-            heard(b"READY=1")
+            wait_for_notification(b"READY=1")
             assert [manager.recv(99) for _ in range(3)] == [b"WATCHDOG=1"] * 3
             service.child.send_signal(signal.SIGHUP)
-            assert b"MONOTONIC_USEC=" in heard(b"RELOADING=1")
-            heard(b"READY=1")
-        heard(b"STOPPING=1")
+            assert b"MONOTONIC_USEC=" in wait_for_notification(b"RELOADING=1")
+            wait_for_notification(b"READY=1")
+        wait_for_notification(b"STOPPING=1")
 
 
 def test_sighup_reloads_the_settings_and_reopens_the_log(tmp_path):
@@ -67,8 +67,8 @@ def test_sighup_reloads_the_settings_and_reopens_the_log(tmp_path):
         config.write_text(f"log-level = info\norigin = http://page.test\ndecay = 0.5\njoin = {LOOPBACK}:9\n")
         assert requests.get(service.url + "/health", headers={"Origin": "http://page.test"}).status_code == 403
         service.child.send_signal(signal.SIGHUP)
-        said = poll(lambda: log.exists() and "after a restart" in (text := log.read_text()) and text, 10, "a line")
-        assert "read the settings again" in said and "--decay: the new value takes effect after a restart" in said, said
+        notification = poll(lambda: log.exists() and "after a restart" in (text := log.read_text()) and text, 10, "a line")
+        assert "read the settings again" in notification and "--decay: the new value takes effect after a restart" in notification, notification
         assert requests.get(service.url + "/health", headers={"Origin": "http://page.test"}).status_code == 200
         poll(lambda: f"cannot join at {LOOPBACK}:9" in log.read_text(), 20, "it tries the new seed")
         config.write_text("log-level = loud\n")

@@ -32,7 +32,7 @@ def test_agents_at_different_nodes_complete_all_tasks(make_cluster, tmp_path, ve
         client = stage.add("client", cluster.url(0))
         stage.wait_started(cluster)
         began = time.monotonic()
-        client.tell({"publish": items, "in_flight": IN_FLIGHT})
+        client.send({"publish": items, "in_flight": IN_FLIGHT})
         wait_all(client, items, SECONDS)
         seconds = time.monotonic() - began
         settled(stage)

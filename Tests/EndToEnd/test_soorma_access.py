@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from test_access import Guarded, ask, bearer
+from test_access import Guarded, fetch, bearer
 from test_access_bypasses import listen
 from test_roles import status
 
@@ -22,7 +22,7 @@ def test_only_its_agent_uses_the_group_of_a_stream(cluster):
     for group in ("soorma/ada/action-requests", "soorma/bob/action-requests"):
         command = {"type": "subscribe", "group": group, "filter": {"topic": "action-requests"}, "ref": 1}
         assert [message["type"] for message in listen(node, eve, command) if message.get("ref")] == ["error"]
-        assert ask(node, "GET", "/api/stream", eve, {"group": group, "topic": "action-requests"})[0] == 403
+        assert fetch(node, "GET", "/api/stream", eve, {"group": group, "topic": "action-requests"})[0] == 403
     path = "/api/groups/soorma%2Fada%2Faction-requests"
     event = node.emit({"topic": "action-requests", "type": "t", "source": "bob"})
     assert status(node, "POST", f"{path}/ack", eve, {"id": event["id"]}) == 403
@@ -108,8 +108,8 @@ class Tenant:
     def issue(self, name: str, type: str = "service", caller=None) -> tuple[int, dict]:
         """Creates a principal. Returns the status of the request for its token, and the headers that use the token."""
         body = {"tenantDomainId": self.id, "principalType": type, "externalRef": name}
-        self.principal = json.loads(ask(self.node, "POST", "/v1/identity/principals", self.admin | self.header, None, body)[1])
-        code, text = ask(self.node, "POST", "/v1/identity/tokens/issue", (caller or self.admin) | self.header, None,
+        self.principal = json.loads(fetch(self.node, "POST", "/v1/identity/principals", self.admin | self.header, None, body)[1])
+        code, text = fetch(self.node, "POST", "/v1/identity/tokens/issue", (caller or self.admin) | self.header, None,
                          {"principalId": self.principal["principal_id"]})
         return code, bearer(json.loads(text).get("token", "")) | self.header
 

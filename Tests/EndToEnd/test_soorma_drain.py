@@ -95,7 +95,7 @@ def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
         client = stage.add("client", cluster.url(0))
         stage.wait_started(cluster)
         # Published at an even pace, so that much of it comes while the agents are away.
-        client.tell({"publish": items, "in_flight": TASKS, "pause_s": 10 / TASKS})
+        client.send({"publish": items, "in_flight": TASKS, "pause_s": 10 / TASKS})
         poll(lambda: len(client.ids("answered")) >= TASKS / 5, SECONDS, "it goes well", every=0.02)
         forwarder.target = (cluster[0].host, cluster[0].http)
         leaving.end()
@@ -114,8 +114,8 @@ def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
         wait_all(client, items, SECONDS, without=lost)
         settled(stage)
         # Clients of the other nodes must get no event twice. That is checked at the end.
-        heard = [line for line in listener.read() if line["did"] == "heard"]
-        responses = {line["event"]: line["id"] for line in heard if line["type"] == TASK_DONE}
+        received = [line for line in listener.read() if line["did"] == "heard"]
+        responses = {line["event"]: line["id"] for line in received if line["type"] == TASK_DONE}
         done, gone = collections.Counter(responses.values()), lost()
         again = {id for id, count in done.items() if count > 1}
         parts = parts_of(listener)
@@ -134,5 +134,5 @@ def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
             assert agent.output("Received disconnect from Event Service"), "the node announced that it leaves"
             assert 2 <= len(agent.output("Connecting to SSE stream")) <= 12, "it comes back, but not all the time"
             assert len(agent.output("Registering ")) == 1, "it is still registered"
-        again = [id for id, count in collections.Counter(line["event"] for line in heard).items() if count > 1]
+        again = [id for id, count in collections.Counter(line["event"] for line in received).items() if count > 1]
         assert not again, f"{len(again)} events came twice to a stream that was never disturbed"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from cluster import clean_environment
 import environments
-from test_access import Guarded, ask, bearer
+from test_access import Guarded, fetch, bearer
 
 PROGRAM = str(Path(__file__).with_name("soorma_identity.py"))
 
@@ -32,9 +32,9 @@ def test_agents_get_tokens_and_work_with_them(tmp_path):
             tool = subprocess.Popen([python, PROGRAM, "tool", texts], env=variables(1), stdout=log, stderr=log)
         shown = run(2, "ask", asker)
         assert "'letters': 5" in shown, shown + (tmp_path / "tool.log").read_text()[-3_000:]
-        status, text = ask(cluster[1], "GET", "/api/access/me", bearer(gone))
+        status, text = fetch(cluster[1], "GET", "/api/access/me", bearer(gone))
         assert status == 401 and "was revoked" in text
-        assert ask(cluster[1], "GET", "/v1/memory/plans", bearer(asker) | {"X-Tenant-ID": "another"})[0] == 403
+        assert fetch(cluster[1], "GET", "/v1/memory/plans", bearer(asker) | {"X-Tenant-ID": "another"})[0] == 403
     finally:
         if tool:
             tool.terminate()

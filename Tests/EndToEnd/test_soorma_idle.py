@@ -36,29 +36,29 @@ def test_fifty_agents_idle(make_cluster, tmp_path, version):
                   for n in range(2)]
         stage.wait_started()
 
-        def said(text: str) -> int:
+        def log_count(text: str) -> int:
             return sum(len(crowd.output(text)) for crowd in crowds)
 
-        def asked(path: str) -> collections.Counter:
-            return collections.Counter(line for crowd in crowds for line in crowd.asked(path))
+        def request_counts(path: str) -> collections.Counter:
+            return collections.Counter(line for crowd in crowds for line in crowd.http_requests(path))
 
-        assert said("Connected to Event Service") == said("Registering ") == said("✓ Registered") == AGENTS
-        assert asked("/v1/memory/working") == {"PUT 200": AGENTS}
-        assert asked("/v1/agents")["POST 200"] == AGENTS
+        assert log_count("Connected to Event Service") == log_count("Registering ") == log_count("✓ Registered") == AGENTS
+        assert request_counts("/v1/memory/working") == {"PUT 200": AGENTS}
+        assert request_counts("/v1/agents")["POST 200"] == AGENTS
         assert sum(node.metric("hypha_connections") for node in cluster) >= 3 * AGENTS, "streams and pooled connections"
         time.sleep(SECONDS)
-        poll(lambda: asked("/v1/agents")["PUT 200"] >= 3 * AGENTS, 30, "all agents have sent heartbeats", every=0.5)
+        poll(lambda: request_counts("/v1/agents")["PUT 200"] >= 3 * AGENTS, 30, "all agents have sent heartbeats", every=0.5)
 
-        assert said("Connecting to SSE stream") == said("Connected to Event Service") == AGENTS, "no agent reconnects"
+        assert log_count("Connecting to SSE stream") == log_count("Connected to Event Service") == AGENTS, "no agent reconnects"
         for trouble in ("reconnect", "connection issue", "Received disconnect", "re-register", "Heartbeat failed"):
-            assert said(trouble) == 0, trouble
-        assert said("Registering ") == AGENTS, "no agent registers again"
-        counts = asked("/v1/agents")
+            assert log_count(trouble) == 0, trouble
+        assert log_count("Registering ") == AGENTS, "no agent registers again"
+        counts = request_counts("/v1/agents")
         assert counts["POST 200"] == AGENTS and counts.keys() == {"POST 200", "PUT 200"}, counts
         # The nodes' metrics must agree with the clients' logs.
         def same():
             counted = [requests_counted(node, "soorma_registry") for node in cluster]
-            assert sum(count.get("2xx", 0) for count in counted) == asked("/v1/agents").total(), counted
+            assert sum(count.get("2xx", 0) for count in counted) == request_counts("/v1/agents").total(), counted
             assert not any(count.keys() - {"2xx"} for count in counted), counted
             return True
         poll(same, 20, "the nodes counted the requests that the clients logged")
@@ -76,8 +76,8 @@ def test_fifty_agents_idle(make_cluster, tmp_path, version):
             reply = node.post("/v1/events/publish", {"event": event})
             assert reply.status_code == 200, reply.text
 
-        def heard() -> collections.Counter:
+        def received() -> collections.Counter:
             return sum((crowd.ids("heard") for crowd in crowds), collections.Counter())
-        poll(lambda: heard().total() >= AGENTS * len(bells), 20, "every agent receives every event")
+        poll(lambda: received().total() >= AGENTS * len(bells), 20, "every agent receives every event")
         time.sleep(1)
-        assert heard() == {bell: AGENTS for bell in bells}
+        assert received() == {bell: AGENTS for bell in bells}

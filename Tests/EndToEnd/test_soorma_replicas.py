@@ -23,7 +23,7 @@ def test_two_replicas_share_the_tasks(make_cluster, tmp_path, version):
         listener = stage.add("listener", cluster.url(2))
         client = stage.add("client", cluster.url(1))
         stage.wait_started(cluster)
-        client.tell({"publish": items, "in_flight": IN_FLIGHT})
+        client.send({"publish": items, "in_flight": IN_FLIGHT})
         wait_all(client, items, SECONDS)
         settled(stage)
         shares = [worker.ids("began") for worker in workers]
@@ -45,7 +45,7 @@ def test_a_replica_of_the_worker_is_killed(make_cluster, tmp_path, version, dura
         listener = stage.add("listener", cluster.url(2))
         client = stage.add("client", cluster.url(1))
         stage.wait_started(cluster)
-        client.tell({"publish": items, "in_flight": IN_FLIGHT})
+        client.send({"publish": items, "in_flight": IN_FLIGHT})
         poll(lambda: len(victim.ids("completed")) >= TASKS / 8, SECONDS, "both replicas work", every=0.02)
         victim.kill()
         wait_all(client, items, SECONDS)

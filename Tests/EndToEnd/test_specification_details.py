@@ -24,12 +24,12 @@ class Listener:
         self.socket.send(json.dumps({"type": "subscribe", "filters": filters, "ref": 1}))
         assert json.loads(self.socket.recv(timeout=5))["type"] == "subscribed"
 
-    def hear(self, seconds: float = 5) -> dict:
+    def receive(self, seconds: float = 5) -> dict:
         return json.loads(self.socket.recv(timeout=seconds))["data"]
 
-    def hears_nothing(self):
+    def assert_idle(self):
         with pytest.raises(TimeoutError):
-            self.hear(0.3)
+            self.receive(0.3)
 
 
 def test_message_bus_subscription_based_routing_and_history_for_audit(nodes):
@@ -39,9 +39,9 @@ def test_message_bus_subscription_based_routing_and_history_for_audit(nodes):
         sent = nodes[number].post("/api/bus/messages", {
             "sender": "ada", "receiver": "bob", "message_type": type, "content": type, "run_id": f"run {number}"})
         assert sent.status_code == 201
-    heard = auditor.hear()
-    assert (heard["sender"], heard["receiver"], heard["content"]) == ("ada", "bob", "proposal")
-    auditor.hears_nothing()
+    received = auditor.receive()
+    assert (received["sender"], received["receiver"], received["content"]) == ("ada", "bob", "proposal")
+    auditor.assert_idle()
     poll(lambda: [m["content"] for m in nodes[2].get("/api/bus/history?run_id=run 0").json()] == ["query"], 5, "the run's message is there")
 
 
@@ -51,11 +51,11 @@ def test_websocket_server_filters_on_the_payload(nodes):
     event = {"type": "proposal", "scope": "ui.login", "trace_id": "t", "agent_id": "ada"}
     for payload in ({"level": "error", "user": {"id": 8}}, {"level": "error"}, {"level": "error", "user": {"id": 7.0}, "n": 1}):
         nodes[0].emit(event | {"payload": payload})
-    assert wanted.hear()["payload"]["n"] == 1
+    assert wanted.receive()["payload"]["n"] == 1
     nodes[0].emit({"topic": "jobs", "type": "new", "source": "ada", "data": {"size": 2}})
     nodes[0].emit({"topic": "jobs", "type": "new", "source": "ada", "data": {"size": 3}})
-    assert wanted.hear()["data"]["size"] == 3
-    wanted.hears_nothing()
+    assert wanted.receive()["data"]["size"] == 3
+    wanted.assert_idle()
 
 
 def test_get_events_by_trace_id_shows_events_of_every_kind(nodes):
@@ -137,7 +137,7 @@ def test_integration_with_langchain_message_handling(nodes):
 
     def chain():
         for _ in range(3):
-            event = listener.hear(10)
+            event = listener.receive(10)
             text = event["data"]["message"]["content"]
             data = {"refuse": "rude"} if text == "damn" else {"content": text.upper(), "langchain_context": {"tone": "loud"}}
             nodes[1].emit({"topic": event["response_topic"], "type": "processed", "source": "chain", "correlation_id": event["correlation_id"], "data": data})

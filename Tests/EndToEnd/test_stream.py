@@ -299,9 +299,9 @@ def test_a_reader_is_notified_of_dropped_events(make_cluster, form):
     poll(lambda: has(cluster[1], sent[-1]["id"]), 20, "n2 has the last one")
     for node in (cluster[1], cluster[0]):
         with open_reader(form, node, {"topic": on}, cursor=reader.cursor) as resumed:
-            told = resumed.next("resumed")
-            assert told["recovered"] is False
-            [gap] = [gap for gap in told["gaps"] if gap["replica"] == seen["replica"]]
+            notice = resumed.next("resumed")
+            assert notice["recovered"] is False
+            [gap] = [gap for gap in notice["gaps"] if gap["replica"] == seen["replica"]]
             assert seen["seq"] < gap["from"] <= gap["to"]
             got = resumed.through(sent[-1]["id"])
         # The reported gap and the delivered events together cover all events.
@@ -457,9 +457,9 @@ def test_signal_updates_are_conflated_for_a_slow_reader(three):
         quick.next("subscribed")
         three[0].emit(event(scope=f"{scope}x"))
         three[0].emit(event(scope=scope))
-        told = quick.next("signal")["data"]
-        assert (told["scope"], told["pattern"], told["strength"]) == (scope, "build", 0.3)
-        assert told == three[1].get(f"/api/signals?scope={scope}").json()[0]
+        notice = quick.next("signal")["data"]
+        assert (notice["scope"], notice["pattern"], notice["strength"]) == (scope, "build", 0.3)
+        assert notice == three[1].get(f"/api/signals?scope={scope}").json()[0]
 
         slow = WebSocketWire(three[0].host, three[0].http, receive_buffer=4_096, seconds=30)
         slow.text({"type": "unsubscribe"})
@@ -504,16 +504,16 @@ def test_a_leaving_node_names_other_nodes(make_cluster, form, durable):
         sent = [cluster[1].emit(bus(on))["id"]]
         assert reader.event()["id"] == sent[0]
         cluster[1].child.send_signal(signal.SIGTERM)
-        told = reader.next("drain")
-        assert sorted(told["nodes"]) == sorted(cluster.url(n) for n in (0, 2)), told
+        notice = reader.next("drain")
+        assert sorted(notice["nodes"]) == sorted(cluster.url(n) for n in (0, 2)), notice
         with pytest.raises(Ended) as ended:
             while reader.read()["type"] != "event":
                 pass
         assert ended.value.code == (1001 if form == "socket" else None)
     assert cluster[1].child.wait(10) == 0
     sent += [cluster[2].emit(bus(on))["id"] for _ in range(3)]
-    node = next(node for node in cluster if node.url == told["nodes"][0])
-    with open_reader(form, node, {"topic": on}, cursor=told["cursor"]) as resumed:
+    node = next(node for node in cluster if node.url == notice["nodes"][0])
+    with open_reader(form, node, {"topic": on}, cursor=notice["cursor"]) as resumed:
         assert resumed.next("resumed")["recovered"] is True
         assert resumed.through(sent[-1]) == sent[1:]
 

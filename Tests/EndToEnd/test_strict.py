@@ -40,17 +40,17 @@ def test_a_coordinator_that_was_just_cut_off_grants_nothing_and_costs_no_attempt
 
 
 def test_strict_work_stays_with_a_worker_that_is_cut_off(hosts, cluster):
-    bob = Worker(cluster[2], "bob", room=4)
+    bob = Worker(cluster[2], "bob", capacity=4)
     post(cluster[0], "strict")
     post(cluster[0], "ordinary", strict=False)
     steps = [{"id": "s", "capability": "sums", "strict": True}]
     assert cluster[0].post("/api/executions?wait_ms=0", {"id": "x", "steps": steps}).status_code == 202
-    assert {bob.hear(20)["data"]["id"] for _ in range(3)} == {"strict", "ordinary", "x:s"}
-    eve = Worker(cluster[1], "eve", room=4)
+    assert {bob.receive(20)["data"]["id"] for _ in range(3)} == {"strict", "ordinary", "x:s"}
+    eve = Worker(cluster[1], "eve", capacity=4)
     hosts.cut(2)
-    assert eve.hear(60)["data"]["id"] == "ordinary"
+    assert eve.receive(60)["data"]["id"] == "ordinary"
     with pytest.raises(TimeoutError):
-        eve.hear(3)
+        eve.receive(3)
 
 
 def test_no_work_is_left_with_a_request_that_has_ended(cluster):

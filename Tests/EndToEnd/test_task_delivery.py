@@ -23,15 +23,15 @@ def cluster(tmp_path):
 class Worker:
     """An agent on `/ws` that does nothing by itself."""
 
-    def __init__(self, node, name: str, room: int = 1):
+    def __init__(self, node, name: str, capacity: int = 1):
         self.socket = connect(f"{node.ws_url}?agent={name}", proxy=None)
-        self.say("work", max=room)
-        assert self.hear()["type"] == "working"
+        self.send("work", max=capacity)
+        assert self.receive()["type"] == "working"
 
-    def say(self, type: str, **members):
+    def send(self, type: str, **members):
         self.socket.send(json.dumps({"type": type, "ref": type, **members}))
 
-    def hear(self, seconds: float = 5) -> dict:
+    def receive(self, seconds: float = 5) -> dict:
         return json.loads(self.socket.recv(timeout=seconds))
 
 
@@ -44,14 +44,14 @@ def test_a_task_with_its_output_a_question_and_the_answer(cluster):
     bob = Worker(cluster[2], "bob")
     poll(lambda: cluster[0].metric("hypha_workers") == 1, 5, "node 1 knows bob")
     post(cluster[0], "t1", skills_required=["sums"], input={"numbers": [20, 22]})
-    task = bob.hear()["data"]
+    task = bob.receive()["data"]
     assert task["input"] == {"numbers": [20, 22]} and task["description"] == "sum it up" and task["attempt"] == 1
     mine = {"task": "t1", "token": task["token"]}
     for word in ("I ", "am ", "thinking"):
-        bob.say("output", text=word, **mine)
-        assert bob.hear()["type"] == "published"
-    bob.say("ask", question="In which base?", **mine)
-    assert bob.hear()["type"] == "asked"
+        bob.send("output", text=word, **mine)
+        assert bob.receive()["type"] == "published"
+    bob.send("ask", question="In which base?", **mine)
+    assert bob.receive()["type"] == "asked"
 
     def said():
         events = cluster[1].get("/api/events/topic/hypha.tasks.t1.output").json()
@@ -60,14 +60,14 @@ def test_a_task_with_its_output_a_question_and_the_answer(cluster):
     poll(lambda: len(said()) == 3, 5, "node 2 has what bob said")
     assert said() == [("chunk", "I "), ("chunk", "am thinking"), ("question", "In which base?")]
     cluster[1].emit({"topic": "hypha.tasks.t1.input", "type": "answer", "source": "ada", "data": {"base": 10}})
-    heard = bob.hear()
+    heard = bob.receive()
     assert heard["type"] == "input" and heard["task"] == "t1" and heard["data"]["data"] == {"base": 10}
-    bob.say("complete", result={"sum": 42}, **mine)
-    assert bob.hear() == {"type": "completed", "ref": "complete"}
+    bob.send("complete", result={"sum": 42}, **mine)
+    assert bob.receive() == {"type": "completed", "ref": "complete"}
     done = poll(lambda: (t := cluster[1].get("/api/tasks/t1").json())["status"] == "completed" and t, 5, "it is completed")
     assert done["result"] == {"sum": 42} and done["assigned_to"] == ["bob"]
-    bob.say("complete", result=0, task="t1", token=task["token"] + 1)
-    refused = bob.hear()
+    bob.send("complete", result=0, task="t1", token=task["token"] + 1)
+    refused = bob.receive()
     assert refused["type"] == "error" and refused["ref"] == "complete" and "token" in refused["message"], refused
     bob.socket.close()
 
@@ -78,12 +78,12 @@ def test_work_goes_to_agents_with_the_skill_and_free_capacity(cluster):
     for number in range(4):
         post(cluster[0], f"s{number}", skills_required=["sums"])
     post(cluster[0], "forAda", assigned_to="ada")
-    assert ada.hear()["data"]["id"] == "forAda"
-    first = [bob.hear()["data"] for _ in range(2)]
+    assert ada.receive()["data"]["id"] == "forAda"
+    first = [bob.receive()["data"] for _ in range(2)]
     with pytest.raises(TimeoutError):
-        bob.hear(0.3)
-    bob.say("fail", task=first[0]["id"], token=first[0]["token"], reason="no")
-    heard = [bob.hear(), bob.hear()]
+        bob.receive(0.3)
+    bob.send("fail", task=first[0]["id"], token=first[0]["token"], reason="no")
+    heard = [bob.receive(), bob.receive()]
     assert {one["type"] for one in heard} == {"failed", "task"}, "a task that is over makes room for the next"
     # Whoever asks by HTTP gets what is left, and the answer goes to any node.
     work = cluster[0].post("/api/tasks/claim", {"agent_id": "eve", "max": 5, "wait_ms": 3000}).json()
@@ -98,21 +98,21 @@ def test_the_task_of_an_agent_that_is_gone(cluster):
     bob = Worker(cluster[2], "bob")
     poll(lambda: cluster[0].metric("hypha_workers") == 1, 5, "node 1 knows bob")
     post(cluster[0], "t1", skills_required=["sums"], max_attempts=1)
-    task = bob.hear()["data"]
-    bob.say("checkpoint", task="t1", token=task["token"], value={"page": 7})
-    assert bob.hear()["type"] == "noted"
+    task = bob.receive()["data"]
+    bob.send("checkpoint", task="t1", token=task["token"], value={"page": 7})
+    assert bob.receive()["type"] == "noted"
     bob.socket.close()
     # Back at another node, it has the task once more.
     bob = Worker(cluster[1], "bob")
-    again = bob.hear()["data"]
+    again = bob.receive()["data"]
     assert (again["id"], again["token"], again["attempt"]) == ("t1", task["token"], 1)
     eve = Worker(cluster[0], "eve")
     bob.socket.close()
     # Then it stays away, and that is no failed attempt.
-    given = eve.hear(20)["data"]
+    given = eve.receive(20)["data"]
     assert given["id"] == "t1" and given["attempt"] == 1 and given["checkpoint"] == {"page": 7}, given
-    eve.say("complete", task="t1", token=given["token"], result=1)
-    assert eve.hear()["type"] == "completed"
+    eve.send("complete", task="t1", token=given["token"], result=1)
+    assert eve.receive()["type"] == "completed"
     eve.socket.close()
 
 

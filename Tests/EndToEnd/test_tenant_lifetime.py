@@ -10,7 +10,7 @@ import pytest
 
 from cluster import free_ports, poll
 from durable import data_command, files, flip, records
-from test_access import Guarded, ask, bearer
+from test_access import Guarded, fetch, bearer
 from test_cli import succeeded
 
 SHARED_KEY = b"k" * 32
@@ -36,11 +36,11 @@ def in_acme(node) -> dict[str, str]:
 
 
 def status(node, headers, path: str = "/api/context/plans/old") -> int:
-    return ask(node, "GET", path, headers)[0]
+    return fetch(node, "GET", path, headers)[0]
 
 
 def store(cluster, key: str, copies: int = 3):
-    poll(lambda: ask(cluster[0], "PUT", f"/api/context/plans/{key}?ack={copies}", in_acme(cluster[0]), None, {"value": 1})[0] in (200, 201),
+    poll(lambda: fetch(cluster[0], "PUT", f"/api/context/plans/{key}?ack={copies}", in_acme(cluster[0]), None, {"value": 1})[0] in (200, 201),
          20, f"{key} is stored")
 
 
@@ -78,7 +78,7 @@ def test_tickets_and_web_tokens_end_with_their_tenant(cluster):
     node = cluster[0]
     store(cluster, "old")
     tokens = [web_token(), web_token(iat=time.time())]
-    paths = ["/api/stream?topic=a&ticket=" + json.loads(ask(node, "POST", "/api/access/tickets?path=/api/stream", headers)[1])["ticket"]
+    paths = ["/api/stream?topic=a&ticket=" + json.loads(fetch(node, "POST", "/api/access/tickets?path=/api/stream", headers)[1])["ticket"]
              for headers in (in_acme(node), *tokens)]
 
     def statuses() -> list[int]:

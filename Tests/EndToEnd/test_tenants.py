@@ -6,7 +6,7 @@ import pytest
 from websockets.sync.client import connect
 
 from cluster import poll
-from test_access import SECRET, Guarded, ask, plant, ways
+from test_access import SECRET, Guarded, fetch, plant, read_requests
 
 
 class TenantCluster(Guarded):
@@ -22,7 +22,7 @@ class TenantCluster(Guarded):
 
 
 @pytest.fixture(scope="module")
-def rented(tmp_path_factory):
+def tenants(tmp_path_factory):
     cluster = TenantCluster(tmp_path_factory.mktemp("rented"))
     yield cluster
     cluster.stop()
@@ -39,36 +39,36 @@ class CallerView:
                                          headers=self.headers | (headers or {}))
 
 
-def test_nothing_of_a_tenant_is_seen_by_another(rented):
-    names = plant([CallerView(rented[0], rented.acme)])
-    document = rented[0].get("/openapi.json").json()
-    poll(lambda: all(ask(node, "GET", "/api/context/secret/k", rented.acme)[0] == 200 for node in rented), 10,
+def test_nothing_of_a_tenant_is_seen_by_another(tenants):
+    names = plant([CallerView(tenants[0], tenants.acme)])
+    document = tenants[0].get("/openapi.json").json()
+    poll(lambda: all(fetch(node, "GET", "/api/context/secret/k", tenants.acme)[0] == 200 for node in tenants), 10,
          "all nodes have read the writes of acme")
-    operator, found, seen, asked = dict(rented[0].session.headers), [], set(), 0
-    for path, target, query in ways(document, names):
-        node, user = rented[asked % 3], {"X-User-ID": "secret-user"} if path.startswith("/v1") else {}
-        asked += 1
-        for who in (rented.globex, operator):
-            status, text = ask(node, "GET", target, who | user, query)
+    operator, found, seen, count = dict(tenants[0].session.headers), [], set(), 0
+    for path, target, query in read_requests(document, names):
+        node, user = tenants[count % 3], {"X-User-ID": "secret-user"} if path.startswith("/v1") else {}
+        count += 1
+        for who in (tenants.globex, operator):
+            status, text = fetch(node, "GET", target, who | user, query)
             if status < 300 and SECRET in text:
                 found.append((target, query, text[:300]))
-        if SECRET in ask(node, "GET", target, rented.acme | user, query)[1]:
+        if SECRET in fetch(node, "GET", target, tenants.acme | user, query)[1]:
             seen.add(path)
     assert not found, json.dumps(found, indent=1)
     assert len(seen) >= 25, seen
-    print(f"{asked} ways asked; {len(seen)} routes show the secret to its tenant, none to another or to the cluster's operator")
+    print(f"{count} ways asked; {len(seen)} routes show the secret to its tenant, none to another or to the cluster's operator")
 
 
-def test_each_tenant_has_its_own_names_streams_and_groups(rented):
+def test_each_tenant_has_its_own_names_streams_and_groups(tenants):
     sockets = {}
-    for name, headers in (("acme", rented.acme), ("globex", rented.globex), ("", dict(rented[1].session.headers))):
-        sockets[name] = connect(rented[1].ws_url, additional_headers=headers, proxy=None)
+    for name, headers in (("acme", tenants.acme), ("globex", tenants.globex), ("", dict(tenants[1].session.headers))):
+        sockets[name] = connect(tenants[1].ws_url, additional_headers=headers, proxy=None)
         sockets[name].send(json.dumps({"type": "subscribe", "group": "g", "filter": {"topic": "orders"}, "ref": 1}))
         while json.loads(sockets[name].recv(timeout=10)).get("ref") != 1:
             pass
     event = {"topic": "orders", "type": "t", "source": "ada"}
-    for name, headers in (("acme", rented.acme), ("globex", rented.globex), ("", dict(rented[2].session.headers))):
-        status, text = ask(rented[2], "POST", "/api/events", headers, None, event | {"data": f"of {name}"})
+    for name, headers in (("acme", tenants.acme), ("globex", tenants.globex), ("", dict(tenants[2].session.headers))):
+        status, text = fetch(tenants[2], "POST", "/api/events", headers, None, event | {"data": f"of {name}"})
         assert status == 201, text
     for name, socket in sockets.items():
         assert json.loads(socket.recv(timeout=10))["data"]["data"] == f"of {name}"
@@ -77,37 +77,37 @@ def test_each_tenant_has_its_own_names_streams_and_groups(rented):
         socket.close()
 
 
-def test_a_tenants_data_survives_its_nodes(rented):
-    status, _ = ask(rented[0], "PUT", "/api/context/kept/k?ack=3", rented.acme, None, {"value": 1})
+def test_a_tenants_data_survives_its_nodes(tenants):
+    status, _ = fetch(tenants[0], "PUT", "/api/context/kept/k?ack=3", tenants.acme, None, {"value": 1})
     assert status in (200, 201)
-    rented[0].kill()
-    assert ask(rented[1], "PUT", "/api/context/kept/more", rented.acme, None, {"value": 2})[0] == 201
-    rented[0].start()
-    rented.wait_ready()
-    poll(lambda: [ask(rented[0], "GET", f"/api/context/kept/{key}", rented.acme)[0] for key in ("k", "more")] == [200] * 2,
+    tenants[0].kill()
+    assert fetch(tenants[1], "PUT", "/api/context/kept/more", tenants.acme, None, {"value": 2})[0] == 201
+    tenants[0].start()
+    tenants.wait_ready()
+    poll(lambda: [fetch(tenants[0], "GET", f"/api/context/kept/{key}", tenants.acme)[0] for key in ("k", "more")] == [200] * 2,
          20, "the killed node has caught up")
     # Tenant keys are derived from the cluster key.
-    rented.operate("key", "rotate")
-    poll(lambda: len(rented[0].get("/api/cluster/keys").json()) == 2, 10, "a new key")
-    assert ask(rented[2], "PUT", "/api/context/kept/last?ack=mem:3", rented.acme, None, {"value": 3})[0] == 201
+    tenants.operate("key", "rotate")
+    poll(lambda: len(tenants[0].get("/api/cluster/keys").json()) == 2, 10, "a new key")
+    assert fetch(tenants[2], "PUT", "/api/context/kept/last?ack=mem:3", tenants.acme, None, {"value": 3})[0] == 201
 
 
-def test_only_the_clusters_operator_names_tenants(rented):
-    bob = rented.token("bob")
+def test_only_the_clusters_operator_names_tenants(tenants):
+    bob = tenants.token("bob")
     acme = {"Hypha-Tenant": "acme"}
-    assert ask(rented[0], "GET", "/api/events", dict(rented[0].session.headers) | acme)[0] == 200
-    assert ask(rented[0], "GET", "/api/events", bob | acme)[0] == 403
-    assert ask(rented[0], "GET", "/api/events", rented.globex | acme)[0] == 403
-    assert ask(rented[0], "GET", "/api/events", acme)[0] == 401
+    assert fetch(tenants[0], "GET", "/api/events", dict(tenants[0].session.headers) | acme)[0] == 200
+    assert fetch(tenants[0], "GET", "/api/events", bob | acme)[0] == 403
+    assert fetch(tenants[0], "GET", "/api/events", tenants.globex | acme)[0] == 403
+    assert fetch(tenants[0], "GET", "/api/events", acme)[0] == 401
     # The operator of a tenant manages neither the cluster nor its keys nor other tenants.
-    assert ask(rented[0], "POST", "/api/cluster/keys", rented.acme)[0] == 409
-    assert ask(rented[0], "PUT", "/api/access/tenants/other", rented.acme)[0] == 409
-    assert json.loads(ask(rented[0], "GET", "/api/access/tenants", rented.acme)[1]) == []
+    assert fetch(tenants[0], "POST", "/api/cluster/keys", tenants.acme)[0] == 409
+    assert fetch(tenants[0], "PUT", "/api/access/tenants/other", tenants.acme)[0] == 409
+    assert json.loads(fetch(tenants[0], "GET", "/api/access/tenants", tenants.acme)[1]) == []
 
 
-def test_a_socket_moves_to_the_tenant_of_its_new_token(rented):
-    with connect(rented[0].ws_url, additional_headers=dict(rented[0].session.headers), proxy=None) as socket:
-        token = rented.acme["Authorization"].split()[1]
+def test_a_socket_moves_to_the_tenant_of_its_new_token(tenants):
+    with connect(tenants[0].ws_url, additional_headers=dict(tenants[0].session.headers), proxy=None) as socket:
+        token = tenants.acme["Authorization"].split()[1]
         socket.send(json.dumps({"type": "authenticate", "token": token, "ref": 3}))
         while (response := json.loads(socket.recv(timeout=10)))["type"] != "authenticated":
             pass
@@ -116,15 +116,15 @@ def test_a_socket_moves_to_the_tenant_of_its_new_token(rented):
         while json.loads(socket.recv(timeout=10)).get("ref") != 4:
             pass
         event = {"topic": "moved", "type": "t", "source": "ada"}
-        rented[1].emit(event | {"data": "of the cluster"})
-        ask(rented[1], "POST", "/api/events", rented.acme, None, event | {"data": "of acme"})
+        tenants[1].emit(event | {"data": "of the cluster"})
+        fetch(tenants[1], "POST", "/api/events", tenants.acme, None, event | {"data": "of acme"})
         assert json.loads(socket.recv(timeout=10))["data"]["data"] == "of acme"
 
 
-def test_a_removed_tenant_is_served_no_more(rented):
-    rented.operate("tenant", "create", "brief")
-    token = rented.token("ada", "--tenant", "brief")
-    assert ask(rented[1], "GET", "/api/events", token)[0] == 200
-    rented.operate("tenant", "remove", "brief")
-    poll(lambda: [ask(node, "GET", "/api/events", token)[0] for node in rented] == [401] * 3, 5, "no node knows it")
-    assert "brief" not in rented.operate("tenant", "list") and "acme" in rented.operate("tenant", "list")
+def test_a_removed_tenant_is_served_no_more(tenants):
+    tenants.operate("tenant", "create", "brief")
+    token = tenants.token("ada", "--tenant", "brief")
+    assert fetch(tenants[1], "GET", "/api/events", token)[0] == 200
+    tenants.operate("tenant", "remove", "brief")
+    poll(lambda: [fetch(node, "GET", "/api/events", token)[0] for node in tenants] == [401] * 3, 5, "no node knows it")
+    assert "brief" not in tenants.operate("tenant", "list") and "acme" in tenants.operate("tenant", "list")

@@ -201,8 +201,8 @@ def test_clients_that_do_not_read_cost_nothing(edge):
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         plain.connect(("198.18.0.1", PORT))
         silent.append(context.wrap_socket(plain))
-        ask = b"GET /openapi.json HTTP/1.1\r\nHost: 198.18.0.1\r\n"
-        silent[-1].sendall((ask + b"\r\n") * count + ask + b"Connection: close\r\n\r\n")
+        head = b"GET /openapi.json HTTP/1.1\r\nHost: 198.18.0.1\r\n"
+        silent[-1].sendall((head + b"\r\n") * count + head + b"Connection: close\r\n\r\n")
     # The node waits two seconds for them before it hangs up.
     time.sleep(3)
     before = seconds(edge.pid)

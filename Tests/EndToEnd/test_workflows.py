@@ -210,7 +210,7 @@ def test_a_schedule_survives_the_node_that_accepted_it(cluster):
 def test_an_agent_that_takes_one_task_at_a_time_does_all_of_them(cluster):
     steps = [{"id": f"s{n}", "agent_id": "ada", "input": n} for n in range(5)] + [
         {"id": "last", "agent_id": "ada", "input": [f"{{{{s{n}.output}}}}" for n in range(5)]}]
-    ada = Agent(cluster[1], "ada", lambda task: task["input"], room=1)
+    ada = Agent(cluster[1], "ada", lambda task: task["input"], capacity=1)
     runs = [cluster[n % 3].post("/api/executions?wait_ms=0", {"steps": steps}).json()["id"] for n in range(6)]
     for run in runs:
         assert cluster[0].get(f"/api/executions/{run}?wait_ms=20000").json()["output"] == [0, 1, 2, 3, 4]

@@ -10,10 +10,10 @@ from websockets.sync.client import connect
 class Agent:
     """An agent on `/ws`. `work(task)` gives the result, or an exception with the reason why there is none."""
 
-    def __init__(self, node, name: str, work, room: int = 4, usage=None):
+    def __init__(self, node, name: str, work, capacity: int = 4, usage=None):
         self.name, self.work, self.usage, self.done, self.cancelled = name, work, usage, [], []
         self.socket = connect(f"{node.ws_url}?agent={name}", proxy=None)
-        self.socket.send(json.dumps({"type": "work", "max": room, "ref": 1}))
+        self.socket.send(json.dumps({"type": "work", "max": capacity, "ref": 1}))
         while json.loads(self.socket.recv(timeout=5)).get("ref") != 1:
             pass
         self.thread = threading.Thread(target=self.listen, daemon=True)

@@ -1,7 +1,7 @@
 import Foundation
 
 /// A line that violates a project rule, with advice on how to fix it.
-struct Offence: Equatable, CustomStringConvertible {
+struct Violation: Equatable, CustomStringConvertible {
     let file: String
     let line: Int
     let found: String
@@ -11,7 +11,7 @@ struct Offence: Equatable, CustomStringConvertible {
 }
 
 /// A file as the rules see it: its path from the root of the repository, and its lines.
-struct Page {
+struct SourceFile {
     let path: String
     let lines: [String]
     /// The numbered lines without comments and string literals. Interpolations are removed with their strings.
@@ -86,7 +86,7 @@ extension Character {
 /// The project's lint rules. Each is a pure function of the text of one file.
 enum Rules {
     /// Applies all rules to a file.
-    static func offences(_ page: Page) -> [Offence] {
+    static func violations(_ page: SourceFile) -> [Violation] {
         imports(page) + outsideWorld(page) + layers(page) + dependencies(page) + length(page) + marks(page)
     }
 
@@ -154,12 +154,12 @@ enum Rules {
     ]
 
     /// Imports must follow the layers in docs/internals/architecture.md. Only tests may import Foundation.
-    static func imports(_ page: Page) -> [Offence] {
+    static func imports(_ page: SourceFile) -> [Violation] {
         guard page.path.hasSuffix(".swift"), page.path != "Package.swift" else { return [] }
         guard let row = mayImport.filter({ page.path.hasPrefix($0.directory) }).max(by: { $0.directory < $1.directory })
         else {
             return [
-                Offence(
+                Violation(
                     file: page.path, line: 1, found: "no rule says what this directory may import",
                     instead: "add its row to Rules.mayImport")
             ]
@@ -171,7 +171,7 @@ enum Rules {
                 ? "use the standard library; JSON, dates and numbers for the hot path are ours (Sources/Node/Kit/JSON)"
                 : "\(row.directory) may import \(row.modules.isEmpty ? "nothing" : row.modules.sorted().joined(separator: ", "))"
                     + "; hand in what is needed as a value, or move the code to where the arrow allows it"
-            return Offence(file: page.path, line: line.number, found: "imports \(module)", instead: instead)
+            return Violation(file: page.path, line: line.number, found: "imports \(module)", instead: instead)
         }
     }
 
@@ -215,7 +215,7 @@ enum Rules {
     ]
 
     /// Deterministic code must not use a clock, system randomness or I/O.
-    static func outsideWorld(_ page: Page) -> [Offence] {
+    static func outsideWorld(_ page: SourceFile) -> [Violation] {
         guard pure.contains(where: page.path.hasPrefix), page.path.hasSuffix(".swift") else { return [] }
         let mayPrint = page.path.hasPrefix("Simulations/")
         return page.code.flatMap { line in
@@ -228,7 +228,7 @@ enum Rules {
             if strstr(line.text, ".random(in:") != nil, !line.text.contains("using:") {
                 found.append((".random(in:) without using:", chance))
             }
-            return found.map { Offence(file: page.path, line: line.number, found: $0.word, instead: $0.instead) }
+            return found.map { Violation(file: page.path, line: line.number, found: $0.word, instead: $0.instead) }
         }
     }
 
@@ -237,12 +237,12 @@ enum Rules {
     private static let adapterNames = ["soorma", "aethermind", "nats", "mcp", "a2a"]
 
     /// The engine is closed, schemas come from records, and adapters stay at the edge.
-    static func layers(_ page: Page) -> [Offence] {
+    static func layers(_ page: SourceFile) -> [Violation] {
         func isIn(_ folders: String...) -> Bool { folders.contains { page.path.hasPrefix("Sources/Node/\($0)/") } }
         guard page.path.hasSuffix(".swift") else { return [] }
-        var found: [Offence] = []
+        var found: [Violation] = []
         func refuse(_ line: Int, _ what: String, _ instead: String) {
-            found.append(Offence(file: page.path, line: line, found: what, instead: instead))
+            found.append(Violation(file: page.path, line: line, found: what, instead: instead))
         }
         for line in page.code {
             if !isIn("Engine"), line.text.hasPrefix("extension Engine"), line.text.hasWord("Engine") {
@@ -268,11 +268,11 @@ enum Rules {
     // MARK: The house
 
     /// Everything is in this repository: no SwiftPM packages.
-    static func dependencies(_ page: Page) -> [Offence] {
+    static func dependencies(_ page: SourceFile) -> [Violation] {
         guard page.path == "Package.swift" else { return [] }
         return page.code.compactMap { line in
             guard line.text.contains(".package(") else { return nil }
-            return Offence(
+            return Violation(
                 file: page.path, line: line.number, found: "depends on a package",
                 instead: "write what is needed; Hypha is built with the toolchain and glibc alone")
         }
@@ -282,13 +282,13 @@ enum Rules {
     static let longest = 700
 
     /// A file above the limit usually holds two concepts and should be split.
-    static func length(_ page: Page) -> [Offence] {
+    static func length(_ page: SourceFile) -> [Violation] {
         let count = page.lines.count - (page.lines.last == "" ? 1 : 0)
         guard count > longest else { return [] }
         return [
-            Offence(
+            Violation(
                 file: page.path, line: count, found: "\(count) lines",
-                instead: "find the second noun in it and give it a file")
+                instead: "split it into one file for each concept")
         ]
     }
 
@@ -296,10 +296,10 @@ enum Rules {
     static let unfinished = ["TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK"]
 
     /// Neither code nor comments may contain a marker of unfinished work.
-    static func marks(_ page: Page) -> [Offence] {
+    static func marks(_ page: SourceFile) -> [Violation] {
         page.lines.enumerated().flatMap { index, line in
             unfinished.filter(line.hasWord).map {
-                Offence(
+                Violation(
                     file: page.path, line: index + 1, found: $0, instead: "finish it, or say in an issue what is left")
             }
         }

@@ -6,7 +6,7 @@ let root = URL(filePath: #filePath).deletingLastPathComponent().deletingLastPath
     .deletingLastPathComponent()
 
 /// Every file the rules are for: Swift and C headers of the program, Python of its tests, and scripts.
-private func pages() throws -> [Page] {
+private func pages() throws -> [SourceFile] {
     var paths = ["Package.swift", ".ci/run"]
     for directory in ["Sources", "Simulations", "Tests"] {
         let inside = FileManager.default.enumerator(atPath: root.appending(path: directory).path(percentEncoded: false))
@@ -15,7 +15,7 @@ private func pages() throws -> [Page] {
         }
     }
     return try paths.map { path in
-        Page(path: path, text: try String(contentsOf: root.appending(path: path), encoding: .utf8))
+        SourceFile(path: path, text: try String(contentsOf: root.appending(path: path), encoding: .utf8))
     }
 }
 
@@ -26,7 +26,7 @@ func wholeHouse() throws {
     {
         #expect(pages.contains { $0.path.hasPrefix(directory) }, "\(directory) was not looked at")
     }
-    for offence in pages.flatMap(Rules.offences) { Issue.record("\(offence)") }
+    for offence in pages.flatMap(Rules.violations) { Issue.record("\(offence)") }
 }
 
 /// One bad line in one file, and whether the rules refuse it.
@@ -104,7 +104,7 @@ struct Sample: Sendable, CustomTestStringConvertible {
         .fine("Sources/CRDT/A.swift", "let a = [\"HACKS\", \"TODOS\"]"),
     ] as [Sample])
 func eachRule(sample: Sample) {
-    let found = Rules.offences(Page(path: sample.path, text: sample.text))
+    let found = Rules.violations(SourceFile(path: sample.path, text: sample.text))
     #expect(found.isEmpty != sample.isRefused, "\(found)")
     for offence in found { #expect(offence.instead.count > 20, "it does not say what to use instead: \(offence)") }
 }

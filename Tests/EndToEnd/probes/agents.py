@@ -81,7 +81,7 @@ def leave(agent: str) -> bytes:
     return DELETE(f"/api/chats/c/members/{agent}", by=agent)
 
 
-def say(content=0, by: str = "ada") -> bytes:
+def chat_message(content=0, by: str = "ada") -> bytes:
     return POST("/api/chats/c/messages", {"content": content}, by=by)
 
 
@@ -111,7 +111,7 @@ def chat_members(t):
     introduce_all(t, 10_000)
     t.send(chat())
     t.fill(9_999, lambda number: join(name(number)), 409)
-    t.fill(100, say)
+    t.fill(100, chat_message)
     t.read("/api/chats/c", "/api/chats", "/api/chats/c/messages", by="ada")
     t.send(DELETE("/api/chats/c", by="ada"))
 
@@ -144,7 +144,7 @@ def absences(t):
     t.send(join(name(0)))
     member = f"/api/chats/c/members/{name(0)}"
     for number in range(65):
-        for request in (DELETE(member, by="ada"), say(number), PUT(member, {}, by="ada")):
+        for request in (DELETE(member, by="ada"), chat_message(number), PUT(member, {}, by="ada")):
             t.send(request)
     assert len(t.get("/api/chats/c/messages", by="ada")) == 65
     t.read("/api/chats/c/messages", by=name(0))
@@ -176,14 +176,14 @@ PROCESSOR = "messages that a [processor](chats.md#processors) looks at"
 def chat_processor(t):
     introduce_all(t, 0)
     t.boundary(60_000, lambda ms: chat(processor={"topic": "probe", "timeout_ms": ms}), 400)
-    t.hold(4_096, say, "chat_processing")
+    t.hold(4_096, chat_message, "chat_processing")
 
 
 @probe(PROCESSOR)
 def chat_processor_bytes(t):
     introduce_all(t, 0)
     t.send(chat(processor={"topic": "probe", "timeout_ms": 60_000}))
-    t.hold(64, lambda _: say("x" * 512 * KIB), "chat_processing")
+    t.hold(64, lambda _: chat_message("x" * 512 * KIB), "chat_processing")
 
 
 probe = Section("Accounts and votes")

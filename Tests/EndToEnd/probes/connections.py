@@ -51,10 +51,10 @@ def websocket_message(t):
     def message(filler):
         return {"ref": 0, "type": "publish", "event": bus(filler)}
 
-    assert socket.ask(sized(MIB, message))["type"] == "published"
-    assert socket.ask(message(0) | {"ref": "r" * 254})["type"] == "published"
-    assert socket.ask(message(0) | {"ref": "r" * 255})["type"] == "error"
-    assert "unknown field" in socket.ask(message(0) | fields(62))["message"]
+    assert socket.exchange(sized(MIB, message))["type"] == "published"
+    assert socket.exchange(message(0) | {"ref": "r" * 254})["type"] == "published"
+    assert socket.exchange(message(0) | {"ref": "r" * 255})["type"] == "error"
+    assert "unknown field" in socket.exchange(message(0) | fields(62))["message"]
     assert socket.text(encode(sized(MIB + 1, message))).closed_with() == 1009
 
 
@@ -265,7 +265,7 @@ def page_work(t):
 @probe("values in a response that an adapter (MCP, A2A, NATS) reads")
 def adapter_values(t):
     client = t.nats()
-    client.ask("SUB _INBOX.a 1\r\n")
+    client.exchange("SUB _INBOX.a 1\r\n")
     # Two events have 499,000 values. The text makes their list longer than 1 MiB.
     t.fill(3, lambda _: publish(bus([numbers(499_000), "x" * 100_000])))
     for events, status in ((2, 200), (3, 413)):
@@ -280,7 +280,7 @@ probe = Section("Clients of NATS")
 def nats_line(t):
     client = t.nats()
     # The carriage return is part of the line.
-    assert client.ask(b"SUB a".ljust(4_094) + b"1\r\n") == b"PONG\r\n"
+    assert client.exchange(b"SUB a".ljust(4_094) + b"1\r\n") == b"PONG\r\n"
     client.send(b"SUB a".ljust(4_095) + b"2\r\n")
     assert client.rest().startswith(b"-ERR")
 
@@ -291,7 +291,7 @@ def nats_payload(t):
         client = t.nats()
         assert client.info["max_payload"] == 700 * KIB
         for payload in (encode(numbers(limit)), b"\x01" * limit, b"\xff" * limit):
-            assert client.ask(nats_publish("probe", payload, reply)) == b"PONG\r\n"
+            assert client.exchange(nats_publish("probe", payload, reply)) == b"PONG\r\n"
         client.send(nats_publish("probe", b"x" * (limit + 1), reply))
         assert client.rest().startswith(b"-ERR 'Maximum Payload Violation'")
     assert len(t.get("/api/events/topic/probe")) == 3
@@ -301,26 +301,26 @@ def nats_payload(t):
 def nats_subscriptions(t):
     """Every subscription matches the event. The subscribers of every probe have one queue."""
     client = t.nats()
-    assert client.ask("".join(f"SUB wide.* {name(number, 256)} {number}\r\n" for number in range(4_095))) == b"PONG\r\n"
-    assert client.ask("SUB wide.* more x\r\n").startswith(b"-ERR")
-    assert client.ask("".join(f"SUB wide.* {number}\r\n" for number in range(4_095, 10_000))) == b"PONG\r\n"
-    assert client.ask("SUB one.more x\r\n").startswith(b"-ERR")
+    assert client.exchange("".join(f"SUB wide.* {name(number, 256)} {number}\r\n" for number in range(4_095))) == b"PONG\r\n"
+    assert client.exchange("SUB wide.* more x\r\n").startswith(b"-ERR")
+    assert client.exchange("".join(f"SUB wide.* {number}\r\n" for number in range(4_095, 10_000))) == b"PONG\r\n"
+    assert client.exchange("SUB one.more x\r\n").startswith(b"-ERR")
     t.send(publish(bus(topic="wide.a")))
-    assert client.ask("").count(b"MSG wide.a ") == 10_000
+    assert client.exchange("").count(b"MSG wide.a ") == 10_000
 
 
 @probe("segments of a subscribed subject; the name of a queue")
 def nats_subscription_size(t):
     client = t.nats()
-    assert client.ask(f"SUB {'*.' * 63}a {'q' * 256} 1\r\n") == b"PONG\r\n"
-    assert client.ask(f"SUB {'*.' * 64}a 2\r\n").startswith(b"-ERR")
-    assert client.ask(f"SUB a {'q' * 257} 3\r\n").startswith(b"-ERR")
+    assert client.exchange(f"SUB {'*.' * 63}a {'q' * 256} 1\r\n") == b"PONG\r\n"
+    assert client.exchange(f"SUB {'*.' * 64}a 2\r\n").startswith(b"-ERR")
+    assert client.exchange(f"SUB a {'q' * 257} 3\r\n").startswith(b"-ERR")
 
 
 @probe("header names made from one event")
 def nats_headers(t):
     client = t.nats()
-    client.ask("SUB probe 1\r\n")
+    client.exchange("SUB probe 1\r\n")
     # A header counts as its name and four separators.
     header = "h" * 1_020
     t.send(publish(bus("end", headers={header: [0] * 400_000})))
@@ -331,49 +331,49 @@ def nats_headers(t):
 def nats_deliveries(t):
     subscriptions = "".join(f"SUB noise {number}\r\n" for number in range(10_000))
     for _ in range(2):
-        t.nats().ask(subscriptions)
-    assert b"-ERR 'Too Many Deliveries" in t.nats().ask(nats_publish("noise", reply="r") * 500)
+        t.nats().exchange(subscriptions)
+    assert b"-ERR 'Too Many Deliveries" in t.nats().exchange(nats_publish("noise", reply="r") * 500)
 
 
 @probe("received requests that a client may reply to without a grant for the inbox")
 def nats_replies(t):
     token = t.send(POST("/api/access/tokens", {"subject": "bob", "grants": ["act agent bob", "read topic help"]}))["token"]
     requester, responder = t.nats(), t.nats(auth_token=token)
-    responder.ask("SUB help 1\r\n")
+    responder.exchange("SUB help 1\r\n")
     inboxes = [f"_INBOX.a.{name(number, 247)}" for number in range(4_097)] + ["_INBOX.a." + "x" * 248]
-    requester.ask(b"SUB _INBOX.a.* 1\r\n" + b"".join(nats_publish("help", reply=inbox) for inbox in inboxes))
+    requester.exchange(b"SUB _INBOX.a.* 1\r\n" + b"".join(nats_publish("help", reply=inbox) for inbox in inboxes))
     # The node forgets 2,048 subjects at a time, so it remembers up to twice as many.
-    refused = [b"Permissions Violation" in responder.ask(nats_publish(inboxes[number])) for number in (0, 2_049, 4_096, 4_097)]
+    refused = [b"Permissions Violation" in responder.exchange(nats_publish(inboxes[number])) for number in (0, 2_049, 4_096, 4_097)]
     assert refused == [True, False, False, True]
 
 
 @probe("different subjects of one node's clients", peer=True)
 def nats_subjects(t):
     for first in range(0, 65_600, 8_200):
-        t.nats(t.cluster[1]).ask("".join(f"SUB s.{number} {number}\r\n" for number in range(first, first + 8_200)))
+        t.nats(t.cluster[1]).exchange("".join(f"SUB s.{number} {number}\r\n" for number in range(first, first + 8_200)))
     t.await_metric("nats_peer_interests", 65_536)
 
 
 @probe("bytes that a client is behind")
 def nats_slow_consumer(t):
     slow, sender, message = t.nats(), t.nats(), nats_publish("noise", b"x" * 1_000_000, "r")
-    slow.ask("SUB noise 1\r\n")
-    sender.ask(message * 8)
-    assert slow.ask("").count(b"MSG noise") == 8
+    slow.exchange("SUB noise 1\r\n")
+    sender.exchange(message * 8)
+    assert slow.exchange("").count(b"MSG noise") == 8
     for _ in range(32):
-        sender.ask(message)
+        sender.exchange(message)
     assert b"-ERR 'Slow Consumer'" in slow.rest()
 
 
 @probe("bytes of unsent messages to one node", peer=True)
 def nats_unsent(t):
-    t.nats(t.cluster[1]).ask("SUB noise 1\r\n")
+    t.nats(t.cluster[1]).exchange("SUB noise 1\r\n")
     t.await_metric("nats_peer_interests", 1)
     sender, message = t.nats(), nats_publish("noise", b"x" * 1_000_000, "r")
     with t.frozen_peer():
-        sender.ask(message * 8)
+        sender.exchange(message * 8)
         assert t.metric("nats_dropped_total") == 0
-        sender.ask(message * 24)
+        sender.exchange(message * 24)
         assert t.metric("nats_dropped_total") > 0
 
 
@@ -381,7 +381,7 @@ def nats_unsent(t):
 def nats_open_requests(t):
     t.send(POST("/api/tasks", {"id": "t", "description": "d"}, by="ada"))
     client = t.nats()
-    client.ask(b"SUB _INBOX.a 1\r\n" + api_request("/api/tasks/t?wait_ms=600000") * 1_024)
+    client.exchange(b"SUB _INBOX.a 1\r\n" + api_request("/api/tasks/t?wait_ms=600000") * 1_024)
     t.await_metric('requests_waiting{route="tasks"}', 1_024)
     client.send(api_request("/health"))
     assert b"1024" in client.until(b"}\r\n").replace(b",", b"")

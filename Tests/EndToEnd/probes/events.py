@@ -69,7 +69,7 @@ def filters(t):
     for client in range(16):
         conditions = [{"topic": "probe", "payload": {f"{client}.{n}.{test}": 1 for test in range(16)}} for n in range(64)]
         socket = t.socket().subscribe(filters=conditions)
-    assert socket.ask({"type": "subscribe", "filter": {"topic": "more"}})["type"] == "error"
+    assert socket.exchange({"type": "subscribe", "filter": {"topic": "more"}})["type"] == "error"
     for shape in SHAPES:
         t.send(publish(sized(MIB, bus, shape)))
 
@@ -78,7 +78,7 @@ def filters(t):
 def filter_pairs(t):
     def subscribe(types, agents, count=1):
         filters = [{"topic": f"probe.{n}", "types": names(types, 100), "agents": names(agents, 100)} for n in range(count)]
-        return t.socket().ask({"type": "subscribe", "filters": filters})
+        return t.socket().exchange({"type": "subscribe", "filters": filters})
 
     assert [subscribe(*counts, 64)["type"] for counts in ((64, 16), (16, 64))] == ["subscribed"] * 2
     assert [subscribe(*counts)["type"] for counts in ((65, 1), (1, 65), (41, 25))] == ["error"] * 3
@@ -88,7 +88,7 @@ def filter_pairs(t):
 @probe("segments of a pattern with `*`; of all patterns of one connection")
 def filter_segments(t):
     def subscribe(*patterns: list[str]):
-        return t.socket().ask({"type": "subscribe", "filters": [{"topic": ".".join(pattern)} for pattern in patterns]})["type"]
+        return t.socket().exchange({"type": "subscribe", "filters": [{"topic": ".".join(pattern)} for pattern in patterns]})["type"]
 
     assert [subscribe(["*"] * count) for count in (16, 17)] == ["subscribed", "error"]
     assert [subscribe(["a"] * 512, ["b"] * 512, *more) for more in ([], [["c"]])] == ["subscribed", "error"]
@@ -102,7 +102,7 @@ def filter_segments(t):
 @probe("a type or an agent in a filter; its `payload`")
 def filter_sizes(t):
     def subscribe(**conditions):
-        return t.socket().ask({"type": "subscribe", "filter": {"topic": "probe", **conditions}})["type"]
+        return t.socket().exchange({"type": "subscribe", "filter": {"topic": "probe", **conditions}})["type"]
 
     for extra, response in ((0, "subscribed"), (1, "error")):
         assert subscribe(types=names(32, 1_024 + extra), agents=names(32, 1_024)) == response
@@ -132,7 +132,7 @@ def enforced_schema(t):
 def slow_subscriber(t):
     socket = t.socket(receive_buffer=64 * KIB).subscribe(filter={"topic": "probe"}, cursor="")
     t.fill(8, lambda _: publish(bus("x" * 1_000_000)))
-    assert socket.ask({"type": "subscribe", "filter": {"topic": "other"}})["type"] == "subscribed"
+    assert socket.exchange({"type": "subscribe", "filter": {"topic": "other"}})["type"] == "subscribed"
     t.fill(16, lambda _: publish(bus("x" * 1_000_000)))
     assert socket.closed_with() == 1013 and t.metric("subscriber_dropped_total") >= 1
 
@@ -210,7 +210,7 @@ def unread_signals(t):
     t.publish_all(65_536, lambda number: proposal(30_000 + number))
     while early.fill():
         early.buffer = b""
-    assert late.ask({"type": "subscribe", "filter": {"topic": "other"}})["type"] == "subscribed"
+    assert late.exchange({"type": "subscribe", "filter": {"topic": "other"}})["type"] == "subscribed"
     t.send(publish(semp("reward", {"value": 0.1})))
 
 
@@ -331,8 +331,8 @@ def groups(t):
     # The subscribers of every probe have one group.
     for number in range(1_023):
         sockets[number // 64].subscribe(**consume(name(number, 128)))
-    assert sockets[0].ask(consume(name(64, 128)))["type"] == "error"
-    assert sockets[15].ask(consume("more"))["type"] == "error"
+    assert sockets[0].exchange(consume(name(64, 128)))["type"] == "error"
+    assert sockets[15].exchange(consume("more"))["type"] == "error"
     t.send(publish(bus(numbers(10_000))))
     assert len(t.get("/api/groups?limit=2000")) == 1_024
 

@@ -132,7 +132,7 @@ probe.unreachable(
 def notices(t):
     client = t.nats(t.cluster[1])
     for first in range(0, 10_000, 100):
-        client.ask("".join(f"SUB {name(number, 1_000)} {number}\r\n" for number in range(first, first + 100)))
+        client.exchange("".join(f"SUB {name(number, 1_000)} {number}\r\n" for number in range(first, first + 100)))
     t.await_metric("nats_peer_interests", 10_000)
     assert t.metric("notice_bytes") <= 8 * MIB
 

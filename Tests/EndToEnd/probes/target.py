@@ -33,7 +33,7 @@ def hypha(*arguments) -> str:
 
 
 class Socket(WebSocketWire):
-    def ask(self, message: dict) -> dict:
+    def exchange(self, message: dict) -> dict:
         """Sends a message and returns its response, skipping events."""
         self.text(json.dumps({"ref": 0} | message, separators=(",", ":")).encode())
         while True:
@@ -43,7 +43,7 @@ class Socket(WebSocketWire):
                 return response
 
     def subscribe(self, **options) -> "Socket":
-        response = self.ask({"type": "subscribe", **options})
+        response = self.exchange({"type": "subscribe", **options})
         assert response["type"] == "subscribed", response
         return self
 
@@ -56,7 +56,7 @@ class Subscribers:
         self.served, self.ended, self.is_stopping = set(), set(), False
         conditions = [{kind: ">", "payload": {"mark": self.marker, "n": n}} for kind in ("topic", "scope") for n in range(32)]
         nats = target.nats()
-        nats.ask("SUB > 1\r\nSUB > workers 2\r\n")
+        nats.exchange("SUB > 1\r\nSUB > workers 2\r\n")
         pong = frame_bytes(PONG)
         self.clients = {
             "WebSocket": (target.socket().subscribe(filters=[{"topic": ">"}, {"scope": ">"}]), pong),

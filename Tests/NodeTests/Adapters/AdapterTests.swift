@@ -5,7 +5,7 @@ import Testing
 @testable import MCP
 @testable import NATS
 
-/// Carries out the steps of an adapter with a node of the test's own, and returns what the client and others get.
+/// Executes an adapter's steps against a fake node, and returns the output for the client and for others.
 private func run(_ exchange: Exchange, _ node: (APIRequest) -> (status: Int, body: JSONValue)) -> [String] {
     var (step, seen) = (exchange.first, [String]())
     while true {

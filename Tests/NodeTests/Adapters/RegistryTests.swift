@@ -167,7 +167,7 @@ struct RegistryTests {
         #expect(
             world.send(0, .get("/compat/registry/least-busy?capability=x")).text.hasSuffix(
                 #""message_count":1,"claimed_tasks":0,"waiting_messages":1}"#))
-        // Taken messages wait no more, but they were work.
+        // Messages that were taken are no longer pending, but they still count towards the agent's load.
         _ = world.send(0, .post("/api/bus/mailbox/c/take?max=9"))
         world.deliver()
         #expect(leastBusy(0, "x") == "c")

@@ -52,7 +52,7 @@ struct SoormaCatalogTests {
         #expect(events(1) == ["a", "b/1"] && events(1, topic: "task-events") == ["a"])
         #expect(events(1, name: "a", topic: "business-facts").isEmpty && events(1, name: "c").isEmpty)
         #expect(world.soorma(1, .events(name: "a", topic: nil)).text.contains(#""description":"""#))
-        // The same again is no write, another is.
+        // Registering an identical definition writes nothing; a changed one does.
         let before = world.nodes[1].engine.cluster.log.end
         #expect(event(1, #"{"event":\#(said)}"#).status == 200 && world.nodes[1].engine.cluster.log.end == before)
         #expect(!event(1, #"{"event":{"eventName":"a","topic":"plan-events"}}"#).stamp.isEmpty)

@@ -22,7 +22,7 @@ import Testing
 @testable import SoormaTracker
 @testable import Tasks
 
-/// Nodes that know each other, and clients of Soorma's event service.
+/// A connected cluster with clients of Soorma's event service.
 private struct EnvelopeWorld {
     var world = NodeWorld(clocksAheadMs: [])
     private var published = 0
@@ -63,7 +63,7 @@ private struct EnvelopeWorld {
         return response
     }
 
-    /// A request that asks for an answer; returns its id.
+    /// Publishes an event that expects a response, and returns its id.
     mutating func ask(_ correlation: String, at node: Int) -> String {
         let response = publish(
             #""topic":"action-requests","type":"do","correlation_id":"\#(correlation)","response_event":"done""#,
@@ -114,9 +114,9 @@ struct SoormaEventTests {
         #expect(got[1]["correlation_id"] as? String == "order-7")
         #expect(got[1]["specversion"] as? String == "1.0")
         #expect((got[1]["time"] as? String)?.hasSuffix("Z") == true)
-        // It is on the bus like any other.
+        // The event is an ordinary bus event.
         #expect(it.world.send(0, .get("/api/events/topic/action-results?limit=9")).list.count == 2)
-        // And what others say there comes to SDKs.
+        // Bus events from other clients also reach the SDKs.
         #expect(it.world.post(0, #"{"topic":"action-results","type":"b","source":"s"}"#).status == 201)
         it.run(50)
         #expect(it.frames(9, at: 0).last?["type"] as? String == "b")
@@ -197,7 +197,7 @@ struct SoormaEventTests {
         func plans(_ frames: [[String: Any]]) -> [String] { frames.compactMap { $0["correlation_id"] as? String } }
         #expect(plans(it.frames(1, at: 0)) == ["p0", "p2", "p4", "p6"])
         #expect(plans(it.frames(2, at: 1)) == ["p1", "p3", "p5", "p7"])
-        // Whoever asked last is meant.
+        // A response belongs to the latest request with its correlation id.
         it.publish(#""topic":"action-requests","type":"step","correlation_id":"p1""#, at: 0, by: "planner")
         it.publish(#""topic":"action-results","type":"done","correlation_id":"p1","id":"\#(id(1))""#, at: 1, by: "tool")
         #expect(it.ids(1, at: 0).last == id(1))
@@ -210,14 +210,14 @@ struct SoormaEventTests {
         let asked = (0..<4).map { it.ask("c\($0)", at: 1) }
         it.listen(2, at: 1, as: "w")
         #expect(it.ids(1, at: 0) == asked)
-        // It answers the second, so it is done with the first, too.
+        // The client responds to the second event, which implies that it has finished the first.
         it.publish(#""topic":"action-results","type":"done","correlation_id":"c1""#, at: 0, by: "w")
         it.world.close(1, at: 0)
         it.run(100)
         #expect(it.ids(2, at: 1).filter { asked.contains($0) } == [asked[2], asked[3]])
         #expect(it.world.metric(0, "soorma_signed_total") == 2)
         #expect(it.world.metric(0, "soorma_streams") == 0)
-        // Nobody answers; after a minute that is that.
+        // Without a response, the event counts as finished after a minute.
         it.run(61_000)
         it.world.close(2, at: 1)
         it.listen(3, at: 0, as: "w")
@@ -261,7 +261,7 @@ struct SoormaEventTests {
         it.listen(1, at: 0, as: "w", ["action-requests"])
         let asked = [it.ask("c0", at: 1), it.ask("shared", at: 1)]
         it.listen(2, at: 0, as: "w", ["action-requests"])
-        // The second client has more room, so it gets an event with the same correlation id.
+        // The second client has more free capacity, so it gets an event with the same correlation id.
         let again = it.ask("shared", at: 1)
         #expect(it.ids(2, at: 0) == [again])
         it.publish(#""topic":"action-results","type":"started","correlation_id":"shared""#, at: 0, by: "w")
@@ -298,7 +298,7 @@ struct SoormaEventTests {
         #expect(it.world.closedSessions[0].isEmpty, "they have something in hand")
         let late = it.listen(5, at: 0, as: "w")
         #expect(late?.status == 503)
-        // It is given nothing more, and what it says is heard.
+        // The client receives no more events, but its publications are still accepted.
         let more = it.ask("c2", at: 1)
         let heard = it.publish(#""topic":"action-results","type":"done","correlation_id":"c0""#, at: 0, by: "w")
         #expect(heard.status == 200)
@@ -347,7 +347,7 @@ struct SoormaEventTests {
         #expect(it.ids(1, at: 2).filter { asked.contains($0) } == asked)
         #expect(it.ids(2, at: 1).filter { asked.contains($0) } == asked)
         #expect(it.ids(1, at: 2).last == later)
-        // What is not done with still goes to another, when the client is lost.
+        // Unfinished events still go to another client when this one disconnects.
         it.listen(3, at: 1, as: "w")
         it.world.close(1, at: 2)
         it.run(100)

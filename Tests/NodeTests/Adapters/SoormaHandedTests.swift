@@ -67,10 +67,10 @@ struct SoormaHandedTests {
         var handed = client([
             event(1), event(2, correlation: 12, response: 77), event(3, correlation: 13, response: 77),
         ])
-        // The agent's own: it has come as far as that.
+        // The agent's own response shows that it has processed all events up to this one.
         var done = handed.note(.init(correlation: 12, type: 77), now: at(1))
         #expect(numbers(done) == [1, 2])
-        // Another's: of what the client has come to, that says nothing.
+        // A response from another agent implies nothing about this client's progress.
         handed = client([event(1), event(2, correlation: 12, response: 77)])
         done = handed.answered(Event.answer(to: 12, 78))
         #expect(done.isEmpty)

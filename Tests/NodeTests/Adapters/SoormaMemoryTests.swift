@@ -88,7 +88,7 @@ struct SoormaMemoryTests {
         #expect(put.object["status"] as? String == "paused")
         world.advanceStamp()
         #expect(plans(1, status: "paused") == ["p paused"])
-        // Its context is saved as it is: nothing new is said.
+        // Saving an unchanged context does not change the plan's status.
         _ = keep(1, "p", #","state":{"status":"pending","n":1},"currentState":"x""#)
         world.advanceStamp()
         #expect(plans(0) == ["p paused"])
@@ -147,7 +147,7 @@ struct SoormaMemoryTests {
             !world.isWritten(1) {
                 $0.soorma(1, .updatePlanContext("p"), #"{"state":{"b":1,"a":2},"currentState":null}"#)
             })
-        // Two sides change different members.
+        // The two sides change different fields.
         world.unlink(0, 1)
         _ = world.soorma(0, .updatePlanContext("p"), #"{"state":{"status":"running"}}"#)
         _ = world.soorma(1, .updatePlanContext("p"), #"{"currentState":"y","correlationIds":["d"]}"#)
@@ -282,7 +282,7 @@ struct SoormaMemoryTests {
         let long = String(repeating: "x", count: 512 << 10)
         refused(.setWorking(plan: "p", key: "k"), #"{"value":"\#(long)"}"#, 413, "spread it over several keys")
         refused(.createSession, #"{"sessionId":"\#(name)"}"#, 422, "sessionId: expected a string of 1 to 1024 bytes")
-        // With its tenant, and slashes that take three bytes, an id of a path may be longer than a name of a document.
+        // With its tenant and percent-encoded slashes, an id from a path can exceed the limit for document names.
         for plan in [String(repeating: "p", count: 5_000), String(repeating: "/", count: 1_400)] {
             refused(.setWorking(plan: plan, key: "k"), #"{"value":1}"#, 422, "use shorter ids")
             refused(.working(plan: plan, key: "k"), "", 404, "PUT sets one")

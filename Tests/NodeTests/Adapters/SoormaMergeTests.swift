@@ -69,7 +69,7 @@ struct SoormaMergeTests {
         }
     }
 
-    /// What each of the services finds by more than a name.
+    /// The results of queries that depend on each service's indexes.
     private static func seen(_ world: inout NodeWorld, _ i: Int, _ writers: Int) -> [Seen] {
         let recalled: [SoormaRequest] = [
             .queryKnowledge("entry", limit: 9, includePublic: true), .recentInteractions(agent: "bot", limit: 9),

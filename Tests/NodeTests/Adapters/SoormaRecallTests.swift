@@ -97,7 +97,7 @@ struct SoormaRecallTests {
         }
         let written = world.written(0)
         #expect(world.learn(0, "gamma", #","externalId":"x""#).status == 200 && world.written(0) == written)
-        // Without an external id, the content says which it is; another user's is another's.
+        // Without an external id, the id is derived from the content and the user.
         #expect(world.learn(0, "same").id == world.learn(0, "same", #","source":"s""#).id)
         #expect(world.learn(0, "same", as: "bob").id != world.learn(0, "same").id)
         #expect(world.learn(0, "same", tenant: "t").id != world.learn(0, "same").id)
@@ -136,7 +136,7 @@ struct SoormaRecallTests {
         #expect(world.recall(0, .deleteKnowledge(own), as: "ada").status == 404)
         world.deliver()
         #expect(world.query(1, "plan", as: "ada").contents == ["public plan"])
-        // Deleted and stored again, it has nothing of what it was.
+        // An entry that is deleted and stored again keeps nothing of its old state.
         let again = world.learn(1, "secret plan", as: "ada")
         #expect(again.id == own && world.query(1, "secret", as: "ada").list.count == 1)
     }
@@ -295,7 +295,7 @@ struct SoormaRecallTests {
         #expect(search(&world, 1, "weather") == ["the weather is fine"] && search(&world, 1, "rain") == [])
         _ = world.log(0, "the weather is bad")
         world.deliver()
-        // Equally good ones: the newest first.
+        // Hits with equal scores are ordered newest first.
         #expect(search(&world, 1, "weather") == ["the weather is bad", "the weather is fine"])
         let scores = world.recall(1, .searchInteractions(agent: "bot", "lunch", limit: 10)).scores
         #expect(scores.count == 1 && scores[0] > 0 && scores[0] < 1)

@@ -78,16 +78,16 @@ struct SoormaTaskContextTests {
     mutating func merging() {
         #expect(world.save(0, ["a": "pending", "b": "pending"]).status == 200)
         world.advanceStamp()
-        // Each has read both as pending, and writes the whole.
+        // Both workers have read both sub-tasks as pending, and each writes the whole context.
         #expect(world.save(0, ["a": "completed", "b": "pending"]).status == 200)
         #expect(world.save(1, ["a": "pending", "b": "failed"]).status == 200)
         world.advanceStamp()
         for i in 0...1 { #expect(world.subTasks(i) == ["a completed", "b failed"]) }
-        // Much later still, somebody writes what it read at first.
+        // Later, a worker writes back the stale state that it read first.
         #expect(world.save(1, ["b": "pending", "a": "pending"]).object.count == 12)
         world.advanceStamp()
         for i in 0...1 { #expect(world.subTasks(i) == ["a completed", "b failed"]) }
-        // Nobody takes a sub-task away by not knowing of it.
+        // A write that omits a sub-task does not remove it.
         #expect(world.save(0, ["c": "pending"]).status == 200)
         #expect(world.save(0, [:]).status == 200)
         #expect(world.subTasks(0) == ["a completed", "b failed", "c pending"])
@@ -210,7 +210,7 @@ struct SoormaTaskContextTests {
         world.advanceStamp()
         #expect(world.soorma(1, .taskContextOf(subTask: "a"), of: other).status == 404)
         #expect(world.soorma(1, .taskContextOf(subTask: "a")).object["taskId"] as? String == "t")
-        // The one made last, if two name it.
+        // If two tasks list the same sub-task, the lookup returns the newer one.
         _ = world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"e","subTasks":["b"]}"#)
         world.advanceStamp()
         #expect(world.soorma(1, .taskContextOf(subTask: "b")).object["taskId"] as? String == "u")

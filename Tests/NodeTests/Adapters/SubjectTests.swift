@@ -39,7 +39,7 @@ extension NodeWorld {
         deliver()
     }
 
-    /// What a client got: the subscription, the line and the payload of each message.
+    /// The messages that a client received, each with its subscription, protocol line and payload.
     func protocolLines(_ session: UInt64, at i: Int) -> [String] {
         (received[i][SessionID(session)] ?? []).map { $0.replacingOccurrences(of: "\r\n", with: "/") }
     }
@@ -60,7 +60,7 @@ struct SubjectTests {
         #expect(world.protocolLines(2, at: 2) == ["7: MSG jobs.a  _INBOX.x 2/hi/"])
         world.publish(1, "jobs.a.b", "hi", at: 1)
         #expect(world.protocolLines(0, at: 0).count == 1 && world.protocolLines(2, at: 2).count == 2)
-        // Who is gone, or linked no more, gets nothing, and costs nothing.
+        // Nothing is sent for a closed session or to an unlinked node.
         world.feed(.subjects(.closed(SessionID(2))), [], to: 2)
         world.deliver()
         #expect(world.metric(1, "nats_peer_interests") == 1)
@@ -125,7 +125,7 @@ struct SubjectTests {
         let others = (1..<3).flatMap { world.protocolLines(UInt64($0), at: $0) }
         #expect(others.count { $0.hasPrefix("1: HMSG jobs.a ") && $0.contains("/ce-type: message/") } == 2)
         #expect(others.count { $0.hasPrefix("2: ") } == 1, "\(others)")
-        // Nothing that begins with a dollar is covered by a wildcard.
+        // Wildcards do not match subjects that begin with `$`.
         world.subscribe(0, ">", at: 0)
         _ = world.post(1, "reward", scope: "ui", "{\"pattern\":\"p\",\"value\":1}")
         world.deliver()
@@ -181,7 +181,7 @@ struct SubjectTests {
         for i in 0..<3 { world.connect(UInt64(i), at: i) }
         for i in 1..<3 { world.subscribe(UInt64(i), "work", queue: "q", at: i) }
         world.deliver()
-        // The publisher's node has not heard of it yet.
+        // The publisher's node does not know yet that the subscriber is gone.
         world.silent = [1]
         world.feed(.subjects(.closed(SessionID(1))), [], to: 1)
         for _ in 0..<4 { world.publish(0, "work", "", at: 0) }

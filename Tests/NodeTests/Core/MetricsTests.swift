@@ -178,7 +178,7 @@ struct MetricsTests {
         ] {
             #expect(lines.contains("hypha_http_\(line)"), "\(line)")
         }
-        #expect(!lines.contains { $0.contains("signals") }, "nobody asked for signals")
+        #expect(!lines.contains { $0.contains("signals") }, "signals were not requested")
     }
 
     @Test("A commit is timed from its job to its result, and its size is that of the job")

@@ -26,7 +26,7 @@ struct AckWaitTests {
             if leaves {
                 world.feed(.leave, [], to: 0)
                 world.deliver()
-                #expect(world.responses(0).isEmpty, "it is still to hand on what it wrote")
+                #expect(world.responses(0).isEmpty, "the write is not replicated yet")
                 world.tick(0, afterMs: 2_500)
                 world.tick(0, afterMs: 2_499)
             } else {
@@ -36,9 +36,10 @@ struct AckWaitTests {
             #expect(response.status == 504 && response.ack == "mem:2")
             #expect(response.message.contains(leaves ? "is leaving the cluster" : "has taken a new id"))
             #expect(response.message.contains("only 2 of 3 nodes held the write (n0, this node, n1)"))
-            let said = world.sent[0].last { $0.session == SessionID(1) && $0.text.contains("\"error\"") }?.text ?? ""
+            let sentTexts =
+                world.sent[0].last { $0.session == SessionID(1) && $0.text.contains("\"error\"") }?.text ?? ""
             #expect(
-                said.hasPrefix(
+                sentTexts.hasPrefix(
                     #"{"type":"error","ref":"r","id":"\#(id(2))","code":"ack_timeout","message":"written, but not"#))
             world.tick(0, afterMs: 60_000)
             #expect(world.responses(0).count == 1)
@@ -75,19 +76,21 @@ struct AckWaitTests {
             world.sendText(1, #"{"type":"publish","ref":"\#(ref)","ack":\#(ack),"event":\#(anyEvent)}"#, to: 0)
         }
         world.sendText(1, #"{"type":"publish","ack":"mem:2","event":\#(event(6))}"#, to: 0)
-        func said(_ world: NodeWorld) -> [String] { world.sent[0].map(\.text) }
-        #expect(said(world).count == 3 && said(world).allSatisfy { !$0.contains("ack") }, "c, d and e wait for nobody")
+        func sentTexts(_ world: NodeWorld) -> [String] { world.sent[0].map(\.text) }
+        #expect(
+            sentTexts(world).count == 3 && sentTexts(world).allSatisfy { !$0.contains("ack") }, "c, d and e do not wait"
+        )
         world.deliver()
-        #expect(said(world).count == 5)
-        #expect(said(world)[3].hasPrefix(#"{"type":"published","ref":"b","id":""#))
-        #expect(said(world)[3].hasSuffix(#"","ack":"mem:2"}"#))
-        #expect(said(world)[4] == #"{"type":"published","id":"\#(id(6))","ack":"mem:2"}"#)
+        #expect(sentTexts(world).count == 5)
+        #expect(sentTexts(world)[3].hasPrefix(#"{"type":"published","ref":"b","id":""#))
+        #expect(sentTexts(world)[3].hasSuffix(#"","ack":"mem:2"}"#))
+        #expect(sentTexts(world)[4] == #"{"type":"published","id":"\#(id(6))","ack":"mem:2"}"#)
         world.tick(0, afterMs: 5_000)
-        let late = try #require(said(world).last)
+        let late = try #require(sentTexts(world).last)
         #expect(late.hasPrefix(#"{"type":"error","ref":"a","id":""#) && late.contains("only 2 of 3 nodes held"))
         for bad in [#""two""#, "0", "1.5", "true", "[2]", #""mem:0""#, #""mem:1025""#] {
             world.sendText(1, #"{"type":"publish","ref":"x","ack":\#(bad),"event":\#(anyEvent)}"#, to: 0)
-            let refused = try #require(said(world).last)
+            let refused = try #require(sentTexts(world).last)
             #expect(
                 refused.hasPrefix(
                     #"{"type":"error","ref":"x","code":"invalid_request","message":"Validation error: ack"#))

@@ -73,7 +73,7 @@ struct FilterIndexTests {
         }
         for entry in model { index.remove(entry.filter, entry.target) }
         #expect(index.isEmpty)
-        #expect(index.nodeCount == FilterIndex<Int>().nodeCount, "what nobody wants any more takes no room")
+        #expect(index.nodeCount == FilterIndex<Int>().nodeCount, "removed filters leave no index nodes")
     }
 
     @Test("distinguishes filters with equal hashes by their texts")

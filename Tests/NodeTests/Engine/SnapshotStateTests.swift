@@ -138,7 +138,7 @@ struct SnapshotStateTests {
                 #expect(response.object["replica"] as? String == world.nodes[number % 2].engine.replica.description)
             }
         }
-        #expect(world.send(0, .get("/api/events/\(id(0))")).status == 404, "what it said is gone")
+        #expect(world.send(0, .get("/api/events/\(id(0))")).status == 404, "the event has left the log")
         #expect(world.strengths(0) == strengths, "and it acts once")
         guard Soak.isOn else { return }
         // After ten minutes the id is free again.
@@ -241,6 +241,6 @@ struct StateComparisonTests {
         let before = (0..<2).map { world.metric($0, "state_comparisons_total")! }
         world.run(milliseconds: 20_000)
         #expect((0..<2).map { world.metric($0, "state_comparisons_total")! } == before)
-        #expect(before[0] == 0 && before[1] > 0, "the lower id says what it has, the other compares")
+        #expect(before[0] == 0 && before[1] > 0, "only the node with the higher id compares")
     }
 }

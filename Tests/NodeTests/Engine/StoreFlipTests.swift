@@ -14,7 +14,7 @@ import Testing
     /// The result of starting a node on a damaged directory.
     private enum Outcome: Equatable {
         case same
-        case said
+        case reported
         case refused
         case wrong(String)
     }
@@ -28,11 +28,11 @@ import Testing
                 ? .wrong(error.message) : .refused
         }
         let after = world.everything()
-        let told = world.lines.contains {
+        let isReported = world.lines.contains {
             $0.contains("damaged") || $0.contains("incomplete commit") || $0.contains("never completed")
         }
-        if after == before { return told ? .said : .same }
-        return told ? .said : .wrong("another answer and no word")
+        if after == before { return isReported ? .reported : .same }
+        return isReported ? .reported : .wrong("another answer and no word")
     }
 
     /// Directories of several shapes: young, with snapshots, restarted, with documents.

@@ -319,7 +319,7 @@ struct BatchTests {
         let file = try #require(world.directory.contents.keys.max())
         world.isPrompt = false
         let writes = [busEvent(1), set("k"), #"{"node":{"id":"\#(id(2))","type":"t"}}"#, set("k", in: "b")]
-        #expect(world.send(.post("/api/batch"), batch(writes)) == nil, "the answer waits for the disk")
+        #expect(world.send(.post("/api/batch"), batch(writes)) == nil, "the response waits for the disk")
         guard case .commit(let bytes)? = world.jobs.first, world.jobs.count == 1 else {
             Issue.record("one commit holds the batch")
             return

@@ -84,7 +84,7 @@ struct ChatStreamTests {
         world.deliver()
         for i in 0..<2 {
             let after = (1...6).map { world.received[i][SessionID(UInt64($0))]?.count ?? 0 }
-            #expect(zip(after, before[i]).map { $0 - $1 } == [0, 0, 0, 0, 1, 0], "b alone hears it")
+            #expect(zip(after, before[i]).map { $0 - $1 } == [0, 0, 0, 0, 1, 0], "only b receives it")
             #expect(world.messageIDs(i, as: "a") == [id(1)] && world.messageIDs(i, as: "b") == [id(1)])
             #expect(
                 world.messageIDs(i, as: "c").isEmpty && world.messageIDs(i, as: nil).isEmpty

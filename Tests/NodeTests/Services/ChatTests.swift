@@ -235,7 +235,7 @@ struct ChatTests {
         #expect(world.chatEvents().last?["type"] as? String == "ChatDeleted")
         world.postMessage(0, "a", 1, in: "g4")
         world.group(0, "g2", ["a"])
-        #expect(world.messageIDs(as: "a", in: "g2").isEmpty, "made anew, it has none of what was said before")
+        #expect(world.messageIDs(as: "a", in: "g2").isEmpty, "a re-created chat has no old messages")
         #expect(world.nodes[0].core.service(Chats.self).index.count == 5 && world.metric(0, "chats") == 5)
     }
 

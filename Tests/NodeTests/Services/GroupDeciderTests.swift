@@ -95,7 +95,7 @@ struct GroupDeciderTests {
         #expect(it.decider.wake == Instant(milliseconds: 2_000))
         it.now = Instant(milliseconds: 2_000)
         #expect(it.assigned(it.feed(.tick)) == ["1@2 to ada/1"])
-        #expect(it.feed(.received(.nack(entry(1), attempt: 1, delayMs: 0), from: ada)).isEmpty, "an old answer")
+        #expect(it.feed(.received(.nack(entry(1), attempt: 1, delayMs: 0), from: ada)).isEmpty, "a stale nack")
         #expect(it.feed(.received(.nack(entry(1), attempt: 2, delayMs: 70), from: ada)).isEmpty)
         #expect(it.decider.wake == Instant(milliseconds: 2_070))
         it.now = Instant(milliseconds: 2_070)

@@ -27,12 +27,12 @@ struct GroupTests {
         }
         it.post(1_000, at: 0, topic: "other")
         it.run(500)
-        #expect(it.got.count == 300)
-        #expect(Set(it.got.map(\.id)) == Set(it.posted.dropLast()))
-        #expect(it.got.allSatisfy { $0.attempt == 1 })
-        #expect(Set(it.got.map(\.session)) == [1, 2, 3, 4])
+        #expect(it.deliveries.count == 300)
+        #expect(Set(it.deliveries.map(\.id)) == Set(it.posted.dropLast()))
+        #expect(it.deliveries.allSatisfy { $0.attempt == 1 })
+        #expect(Set(it.deliveries.map(\.session)) == [1, 2, 3, 4])
         for node in 0..<3 { #expect(it.open(node) == 0) }
-        #expect(it.said.filter { $0.contains("\"subscribed\"") }.count == 4)
+        #expect(it.notices.filter { $0.contains("\"subscribed\"") }.count == 4)
     }
 
     @Test("removes the receipts for an ended log after retention has dropped it, and keeps those for an unknown log")
@@ -69,7 +69,7 @@ struct GroupTests {
             #expect(!hasReceipts(ended, at: node) && isExpired)
             #expect(hasReceipts(unknown, at: node))
         }
-        #expect(it.got.map(\.id) == it.posted)
+        #expect(it.deliveries.map(\.id) == it.posted)
     }
 
     @Test("shares events among all consumers if only one node accepts them and its own consumers are full")
@@ -83,15 +83,17 @@ struct GroupTests {
         for number in 1...9 { it.post(number, at: 0) }
         it.run(50)
         // Each consumer holds two events, and three events wait.
-        for session in 1...3 as ClosedRange<UInt64> { #expect(it.got.count { $0.session == session } == 2) }
+        for session in 1...3 as ClosedRange<UInt64> { #expect(it.deliveries.count { $0.session == session } == 2) }
         let group = it.group(0)
         #expect(group["in_flight"] as? Int == 6)
         #expect(group["pending"] as? Int == 3)
         it.silent = []
-        for got in it.got { it.acknowledge(got.id, session: got.session, at: got.node) }
+        for deliveries in it.deliveries {
+            it.acknowledge(deliveries.id, session: deliveries.session, at: deliveries.node)
+        }
         it.run(50)
         #expect(it.counts.count == 9)
-        #expect(it.got.count == 9)
+        #expect(it.deliveries.count == 9)
     }
 
     private func options(_ maximum: Int) -> String { ",\"max_in_flight\":\(maximum)" }
@@ -104,17 +106,17 @@ struct GroupTests {
         it.run(50)
         for number in 1...30 { it.post(number, at: number % 3) }
         it.run(100)
-        #expect(it.got.count == 3)
+        #expect(it.deliveries.count == 3)
         var done = 0
-        while done < it.got.count {
-            it.acknowledge(it.got[done].id, session: 1, at: 0)
+        while done < it.deliveries.count {
+            it.acknowledge(it.deliveries[done].id, session: 1, at: 0)
             done += 1
             it.run(20)
-            #expect(it.got.count - done <= 3)
+            #expect(it.deliveries.count - done <= 3)
         }
-        #expect(it.got.count == 30)
+        #expect(it.deliveries.count == 30)
         #expect(it.counts.count == 30)
-        #expect(it.got.allSatisfy { $0.attempt == 1 })
+        #expect(it.deliveries.allSatisfy { $0.attempt == 1 })
     }
 
     @Test("keeps the events since its creation for consumers that join later")
@@ -126,15 +128,15 @@ struct GroupTests {
         it.run(50)
         for number in 1...1_500 { it.post(number, at: number % 2) }
         it.run(50)
-        #expect(it.got.isEmpty)
+        #expect(it.deliveries.isEmpty)
         #expect(it.group(0)["has_more"] as? Bool == true)
         it.consume(2, at: 1)
         it.run(2_000)
-        #expect(it.got.count == 1_500)
+        #expect(it.deliveries.count == 1_500)
         #expect(it.counts.count == 1_500)
         // The events of each log are delivered in order.
         for parity in 0...1 {
-            let ids = it.got.map(\.id).filter { Int($0.suffix(12), radix: 16)! % 2 == parity }
+            let ids = it.deliveries.map(\.id).filter { Int($0.suffix(12), radix: 16)! % 2 == parity }
             #expect(ids == ids.sorted())
         }
     }
@@ -153,13 +155,13 @@ struct GroupTests {
         #expect(it.counts.count == 48)
         it.dead = [0]
         it.world.cutOff = [0]
-        for got in it.got where got.node == 1 { it.acknowledge(got.id, session: 2, at: 1) }
+        for deliveries in it.deliveries where deliveries.node == 1 { it.acknowledge(deliveries.id, session: 2, at: 1) }
         it.silent = [1]
-        for got in it.got where got.node == 2 { it.acknowledge(got.id, session: 3, at: 2) }
+        for deliveries in it.deliveries where deliveries.node == 2 { it.acknowledge(deliveries.id, session: 3, at: 2) }
         it.run(10_000)
         #expect(it.counts.count == 60)
         for id in it.posted {
-            let all = it.got.filter { $0.id == id }
+            let all = it.deliveries.filter { $0.id == id }
             // Events that the surviving consumers acknowledged are not redelivered.
             #expect(all.count == (all[0].node == 0 ? 2 : 1))
             if all[0].node == 0 { #expect(all.last!.attempt / 1_000 == 1) }
@@ -200,25 +202,25 @@ struct GroupTests {
         it.consume(1, at: 0, options: ",\"ack_deadline_ms\":500,\"max_attempts\":10")
         it.silent = [1]
         it.post(1, at: 0)
-        #expect(it.got.map(\.attempt) == [1])
+        #expect(it.deliveries.map(\.attempt) == [1])
         it.acknowledge(id(1), session: 1, at: 0, nack: 0)
         it.work()
-        #expect(it.got.map(\.attempt) == [1, 2])
+        #expect(it.deliveries.map(\.attempt) == [1, 2])
         it.acknowledge(id(1), session: 1, at: 0, nack: 300)
         it.run(250)
-        #expect(it.got.count == 2)
+        #expect(it.deliveries.count == 2)
         it.run(60)
-        #expect(it.got.map(\.attempt) == [1, 2, 3])
+        #expect(it.deliveries.map(\.attempt) == [1, 2, 3])
         it.consume(2, at: 1)
         it.run(400)
-        #expect(it.got.count == 3)
+        #expect(it.deliveries.count == 3)
         it.run(150)
-        #expect(it.got.last?.attempt == 4)
-        if it.got.last?.session != 2 { it.acknowledge(id(1), session: 1, at: 0) }
+        #expect(it.deliveries.last?.attempt == 4)
+        if it.deliveries.last?.session != 2 { it.acknowledge(id(1), session: 1, at: 0) }
         it.run(200)
         #expect(it.open(0) == 0)
         it.run(2_000)
-        #expect(it.got.count == 4)
+        #expect(it.deliveries.count == 4)
         #expect(it.world.metric(0, "group_missed_total") == 1)
     }
 
@@ -230,12 +232,12 @@ struct GroupTests {
         it.silent = [1]
         it.post(1, at: 0)
         it.run(20)
-        #expect(it.got.map(\.session) == [1])
+        #expect(it.deliveries.map(\.session) == [1])
         it.world.close(1, at: 1)
         it.consume(2, at: 1)
         it.run(20)
-        #expect(it.got.map(\.session) == [1, 2])
-        #expect(it.got.last?.attempt == 2)
+        #expect(it.deliveries.map(\.session) == [1, 2])
+        #expect(it.deliveries.last?.attempt == 2)
     }
 
     @Test("moves an event that is never acknowledged to the dead letters, once")
@@ -248,7 +250,7 @@ struct GroupTests {
             it.acknowledge(id(1), session: 1, at: 0, nack: 0)
             it.work()
         }
-        #expect(it.got.map(\.attempt) == [1, 2, 3])
+        #expect(it.deliveries.map(\.attempt) == [1, 2, 3])
         it.run(200)
         let letters = it.world.send(1, .get("/api/events/topic/hypha.dead_letters.g?limit=10")).list
         #expect(letters.count == 1)
@@ -274,7 +276,7 @@ struct GroupTests {
         #expect(response.text == #"{"acked":1,"unknown":["\#(id(7))"]}"#)
         #expect(it.world.send(2, .post("/api/groups/g/nack"), #"{"id":"\#(id(2))","delay_ms":0}"#).status == 200)
         it.run(300)
-        #expect(it.got.map(\.id) == [id(1), id(2), id(2)])
+        #expect(it.deliveries.map(\.id) == [id(1), id(2), id(2)])
         #expect(it.open(2) == 1)
         // The consumer's slot is free again.
         #expect(it.world.metric(1, "group_held") == 1)
@@ -302,7 +304,7 @@ struct GroupTests {
         for number in 11...20 { it.post(number, at: number % 2) }
         it.run(1_000)
         #expect(it.counts.count == 20)
-        #expect(it.got.count == 20, "\(it.got.filter { it.counts[$0.id]! > 1 })")
+        #expect(it.deliveries.count == 20, "\(it.deliveries.filter { it.counts[$0.id]! > 1 })")
         for node in 0...1 {
             #expect(it.group(node)["consumers"] as? Int == 2)
             #expect(it.open(node) == 0)
@@ -322,7 +324,7 @@ struct GroupTests {
         it.consume(1, at: 0)
         it.post(6, at: 1)
         it.run(500)
-        #expect(it.got.map(\.id) == [NodeTests.id(6)])
+        #expect(it.deliveries.map(\.id) == [NodeTests.id(6)])
     }
 
     @Test("is deleted everywhere, and can be re-created with other options")
@@ -333,15 +335,15 @@ struct GroupTests {
         #expect(it.world.send(1, .delete("/api/groups/g")).status == 204)
         it.run(50)
         #expect(it.world.send(0, .get("/api/groups/g")).status == 404)
-        #expect(it.said.contains { $0.contains(#""type":"left","group":"g""#) })
+        #expect(it.notices.contains { $0.contains(#""type":"left","group":"g""#) })
         it.post(1, at: 0)
         it.run(50)
-        #expect(it.got.isEmpty)
+        #expect(it.deliveries.isEmpty)
         it.consume(2, at: 1, options: ",\"max_attempts\":2")
         it.run(50)
         it.post(2, at: 0)
         it.run(50)
-        #expect(it.got.map(\.id) == [id(2)])
+        #expect(it.deliveries.map(\.id) == [id(2)])
         #expect(it.group(0)["max_attempts"] as? Int == 2)
         #expect(it.world.send(1, .delete("/api/groups/nobody")).status == 404)
     }
@@ -354,7 +356,7 @@ struct GroupTests {
         func refused(_ text: String, because: String) {
             it.world.sendText(9, text, to: 0)
             it.work()
-            #expect(it.said.last?.contains(because) == true, "\(it.said.last ?? "")")
+            #expect(it.notices.last?.contains(because) == true, "\(it.notices.last ?? "")")
         }
         refused(
             #"{"type":"subscribe","group":"g","filter":{"topic":"other"}}"#,
@@ -382,7 +384,7 @@ struct GroupTests {
         _ = it.world.post(0, id: id(1), "test", scope: "ui.a", "{}")
         _ = it.world.post(0, id: id(2), "test", scope: "db", "{}")
         it.work()
-        #expect(it.got.map(\.id) == [id(1)])
+        #expect(it.deliveries.map(\.id) == [id(1)])
         #expect(it.world.tuned[0][SessionID(1)] == nil)
     }
 }
@@ -430,7 +432,7 @@ struct GroupWeatherTests {
         it.silent = []
         it.consume(next, at: 0)
         it.run(20_000)
-        #expect(Set(it.got.map(\.id)) == Set(it.posted))
+        #expect(Set(it.deliveries.map(\.id)) == Set(it.posted))
         #expect(it.unexplained.isEmpty, "\(it.unexplained)")
         for node in 0..<3 {
             let group = it.group(node)

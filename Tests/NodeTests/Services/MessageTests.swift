@@ -95,7 +95,7 @@ struct MessageTests {
         let owners = Set(
             ["a", "b", "c", "d", "e", "f"].map { world.nodes[0].engine.coordinator(of: Array($0.utf8), preferred: nil) }
         )
-        #expect(owners.count > 1, "the test asks different owners")
+        #expect(owners.count > 1, "the test covers several coordinators")
         #expect((0..<3).reduce(0) { $0 + world.metric($1, "forwards_total")! } > 0)
     }
 

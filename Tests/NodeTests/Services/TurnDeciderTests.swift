@@ -84,7 +84,7 @@ struct TurnDeciderTests {
         table.nowMs += 1
         #expect(table.ask("y", 9) == nil && table.queue == ["z", "y"])
         let first = table.token!
-        #expect(table.ask("x") == nil && table.token == first, "asked again it has what it has")
+        #expect(table.ask("x") == nil && table.token == first, "a repeated request keeps its token")
         #expect(table.feed(.release("x", first)) == nil && table.speaker == "z" && table.queue == ["y"])
         #expect(table.token! > first)
         #expect(table.feed(.release("z", nil)) == nil && table.speaker == "y" && table.queue.isEmpty)
@@ -174,7 +174,7 @@ struct TurnDeciderTests {
         #expect(table.queue.count == TurnState.maximumQueue)
         let refusal = table.ask("late")
         #expect(refusal?.status == 409 && refusal?.message.contains("1000 agents wait") == true)
-        #expect(table.ask("a7", 9) == nil, "who waits already may ask again")
+        #expect(table.ask("a7", 9) == nil, "a waiting agent may repeat its request")
     }
 
     @Test("Strict turns are granted only with a majority of the cluster, and the refusal gives the counts")
@@ -270,7 +270,7 @@ struct TurnDeciderTests {
         there.feed(.look(gone: []))
         #expect(there.told.last == "speaker_revoked h" && there.speaker == "t")
         let later = there.decider.conflicts(sinceMs: there.nowMs + 1)
-        #expect(later.isEmpty, "of what was revoked before nobody is told again")
+        #expect(later.isEmpty, "a revocation is reported only once")
     }
 
     @Test("A revocation is published even if the winning side has already moved on")

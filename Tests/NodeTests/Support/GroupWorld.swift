@@ -21,7 +21,7 @@ struct ReceivedEvent: Equatable {
 struct GroupWorld {
     var world = NodeWorld(clocksAheadMs: [])
     /// All deliveries, in order.
-    private(set) var got: [ReceivedEvent] = []
+    private(set) var deliveries: [ReceivedEvent] = []
     /// Sessions that acknowledge nothing.
     var silent: Set<UInt64> = []
     /// Nodes whose consumers no longer read or acknowledge anything.
@@ -29,7 +29,7 @@ struct GroupWorld {
     private var seen: [Int] = []
     private(set) var posted: [String] = []
     /// The messages to consumers that are not events.
-    private(set) var said: [String] = []
+    private(set) var notices: [String] = []
 
     /// Starts the nodes and waits until they form a full mesh.
     init(nodes: Int, replication: Replication.Settings = .init()) {
@@ -83,12 +83,12 @@ struct GroupWorld {
                     let object =
                         (try? JSONSerialization.jsonObject(with: Data(frame.text.utf8))) as? [String: Any] ?? [:]
                     guard object["type"] as? String == "event", let group = object["group"] as? String else {
-                        said.append(frame.text)
+                        notices.append(frame.text)
                         continue
                     }
                     let id = (object["data"] as? [String: Any])?["id"] as? String ?? ""
                     let session = frame.session.rawValue
-                    got.append(
+                    deliveries.append(
                         ReceivedEvent(node: node, session: session, id: id, attempt: object["attempt"] as? Int ?? 0))
                     if !silent.contains(session) { acknowledge(id, session: session, at: node, group) }
                     isBusy = true
@@ -105,11 +105,11 @@ struct GroupWorld {
     }
 
     /// The number of deliveries of each event id.
-    var counts: [String: Int] { Dictionary(got.map { ($0.id, 1) }, uniquingKeysWith: +) }
+    var counts: [String: Int] { Dictionary(deliveries.map { ($0.id, 1) }, uniquingKeysWith: +) }
     /// Duplicate deliveries that are not marked as such: the same event arrived more than once as attempt 1.
     var unexplained: [ReceivedEvent] {
-        got.filter { counts[$0.id]! > 1 && $0.attempt == 1 }.filter { first in
-            got.contains { $0.id == first.id && $0 != first && $0.attempt == 1 }
+        deliveries.filter { counts[$0.id]! > 1 && $0.attempt == 1 }.filter { first in
+            deliveries.contains { $0.id == first.id && $0 != first && $0.attempt == 1 }
         }
     }
 

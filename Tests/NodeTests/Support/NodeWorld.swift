@@ -425,19 +425,19 @@ struct NodeWorld {
         for effect in effects.list {
             switch effect {
             case .reply(let request, let reply, let body):
-                let given = TestResponse(
+                let recorded = TestResponse(
                     status: reply.status, text: text(body), tick: reply.tick,
                     stamp: reply.stamp?.description ?? "", tag: reply.tag?.description ?? "",
                     clock: text(reply.tokens.clock),
                     behind: text(reply.tokens.behind), lost: text(reply.tokens.lost), ack: reply.ack?.description ?? "",
                     cursor: reply.cursor)
-                if checksResponses, let asked = requests[i]?[request],
-                    let violation = asked.violation(status: reply.status, body: Array(effects.bytes[body]))
+                if checksResponses, let original = requests[i]?[request],
+                    let violation = original.violation(status: reply.status, body: Array(effects.bytes[body]))
                 {
-                    Issue.record("\(asked): \(violation)")
+                    Issue.record("\(original): \(violation)")
                 }
-                response = given
-                replies[i].append((request.rawValue, given))
+                response = recorded
+                replies[i].append((request.rawValue, recorded))
             case .send(let session, let range):
                 sent[i].append((session, text(range)))
                 received[i][session, default: []].append(text(range))

@@ -132,7 +132,7 @@ struct DirectoryCopyTests {
         #expect(refusal(folder["data"], folder["new"], .renew, acceptsLoss: true) == nil)
         let copied = try #require(folder.read("new/log-0000000000000001"))
         #expect(copied.count > 5_000 && bytes.starts(with: copied))
-        #expect(bytes[copied.count...].allSatisfy { $0 == 0 }, "without the room behind its end")
+        #expect(bytes[copied.count...].allSatisfy { $0 == 0 }, "the copy omits the preallocated space")
     }
 
     @Test("A directory without data and an unfinished copy cannot be copied")

@@ -130,13 +130,13 @@ struct DiskWriterTests {
             if warnedAt != nil { #expect(!hasRoom, "no room comes back by itself") }
         }
         #expect(answers == (20_000 - 40) / 500, "to the last byte")
-        #expect(warnedAt.map { answers - $0 >= 2_048 / 500 - 1 } == true, "four more of them had room")
+        #expect(warnedAt.map { answers - $0 >= 2_048 / 500 - 1 } == true, "four more commits fitted")
         #expect(bench.holdsExactlyWhatWasCommitted())
         #expect(isRoom(bench.writer.perform(.probeSpace), false) && isFull(bench.commit(500)))
         #expect(bench.writer.health.refusals == 2)
 
         bench.disk.capacity = 21_000
-        #expect(isRoom(bench.writer.perform(.probeSpace), false), "a little is not enough to begin anew")
+        #expect(isRoom(bench.writer.perform(.probeSpace), false), "a little free space is not enough to resume")
         bench.disk.capacity = 40_000
         #expect(isRoom(bench.writer.perform(.probeSpace), true))
         #expect(isCommitted(bench.commit(bench.unanswered), hasRoom: true))
@@ -168,7 +168,7 @@ struct DiskWriterTests {
         #expect(isRoom(bench.writer.perform(.probeSpace), true) && bench.disk.fileNames.isEmpty)
         #expect(isCommitted(bench.segment(), hasRoom: true) && isCommitted(bench.commit(100)))
         bench.disk.capacity = bench.disk.bytes(of: "log-0000000000000001")!.count
-        #expect(isCommitted(bench.segment(), hasRoom: true), "in what the first had ahead")
+        #expect(isCommitted(bench.segment(), hasRoom: true), "it uses the first segment's preallocated space")
         #expect(bench.holdsExactlyWhatWasCommitted())
         bench.disk.capacity = 180
         #expect(isFull(bench.segment(9_000)))

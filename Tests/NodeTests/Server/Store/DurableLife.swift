@@ -22,8 +22,8 @@ struct DurableLife: ~Copyable {
     private var dice: Dice
     private var nextRequest: UInt64 = 1
     /// The event number of each write that has no response yet, by request id.
-    private var asked: [UInt64: Int] = [:]
-    private var answers: [UInt64: (status: UInt16, text: String)] = [:]
+    private var pendingWrites: [UInt64: Int] = [:]
+    private var responses: [UInt64: (status: UInt16, text: String)] = [:]
     /// The number of writes sent, and the responses to the acknowledged ones by event number.
     private(set) var count = 0
     private(set) var acknowledged: [Int: String] = [:]
@@ -73,7 +73,7 @@ struct DurableLife: ~Copyable {
         // In a real node, `DirectoryLock` does this.
         for name in disk.fileNames where name.hasSuffix(".tmp") { try? disk.remove(name) }
         writer = Self.writer(disk)
-        (jobs, results, asked) = ([], [], [:])
+        (jobs, results, pendingWrites) = ([], [], [:])
         var directory = FaultyDirectory(disk)
         if let newest = directory.files().last(where: { $0.kind == .segment }) {
             // No node starts if the disk fails or loses power here.
@@ -129,7 +129,7 @@ struct DurableLife: ~Copyable {
 
     private mutating func write() {
         count += 1
-        asked[nextRequest] = count
+        pendingWrites[nextRequest] = count
         nextRequest += 1
         let bytes = Array(event(count).utf8)
         feed(.request(RequestID(nextRequest - 1), .postEvent, by: .local), bytes)
@@ -162,10 +162,10 @@ struct DurableLife: ~Copyable {
             case .disk(let job): jobs.append(job)
             case .reply(let request, let reply, let body):
                 let text = String(decoding: effects.bytes[body], as: UTF8.self)
-                if let number = asked.removeValue(forKey: request.rawValue) {
+                if let number = pendingWrites.removeValue(forKey: request.rawValue) {
                     if reply.status == 201 { acknowledged[number] = text }
                 } else {
-                    answers[request.rawValue] = (reply.status, text)
+                    responses[request.rawValue] = (reply.status, text)
                 }
             case .log(_, let line): lines.append(line)
             default: break
@@ -185,7 +185,7 @@ struct DurableLife: ~Copyable {
         feed(.request(RequestID(request), .get("/api/events?limit=100000"), by: .local))
         settle()
         guard isAlive else { return }
-        let found = answers.removeValue(forKey: request)
+        let found = responses.removeValue(forKey: request)
         let response = try #require(found)
         #expect(response.status == 200)
         let list = try #require(
