@@ -124,7 +124,7 @@ struct ExecutionTests {
                     switch effect {
                     case .claim(let part, let claim): write("claim/\(node)/\(part)", claim.json, by: node)
                     case .offer(let part, let attempt, let lost):
-                        let claim = decider.feed(part, to: "ada", at: seat, attempt: attempt, lost: lost)
+                        let claim = decider.give(part, to: "ada", at: seat, attempt: attempt, lost: lost)
                         write("claim/\(node)/\(part.name)", claim.json, by: node)
                     case .result(let part, let result):
                         write("result/\(node)/\(part)", try JSONValue(result.stored), by: node)
