@@ -80,7 +80,7 @@ let importingFeatures = SwiftSetting.unsafeFlags(
 let system: [Target.Dependency] = ["JSON", "Transport", "CEpoll"]
 
 /// The clients of a cluster and the daemons that are built on them.
-let programs: [Target.Dependency] = ["Client", "Gateway", "Runner", "Bridge"]
+let programs: [Target.Dependency] = ["HyphaClient", "CLISupport", "Gateway", "Runner", "Bridge"]
 
 let package = Package(
     name: "hypha",
@@ -90,6 +90,7 @@ let package = Package(
         .library(name: "CRDT", targets: ["CRDT"]),
         .library(name: "Gossip", targets: ["Gossip"]),
         .library(name: "Transport", targets: ["Transport"]),
+        .library(name: "HyphaClient", targets: ["HyphaClient"]),
     ],
     targets: features + [
         .target(name: "CRDT", swiftSettings: strict + [optimised]),
@@ -102,14 +103,15 @@ let package = Package(
         module("Engine", uses: ["CRDT", "Gossip", "JSON"]),
         module("Kit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["JSON", "Search"]),
         module("NodeCore", "Core", uses: parts, settings: [importingFeatures]),
-        module("Client", uses: system, embeds: ["Libraries/hypha.py", "Libraries/hypha.mjs"]),
-        module("Gateway", uses: system + ["Client"]),
-        module("Runner", uses: system + ["Client"]),
-        module("Bridge", uses: system + ["Client"]),
+        module("HyphaClient", "Client", uses: system),
+        module("CLISupport", uses: system + ["HyphaClient"], embeds: ["Libraries/hypha.py", "Libraries/hypha.mjs"]),
+        module("Gateway", uses: system + ["HyphaClient", "CLISupport"]),
+        module("Runner", uses: system + ["HyphaClient", "CLISupport"]),
+        module("Bridge", uses: system + ["HyphaClient", "CLISupport"]),
         module("Commands", uses: system + programs),
         .executableTarget(
             name: "Server",
-            dependencies: kit + ["NodeCore", "Transport", "CEpoll", "Client", "Commands", "Console", "Access"],
+            dependencies: kit + ["NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access"],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(
             name: "Simulate", dependencies: node, path: "Simulations", exclude: ["Seeds.txt", "Mutants/Edits"],

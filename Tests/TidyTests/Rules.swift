@@ -95,7 +95,7 @@ enum Rules {
     private static let base: Set = ["CRDT", "Gossip", "JSON"]
     private static let kit = base.union(["Engine", "Kit"])
     private static let system: Set = ["JSON", "Transport", "CEpoll", "Glibc", "Synchronization"]
-    private static let programs: Set = ["Client", "Gateway", "Runner", "Bridge"]
+    private static let programs: Set = ["HyphaClient", "CLISupport", "Gateway", "Runner", "Bridge"]
 
     /// The services and adapters that `Package.swift` declares, with the other modules that each uses.
     private static let features: [(name: String, directory: String, uses: Set<String>)] = {
@@ -126,13 +126,14 @@ enum Rules {
         ("Sources/Node/Kit/", base.union(["Engine"])),
         ("Sources/Node/Core/", parts),
         ("Sources/Node/Client/", system),
-        ("Sources/Node/Gateway/", system.union(["Client"])),
-        ("Sources/Node/Runner/", system.union(["Client"])),
-        ("Sources/Node/Bridge/", system.union(["Client"])),
+        ("Sources/Node/CLISupport/", system.union(["HyphaClient"])),
+        ("Sources/Node/Gateway/", system.union(["HyphaClient", "CLISupport"])),
+        ("Sources/Node/Runner/", system.union(["HyphaClient", "CLISupport"])),
+        ("Sources/Node/Bridge/", system.union(["HyphaClient", "CLISupport"])),
         ("Sources/Node/Commands/", system.union(programs)),
         (
             "Sources/Node/Server/",
-            kit.union(system).union(["NodeCore", "Access", "Console", "Client", "Commands"])
+            kit.union(system).union(["NodeCore", "Access", "Console", "CLISupport", "Commands"])
         ),
         ("Simulations/", parts.union(["NodeCore"])),
         ("Simulations/Harness/Terminal.swift", ["Glibc"]),

@@ -1,16 +1,12 @@
-import Client
-import JSON
+import HyphaClient
 
-/// One of the two clusters.
+/// One of the two clusters that a bridge connects.
 package struct BridgeEnd: Sendable {
     package let name: String
-    /// Empty for none. It is never optional, because clients fall back to `HYPHA_TOKEN` for nil.
-    let token: String
-    let cluster: AnyNode
+    let client: Client
 
-    package init(_ nodes: [NodeURL], token: String) throws(ClientError) {
-        self.token = token
-        cluster = AnyNode(nodes: nodes, token: token)
-        name = try cluster.ask("GET", "/api/cluster")["cluster"]?.string ?? ""
+    package init(_ client: Client) async throws {
+        self.client = client
+        name = try await client.request(.get, "/api/cluster")["cluster"]?.string ?? ""
     }
 }

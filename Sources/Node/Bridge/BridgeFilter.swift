@@ -1,3 +1,4 @@
+import HyphaClient
 import JSON
 
 /// The topics and scopes that a bridge shares. The bridge checks every event itself, because the other cluster may
@@ -8,10 +9,7 @@ package struct BridgeFilter: Sendable {
 
     package init(topics: [String], scopes: [String]) { (self.topics, self.scopes) = (topics, scopes) }
 
-    /// The value of `filters` in a subscription.
-    var json: JSONValue {
-        .array(topics.map { ["topic": .string($0)] } + scopes.map { ["scope": .string($0)] })
-    }
+    var eventFilters: [EventFilter] { topics.map { .topic($0) } + scopes.map { .scope($0) } }
 
     /// Whether a node would publish the event under a shared topic or scope. For a node, an event with a `scope` field
     /// is a SEMP event even if it has a topic, and an event that repeats either field is invalid.

@@ -1,7 +1,6 @@
-import Client
-import Glibc
+import HyphaClient
+import CLISupport
 import JSON
-import Transport
 
 /// One direction of a bridge: republishes the events of one cluster in the other.
 ///
@@ -11,10 +10,10 @@ package final class BridgeLane: Sendable {
     /// The shared context namespace for cursors. A key consists of the source cluster's name and the shared patterns.
     private static let namespace = "bridges"
     /// The limits of one batch.
-    private static let mostEvents = 500
-    private static let mostBytes = 2 << 20
+    private static let maximumEvents = 500
+    private static let maximumBytes = 2 << 20
     /// How often an idle lane writes its cursor, which must advance because the source cluster drops old entries.
-    private static let quietMs: UInt64 = 60_000
+    private static let idleInterval = Duration.seconds(60)
 
     private let source: BridgeEnd
     private let target: BridgeEnd
@@ -29,94 +28,74 @@ package final class BridgeLane: Sendable {
 
     private func log(_ text: String) { complain(printable("\(source.name) → \(target.name): \(text)")) }
 
-    /// Forwards events forever, using any nodes that respond.
-    package func run() {
-        var (backoff, at) = (Backoff(), 0)
+    /// Forwards events until the task is cancelled. The client handles node failures. After any other error, the lane
+    /// starts again from its stored cursor.
+    package func run() async throws {
+        var backoff = Backoff()
         while true {
-            do throws(ClientError) {
-                try follow(source.cluster.nodes[at % source.cluster.nodes.count]) { backoff.reset() }
-            } catch {
-                at += 1
-                let seconds = backoff.next()
-                log("\(error); again in \(seconds) s")
-                poll(nil, 0, Int32(seconds * 1_000))
-            }
+            do { try await forward { backoff = Backoff() } } catch { log("\(error); retrying") }
+            try await backoff.wait()
         }
     }
 
-    private func follow(_ node: NodeURL, _ progressed: () -> Void) throws(ClientError) {
-        var cursor = try storedCursor()
-        var socket = try WebSocketClient(to: node, path: "/ws", token: source.token)
-        try socket.send(
-            JSONValue.members([
-                "type": "subscribe", "filters": filter.json,
-                "cursor": .string(cursor ?? (isFromStart ? "earliest" : "")),
-            ]).encoded())
-        var storedAt: UInt64 = 0
+    private func forward(onProgress: () -> Void) async throws {
+        let stored = try await target.client.contextValue(key, in: Self.namespace)?["cursor"]?.string
+        var client = source.client
+        client.onError = { [self] in log("\($0); retrying") }
+        let session = client.session(
+            subscribingTo: filter.eventFilters,
+            from: stored.map { .after(cursor: $0) } ?? (isFromStart ? .earliest : .now))
+        var storedAt: ContinuousClock.Instant?
         while true {
-            guard case .text(let first) = try socket.next(milliseconds: 20_000) else { continue }
-            var (events, bytes, next) = ([JSONValue](), 0, Optional(first))
-            while let text = next {
-                bytes += text.count
-                if let event = try take(text, &cursor) { events.append(event) }
-                next = events.count < Self.mostEvents && bytes < Self.mostBytes ? try socket.ready() : nil
+            var (events, bytes, next) = ([JSONValue](), 0, Optional(try await session.next()))
+            while let message = next {
+                if let event = event(in: message) {
+                    events.append(event)
+                    bytes += event.encoded().count
+                }
+                next =
+                    events.count < Self.maximumEvents && bytes < Self.maximumBytes
+                    ? try await session.nextBuffered() : nil
             }
-            let now = MonotonicClock.now() / 1_000
-            guard let cursor, !events.isEmpty || storedAt == 0 || now >= storedAt + Self.quietMs else { continue }
-            try publish(events[...], cursor)
-            storedAt = now
-            progressed()
+            let isDue = storedAt.map { .now - $0 >= Self.idleInterval } ?? true
+            guard let cursor = await session.cursor, !events.isEmpty || isDue else { continue }
+            try await publish(events[...], cursor)
+            storedAt = .now
+            onProgress()
         }
     }
 
     /// Extracts the event to forward from a message, if there is one.
-    private func take(_ text: [UInt8], _ cursor: inout String?) throws(ClientError) -> JSONValue? {
-        guard let message = try? JSONValue(text) else { return nil }
-        switch message["type"]?.string {
-        case "error": throw .rejected(message["message"]?.string ?? message.plain)
-        case "resumed" where message["recovered"] == .bool(false):
-            log("events are lost that \(source.name) no longer keeps: \(message["gaps"]?.plain ?? "")")
-        default: break
+    private func event(in message: JSONValue) -> JSONValue? {
+        switch Subscription.Element(message) {
+        case .event(let event, _) where filter.includes(event.json):
+            return BridgedEvent.make(of: event.json, from: source.name, to: target.name)
+        case .event: log("skipped an event: it matches no --topic or --scope of this bridge")
+        case .gap(let ranges): log("missed events that \(source.name) no longer stores: \(JSONValue.array(ranges))")
+        case nil: break
         }
-        if let new = message["cursor"]?.string { cursor = new }
-        guard message["type"]?.string == "event", let event = message["data"] else { return nil }
-        guard filter.includes(event) else {
-            log("an event is left out: it matches no --topic or --scope of this bridge")
-            return nil
-        }
-        return BridgedEvent.make(of: event, from: source.name, to: target.name)
-    }
-
-    private func storedCursor() throws(ClientError) -> String? {
-        let path = "/api/context/\(Self.namespace)/\(part(key))"
-        do throws(ClientError) { return try target.cluster.ask("GET", path)["value"]?["cursor"]?.string } catch {
-            if case .refused(404, _) = error { return nil }
-            throw error
-        }
+        return nil
     }
 
     /// Writes events and the cursor that follows them. Events that the target cluster rejects are skipped.
-    private func publish(_ events: ArraySlice<JSONValue>, _ cursor: String?) throws(ClientError) {
+    private func publish(_ events: ArraySlice<JSONValue>, _ cursor: String?) async throws {
         var writes = events.map { JSONValue.members(["event": $0]) }
         if let cursor {
             let value: JSONValue = ["cursor": .string(cursor)]
             writes.append(["context": ["namespace": .string(Self.namespace), "key": .string(key), "value": value]])
         }
         guard !writes.isEmpty else { return }
-        do throws(ClientError) {
-            try target.cluster.ask("POST", "/api/batch", ["writes": .array(writes)])
-        } catch {
-            guard case .refused(let status, let message) = error, status < 500, status != 401, !events.isEmpty else {
-                throw error
-            }
+        do {
+            try await target.client.request(.post, "/api/batch", body: ["writes": .array(writes)], retry: .idempotent)
+        } catch let error as APIError where error.status < 500 && error.status != 401 && !events.isEmpty {
             guard events.count > 1 else {
-                log("an event is left out: \(message)")
-                return try publish([], cursor)
+                log("skipped an event: \(error.message)")
+                return try await publish([], cursor)
             }
             // One rejected event fails the whole batch, so bisect to find it.
             let middle = events.startIndex + events.count / 2
-            try publish(events[..<middle], nil)
-            try publish(events[middle...], cursor)
+            try await publish(events[..<middle], nil)
+            try await publish(events[middle...], cursor)
         }
     }
 }

@@ -1,15 +1,16 @@
-/// Exponential backoff from 1 s to 30 s, as in SEMP's clients.
+/// Exponential backoff with jitter, so that the clients of a failed node do not all retry at the same moment.
+///
+/// The upper limit of the delay doubles from 100 ms to 5 s, and each delay is between half of the limit and the limit
+/// ("equal jitter" in Brooker, "Exponential Backoff and Jitter", 2015).
 package struct Backoff {
-    private var seconds = 1
+    private var limit = Duration.milliseconds(100)
 
     package init() {}
 
-    /// Seconds to wait now; the next wait is longer.
-    package mutating func next() -> Int {
-        defer { seconds = min(30, seconds * 2) }
-        return seconds
+    package mutating func next() -> Duration {
+        defer { limit = min(limit * 2, .seconds(5)) }
+        return limit * Double.random(in: 0.5...1)
     }
 
-    /// Call after a successful attempt.
-    package mutating func reset() { seconds = 1 }
+    package mutating func wait() async throws { try await Task.sleep(for: next()) }
 }

@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import JSON
 
 /// Translates between OpenAI's chat completions and Anthropic's messages (both as documented in 2025).

@@ -1,11 +1,12 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Synchronization
 import Transport
 
 /// What models were asked, told to the cluster; and what may still be spent, asked there.
 final class GatewayAccounts: Sendable {
-    private let cluster: AnyNode
+    private let cluster: Client
     private let reports = Mutex<[JSONValue]>([])
     private let hasWork = Semaphore()
     /// Until when agents are taken to have no budget, in milliseconds since the Unix epoch.
@@ -14,7 +15,7 @@ final class GatewayAccounts: Sendable {
     private static let freeMs: UInt64 = 5_000
 
     init(_ nodes: [NodeURL]) {
-        cluster = AnyNode(nodes: nodes, patienceMs: 3_000)
+        cluster = Client.forUser(nodes, retryTimeout: .seconds(3))
         BackgroundThread.start { self.report() }
     }
 
@@ -26,11 +27,11 @@ final class GatewayAccounts: Sendable {
             "model": .string(model), "prompt_tokens": .number(expected.promptTokens),
             "completion_tokens": .number(expected.completionTokens),
         ]
-        do throws(ClientError) {
-            let made = try cluster.ask("POST", "/api/budgets/\(part(asker.agent))/reserve", body)
+        do {
+            let made = try cluster.blockingRequest(.post, "/api/budgets/\(asker.agent)/reserve", body: body)
             if let id = made["id"]?.string { return id }
         } catch {
-            if case .refused(_, let message) = error { throw Problem(message) }
+            if let error = error as? APIError { throw Problem(error.message) }
             throw Problem("nobody can say what \(asker.agent) may still spend: \(error)")
         }
         free.withLock { free in
@@ -63,19 +64,10 @@ final class GatewayAccounts: Sendable {
         while true {
             hasWork.wait()
             guard let report = reports.withLock({ $0.first }) else { continue }
-            var pauseMs = 100
-            while true {
-                do throws(ClientError) {
-                    try cluster.ask("POST", "/api/costs", report)
-                    break
-                } catch {
-                    if case .refused(let status, let message) = error, status < 500 {
-                        complain("what models were asked is not counted: \(message)")
-                        break
-                    }
-                    _ = Semaphore().wait(milliseconds: pauseMs)
-                    pauseMs = min(pauseMs * 2, 10_000)
-                }
+            var cluster = cluster
+            cluster.retryTimeout = .seconds(365 * 86_400)
+            do { try cluster.blockingRequest(.post, "/api/costs", body: report) } catch {
+                complain("what models were asked is not counted: \(describe(error))")
             }
             reports.withLock { _ = $0.removeFirst() }
         }

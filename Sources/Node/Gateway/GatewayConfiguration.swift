@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
 /// The file of `hypha llm`: the providers, and which of their models stand behind which name.
@@ -13,7 +14,7 @@ package struct GatewayConfiguration: JSONRecord {
 
         /// These follow from the fields.
         var name = ""
-        var node = NodeURL.standard
+        var node = NodeURL.local
         /// The prefix of the API's paths, such as `/v1`.
         var path = ""
         var key = ""

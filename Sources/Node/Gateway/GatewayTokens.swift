@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Synchronization
 import Transport
@@ -38,14 +39,17 @@ final class GatewayTokens: Sendable {
         let now = WallClock.milliseconds()
         if let found = known.withLock({ $0[[token, claimed]] }), found.untilMs > now { return found.agent }
         let me: JSONValue
-        do throws(ClientError) {
-            me = try AnyNode(nodes: nodes, patienceMs: 3_000, token: token).ask("GET", "/api/access/me", as: claimed)
+        do {
+            let agent = claimed.isEmpty ? nil : claimed
+            me = try Client.forUser(nodes, agent: agent, token: token, retryTimeout: .seconds(3)).blockingRequest(
+                .get, "/api/access/me")
         } catch {
-            guard case .refused(let status, let message) = error, status < 500 else {
+            guard let rejection = error as? APIError, rejection.status < 500 else {
                 throw NodeError(.unavailable, "no node can verify the API key: \(error)")
             }
             throw NodeError(
-                status == 403 ? .forbidden : .unauthenticated, "the cluster refuses the API key: \(message)")
+                rejection.status == 403 ? .forbidden : .unauthenticated,
+                "the cluster refuses the API key: \(rejection.message)")
         }
         let isOperator = me["grants"] == .texts(["everything"])
         guard let agent = me["agent_id"]?.string ?? (isOperator ? me["subject"]?.string ?? "" : nil) else {

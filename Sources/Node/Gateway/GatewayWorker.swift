@@ -1,5 +1,5 @@
-import Client
-import Glibc
+import HyphaClient
+import CLISupport
 import JSON
 import Synchronization
 import Transport
@@ -21,57 +21,57 @@ final class GatewayWorker: Sendable {
 
     /// Serves every node of the cluster, also those that come later: a node asks the gateway that is connected to it.
     func start() {
-        BackgroundThread.start {
-            var served: Set<String> = []
+        Task {
+            let cluster = Client.forUser(nodes)
+            var served: Set<NodeURL> = []
             while true {
-                for node in self.members() where served.insert("\(node)").inserted {
-                    BackgroundThread.start { self.work(node) }
+                let members = (try? await cluster.request(.get, "/api/cluster"))?["members"]?.elements ?? []
+                for node in nodes + members.compactMap({ NodeURL($0["url"]?.string ?? "") })
+                where served.insert(node).inserted {
+                    Task { try await work(at: node, reportingTo: cluster) }
                 }
-                poll(nil, 0, 10_000)
+                try await Task.sleep(for: .seconds(10))
             }
         }
     }
 
-    /// The nodes that were named, and those that they know.
-    private func members() -> [NodeURL] {
-        let cluster = try? AnyNode(nodes: nodes).ask("GET", "/api/cluster")
-        return nodes + (cluster?["members"]?.elements ?? []).compactMap { try? NodeURL.read($0["url"]?.string ?? "") }
-    }
-
-    private func work(_ node: NodeURL) {
-        var (pauseMs, isKnown) = (Int32(100), true)
-        while true {
-            do throws(ClientError) {
-                try serve(node) { (pauseMs, isKnown) = (100, true) }
-            } catch {
-                if isKnown { complain("\(error)") }
-                isKnown = false
-                poll(nil, 0, pauseMs)
-                pauseMs = min(pauseMs * 2, 5_000)
-            }
-        }
-    }
-
-    private func serve(_ node: NodeURL, _ connected: () -> Void) throws(ClientError) {
-        let about: JSONValue = [
+    /// Stays connected to one node. Results go to any node of `cluster`.
+    private func work(at node: NodeURL, reportingTo cluster: Client) async throws {
+        let manifest: JSONValue = [
             "status": "active", "capabilities": ["llm"], "description": "asks models",
             "metadata": ["url": .string(url)],
         ]
-        _ = try HTTPClient(node).json("PUT", "/api/agents/\(part(name))", body: about.encoded())
-        var socket = try WebSocketClient(to: node, path: "/ws?agent=\(part(name))")
-        try socket.send(JSONValue.members(["type": "work", "max": .number(Self.room)]).encoded())
-        while true {
-            guard case .text(let bytes) = try socket.next(milliseconds: 10_000), let message = try? JSONValue(bytes)
-            else { continue }
-            connected()
-            switch message["type"]?.string {
-            case "task":
-                if let task = message["data"] { BackgroundThread.start { self.perform(task) } }
-            case "embed": try socket.send(embed(message).encoded())
-            case "drain": throw .brokenOff(node, reason: "the node leaves")
-            default: break
-            }
+        var cluster = cluster
+        cluster.agent = name
+        cluster.onError = { complain(describe($0)) }
+        let worker = Worker(client: cluster, concurrency: Self.room) { [self] task in
+            try await onNewThread { self.perform(task.json) }.get()
         }
+        let lastError = LastError()
+        var local = Client.forUser([node], agent: name, retryTimeout: .zero)
+        local.onError = { lastError.log($0) }
+        var backoff = Backoff()
+        while true {
+            do {
+                try await worker.run(connectingWith: local) { [local, name] _ in
+                    try await local.request(.put, "/api/agents/\(name)", body: manifest)
+                    lastError.clear()
+                } onMessage: { [self] message in
+                    message["type"] == "embed" ? await onNewThread { self.embed(message) } : nil
+                }
+            } catch {
+                lastError.log(error)
+            }
+            try await backoff.wait()
+        }
+    }
+
+    /// Logs only the first error of an outage.
+    private final class LastError: Sendable {
+        private let isLogged = Atomic(false)
+
+        func log(_ error: any Error) { if !isLogged.exchange(true, ordering: .relaxed) { complain(describe(error)) } }
+        func clear() { isLogged.store(false, ordering: .relaxed) }
     }
 
     /// Asks a model and waits for the whole answer.
@@ -84,11 +84,11 @@ final class GatewayWorker: Sendable {
     }
 
     /// Does the task of an agent that is a model and a prompt.
-    private func perform(_ task: JSONValue) {
-        guard let id = task["id"]?.string else { return }
+    private func perform(_ task: JSONValue) -> Result<JSONValue, TaskFailure> {
+        let id = task["id"]?.string
         guard let prompt = task["prompt"] else {
             let reason = "\(name) is a model gateway and does no tasks itself; give the task to an agent with a model"
-            return report("fail", task, [("reason", .string(reason)), ("retry", .bool(false))])
+            return .failure(TaskFailure(reason, isRetryable: false))
         }
         let input = task["input"] ?? .null
         var messages: [JSONValue] = []
@@ -104,20 +104,10 @@ final class GatewayWorker: Sendable {
         let asker = ModelCall.Asker(agent: agent, task: id, attempt: task["attempt"]?.plain ?? "")
         let (status, answer) = ask("/chat/completions", body, asker)
         if status == 200, let text = answer["choices"]?.elements?.first?["message"]?["content"] {
-            return report("complete", task, [("result", text)])
+            return .success(text)
         }
         let reason = answer["error"]?["message"]?.plain ?? "HTTP \(status)"
-        report("fail", task, [("reason", .string(reason)), ("retry", .bool(status == 429 || status >= 500))])
-    }
-
-    private func report(_ verb: String, _ task: JSONValue, _ fields: [(key: String, value: JSONValue)]) {
-        let id = task["id"]?.plain ?? ""
-        let body = JSONValue.object([("agent_id", .string(name)), ("token", task["token"] ?? .null)] + fields)
-        do throws(ClientError) {
-            try AnyNode(nodes: nodes).ask("POST", "/api/tasks/\(part(id))/\(verb)", body)
-        } catch {
-            complain("\(id): \(error)")
-        }
+        return .failure(TaskFailure(reason, isRetryable: status == 429 || status >= 500))
     }
 
     /// The response to a node's request for vectors.

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Synchronization
 import Transport
@@ -14,13 +15,13 @@ final class KeptAnswers: Sendable {
         let task: String?
 
         /// Where the cluster keeps the answer: below the task, so that nobody else's question can be taken for this one.
-        fileprivate var address: String? {
+        fileprivate var address: Client.Path? {
             guard let task else { return nil }
             // FNV-1a (draft-eastlake-fnv, section 2).
             let hash = (Array(path.utf8) + body).reduce(UInt64(0xcbf2_9ce4_8422_2325)) {
                 ($0 ^ UInt64($1)) &* 0x100_0000_01b3
             }
-            return "/api/context/answers/" + part("\(task).\(String(hash, radix: 16))")
+            return "/api/context/answers/\(task).\(String(hash, radix: 16))"
         }
     }
 
@@ -39,15 +40,15 @@ final class KeptAnswers: Sendable {
         var bytes = 0
     }
 
-    private let cluster: AnyNode
+    private let cluster: Client
     private let state = Mutex(State())
 
-    init(_ nodes: [NodeURL]) { cluster = AnyNode(nodes: nodes, patienceMs: 1_000) }
+    init(_ nodes: [NodeURL]) { cluster = Client.forUser(nodes, retryTimeout: .seconds(1)) }
 
     func answer(to question: Question) -> Answer? {
         let now = WallClock.milliseconds()
         if let found = state.withLock({ $0.answers[question] }), found.untilMs > now { return found.answer }
-        guard let address = question.address, let kept = try? cluster.ask("GET", address)["value"],
+        guard let address = question.address, let kept = try? cluster.blockingRequest(.get, address)["value"],
             let text = kept["body"]?.string
         else { return nil }
         return Answer(isStream: kept["stream"] == .bool(true), body: Array(text.utf8))
@@ -73,6 +74,6 @@ final class KeptAnswers: Sendable {
         let value: JSONValue = [
             "stream": .bool(answer.isStream), "body": .string(String(decoding: answer.body, as: UTF8.self)),
         ]
-        _ = try? cluster.ask("PUT", address, ["value": value, "ttl_ms": .number(Self.taskMs)])
+        _ = try? cluster.blockingRequest(.put, address, body: ["value": value, "ttl_ms": .number(Self.taskMs)])
     }
 }

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import Glibc
 import JSON
 import Synchronization
@@ -8,7 +9,8 @@ import Transport
 package final class ModelGateway: Sendable {
     let router: Mutex<ModelRouter>
     let configuration: GatewayConfiguration
-    let pool = UpstreamPool()
+    /// A provider's key must not go to a server that only the authority of `hypha login` has certified.
+    let pool = ConnectionPool(trust: .system(andFile: nil), connectTimeout: .seconds(10))
     let accounts: GatewayAccounts
     let answers: KeptAnswers
     let counters = Mutex<[String: Int]>([:])
@@ -42,22 +44,22 @@ package final class ModelGateway: Sendable {
     private static func awaitAccess(_ nodes: [NodeURL]) -> String? {
         let grants = ["read cluster gateway", "write cluster gateway", "read task >", "write task >"]
         let advice = "set HYPHA_TOKEN to the result of `hypha token create llm --role gateway`"
-        let cluster = AnyNode(nodes: nodes, patienceMs: 1_000)
+        let cluster = Client.forUser(nodes, retryTimeout: .seconds(1))
         var hasComplained = false
         while true {
-            do throws(ClientError) {
+            do {
                 var missing: [String] = []
                 for grant in grants {
-                    let result = try cluster.ask("GET", "/api/access/check?grant=\(part(grant))")
+                    let result = try cluster.blockingRequest(.get, "/api/access/check?grant=\(grant)")
                     if result["allowed"] != .bool(true) { missing.append("`\(grant)`") }
                 }
-                if missing.isEmpty { return try cluster.ask("GET", "/api/access/me")["agent_id"]?.string }
+                if missing.isEmpty { return try cluster.blockingRequest(.get, "/api/access/me")["agent_id"]?.string }
                 complain("the gateway lacks \(missing.joined(separator: ", ")); \(advice)")
                 exit(1)
             } catch {
                 // A node may be starting, or may not have received a new token yet.
-                var message = "\(error)"
-                if case .refused = error { message += "; \(advice)" }
+                var message = describe(error)
+                if error is APIError { message += "; \(advice)" }
                 if !hasComplained { complain(message) }
                 hasComplained = true
                 poll(nil, 0, 200)

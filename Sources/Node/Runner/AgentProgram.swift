@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import JSON
 
 /// An agent of `hypha run`, as its file describes it.

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import Glibc
 import JSON
 import Synchronization
@@ -8,7 +9,7 @@ import Transport
 final class AgentRunner: Sendable {
     /// What all agents of one `hypha run` have in common.
     struct Surroundings: Sendable {
-        let cluster: AnyNode
+        let cluster: Client
         let directory: String
         /// Where `hypha.py` is, for Python.
         let library: String
@@ -22,8 +23,6 @@ final class AgentRunner: Sendable {
     private struct State {
         /// Tasks under way, with the processes that do them.
         var tasks: [String: pid_t] = [:]
-        /// Those of them that the cluster has withdrawn, each with the task if it was given again meanwhile.
-        var cancelled: [String: JSONValue?] = [:]
         /// No more tasks are taken.
         var isRetired = false
         var process: ServingProcess?
@@ -31,11 +30,14 @@ final class AgentRunner: Sendable {
         var description = ""
         /// The program is there.
         var isReady = false
+        var work: Task<Void, Never>?
         var token: (text: String, until: UInt64)?
     }
 
     let program: AgentProgram
     private let around: Surroundings
+    /// Acts as this agent.
+    private let client: Client
     private let state = Mutex(State())
     private let isOver = Semaphore()
     private static let longestPauseMs = 30_000
@@ -44,6 +46,10 @@ final class AgentRunner: Sendable {
 
     init(_ program: AgentProgram, _ around: Surroundings) {
         (self.program, self.around) = (program, around)
+        var client = around.cluster
+        client.agent = program.name
+        client.onError = { around.log(program.name, describe($0)) }
+        self.client = client
         state.withLock { ($0.capabilities, $0.description) = (program.capabilities, program.description) }
     }
 
@@ -56,10 +62,11 @@ final class AgentRunner: Sendable {
         case .once, .remote: state.withLock { $0.isReady = true }
         case .serve, .python, .mcp: BackgroundThread.start { self.keepRunning() }
         }
-        BackgroundThread.start {
-            self.work()
-            self.isOver.signal()
+        let task = Task {
+            try? await work()
+            isOver.signal()
         }
+        state.withLock { $0.work = task }
     }
 
     /// Takes no more tasks, and ends with those that it has.
@@ -71,100 +78,84 @@ final class AgentRunner: Sendable {
             state.isRetired = true
             return (Array(state.tasks.values), state.process)
         }
+        state.withLock { $0.work }?.cancel()
         for pid in tasks where pid > 0 { kill(-pid, SIGKILL) }
         process?.stop()
     }
 
     func wait(milliseconds: Int) { _ = isOver.wait(milliseconds: milliseconds) }
 
-    /// Holds the connection: one after the other, at whichever node takes it.
-    private func work() {
-        var at = Int(Entropy.next() % UInt64(around.cluster.nodes.count))
-        var pauseMs: Int32 = 100
-        while !isDone {
-            do throws(ClientError) {
-                while !isDone, !state.withLock({ $0.isReady }) { poll(nil, 0, 20) }
-                guard !isDone else { return }
-                try introduce()
-                try take(from: around.cluster.nodes[at]) { pauseMs = 100 }
-            } catch {
-                log("\(error)")
-                poll(nil, 0, pauseMs)
-                pauseMs = min(pauseMs * 2, 5_000)
+    /// Runs the worker loop until the agent has retired and finished its tasks.
+    private func work() async throws {
+        while !isDone, !state.withLock({ $0.isReady }) { try await Task.sleep(for: .milliseconds(20)) }
+        guard !isDone else { return }
+        let worker = Worker(client: client, concurrency: room) { [self] in try await handle($0) }
+        try await withThrowingTaskGroup(of: Void.self) { group in
+            group.addTask { [self] in
+                var backoff = Backoff()
+                while true {
+                    do {
+                        try await worker.run { [self] node in
+                            try await introduce()
+                            log("takes tasks at \(node)")
+                        }
+                    } catch let error as APIError {
+                        log(describe(error))
+                    }
+                    try await backoff.wait()
+                }
             }
-            at = (at + 1) % around.cluster.nodes.count
+            while true {
+                await worker.setConcurrency(room)
+                if isDone, await worker.isIdle { return group.cancelAll() }
+                try await Task.sleep(for: .milliseconds(100))
+            }
         }
     }
 
     private var isDone: Bool { state.withLock { $0.isRetired && $0.tasks.isEmpty } }
 
     /// Tells the cluster what the agent can do.
-    private func introduce(problem: String? = nil) throws(ClientError) {
+    private func introduce(problem: String? = nil) async throws {
         let (capabilities, description) = state.withLock { ($0.capabilities, $0.description) }
-        try around.cluster.ask(
-            "PUT", "/api/agents/\(part(program.name))",
-            [
+        try await client.request(
+            .put, "/api/agents/\(program.name)",
+            body: [
                 "status": .string(problem == nil ? "active" : "failed"), "capabilities": .texts(capabilities),
                 "description": .string(description), "metadata": ["problem": .optional(problem)],
-            ], as: program.name)
+            ])
     }
+
+    private func report(problem: String) { try? blockingWait { try await self.introduce(problem: problem) } }
 
     /// How much it takes now: nothing while its program is gone.
     private var room: Int { state.withLock { $0.isRetired || !$0.isReady ? 0 : program.maximum } }
 
-    private func take(from node: NodeURL, _ connected: () -> Void) throws(ClientError) {
-        var socket = try WebSocketClient(to: node, path: "/ws?agent=\(part(program.name))")
-        var said = -1
-        while !isDone {
-            let most = room
-            if most != said {
-                try socket.send(JSONValue.members(["type": "work", "max": .number(most)]).encoded())
-                if said < 0 { log("takes tasks at \(node)") }
-                said = most
-            }
-            // Short, so that a change is told soon; the pings cost nothing.
-            guard case .text(let bytes) = try socket.next(milliseconds: 1_000), let message = try? JSONValue(bytes)
-            else { continue }
-            connected()
-            switch message["type"]?.string {
-            case "task": if let task = message["data"] { begin(task) }
-            case "cancel": if let task = message["task"]?.string { cancel(task) }
-            case "drain": throw .brokenOff(node, reason: "the node leaves")
-            case "error": log(message["message"]?.plain ?? "")
-            default: break
-            }
-        }
-    }
-
     // MARK: - Tasks
 
-    private func begin(_ task: JSONValue) {
-        guard let id = task["id"]?.string else { return }
-        // After a lost connection the same task comes again.
-        let isNew = state.withLock { state in
-            if state.cancelled[id] != nil { state.cancelled[id] = .some(task) }
-            return state.tasks.updateValue(state.tasks[id] ?? 0, forKey: id) == nil
+    private func handle(_ task: AssignedTask) async throws -> JSONValue {
+        let id = task.id
+        state.withLock { $0.tasks[id] = 0 }
+        defer { state.withLock { $0.tasks[id] = nil } }
+        try Task.checkCancellation()
+        let outcome = await withTaskCancellationHandler {
+            await onNewThread { self.perform(id, task.json) }
+        } onCancel: {
+            BackgroundThread.start { self.cancel(id) }
         }
-        guard isNew else { return }
-        BackgroundThread.start {
-            let outcome = self.perform(id, task)
-            // The end of a cancelled program is no failed attempt.
-            var isWanted = self.state.withLock { $0.cancelled[id] == nil }
-            if case .result = outcome { isWanted = true }
-            if isWanted { self.answer(id, task, outcome) }
-            let again = self.state.withLock { state -> JSONValue? in
-                state.tasks[id] = nil
-                return state.cancelled.removeValue(forKey: id).flatMap { $0 }
-            }
-            if let again { self.begin(again) }
+        switch outcome {
+        case .result(let value): return value
+        case .failure(let reason, let retry, let afterMs):
+            if !Task.isCancelled { log("\(id): \(reason)") }
+            throw TaskFailure(reason, isRetryable: retry, retryAfter: afterMs.map { .milliseconds($0) })
+        case .lost(let reason):
+            log("\(id): \(reason); somebody else does it")
+            throw TaskFailure.lost(reason)
         }
     }
 
     private func cancel(_ id: String) {
-        let (pid, process) = state.withLock { state in
-            if state.tasks[id] != nil { state.cancelled[id] = .some(nil) }
-            return (state.tasks[id] ?? 0, state.process)
-        }
+        let (pid, process) = state.withLock { ($0.tasks[id] ?? 0, $0.process) }
         if pid > 0 { kill(-pid, SIGTERM) }
         process?.tell("cancel", ["task": .string(id)])
     }
@@ -216,46 +207,13 @@ final class AgentRunner: Sendable {
         return .result(result["structuredContent"] ?? TaskOutcome.value(Array(texts.utf8)))
     }
 
-    /// Answers at whichever node takes the answer.
-    private func answer(_ id: String, _ task: JSONValue, _ outcome: TaskOutcome) {
-        let token = task["token"] ?? .null
-        switch outcome {
-        case .result(let value):
-            let error = say(id, "complete", [("token", token), ("result", value)])
-            // Without a report the task would wait for its timeout.
-            if case .refused(let status, let message)? = error, [400, 413, 422].contains(status) {
-                answer(id, task, .failure("the node refuses the result: \(message)", retry: false))
-            }
-        case .failure(let reason, let retry, let afterMs):
-            log("\(id): \(reason)")
-            var members: [(key: String, value: JSONValue)] = [
-                ("token", token), ("reason", .string(String(reason.prefix(1_000)))), ("retry", .bool(retry)),
-            ]
-            if let afterMs { members.append(("retry_after_ms", .number(afterMs))) }
-            say(id, "fail", members)
-        case .lost(let reason):
-            log("\(id): \(reason); somebody else does it")
-            say(id, "fail", [("token", token), ("reason", .string(reason)), ("lost", .bool(true))])
-        }
-    }
-
-    /// Reports on a task. Logs and returns the error if no node accepts the report.
-    @discardableResult
-    private func say(_ task: String, _ verb: String, _ members: [(key: String, value: JSONValue)]) -> ClientError? {
-        // The node that is asked may not have read yet that this agent was given the task.
-        var pausesMs: ArraySlice<Int32> = [100, 400, 1_500]
+    /// Sends a log line, output, checkpoint or question of a task to the cluster.
+    private func say(_ task: String, _ verb: String, _ members: [(key: String, value: JSONValue)]) {
         let body = JSONValue.object([("agent_id", .string(program.name))] + members)
-        while true {
-            do throws(ClientError) {
-                try around.cluster.ask("POST", "/api/tasks/\(part(task))/\(verb)", body, as: program.name)
-                return nil
-            } catch {
-                guard case .refused(409, _) = error, let pauseMs = pausesMs.popFirst() else {
-                    log("\(task): \(verb): \(error)")
-                    return error
-                }
-                poll(nil, 0, pauseMs)
-            }
+        do {
+            try blockingWait { [client] in try await client.report(verb, onTask: task, retry: .idempotent) { body } }
+        } catch {
+            log("\(task): \(verb): \(describe(error))")
         }
     }
 
@@ -289,15 +247,17 @@ final class AgentRunner: Sendable {
 
     /// A token with which the agent may do what agents do, where tokens are needed.
     private func token() -> String? {
-        let node = around.cluster.nodes[0]
-        guard Login.token(for: node) != nil else { return nil }
+        guard Login.token(for: client.nodes) != nil else { return nil }
         let now = WallClock.milliseconds()
         if let known = state.withLock({ $0.token }), known.until > now { return known.text }
-        do throws(ClientError) {
-            let made = try around.cluster.ask(
-                "POST", "/api/access/tokens",
-                ["subject": .string(program.name), "roles": ["agent"], "expires_at": .number(Int(now + Self.tokenMs))])
-            guard let token = made["token"]?.string else { throw .notANode(node, reason: "its response has no token") }
+        do {
+            let made = try around.cluster.blockingRequest(
+                .post, "/api/access/tokens",
+                body: [
+                    "subject": .string(program.name), "roles": ["agent"],
+                    "expires_at": .number(Int(now + Self.tokenMs)),
+                ])
+            guard let token = made["token"]?.string else { throw Problem("the response has no token") }
             state.withLock { $0.token = (token, now + Self.tokenMs / 2) }
             return token
         } catch {
@@ -324,7 +284,7 @@ final class AgentRunner: Sendable {
                 while !ended.wait(milliseconds: 200) { if isDone { process.stop() } }
             } catch {
                 log("\(error)")
-                try? introduce(problem: "\(error)")
+                report(problem: "\(error)")
                 state.withLock { $0.process }?.stop()
             }
             state.withLock { ($0.isReady, $0.process) = (false, nil) }
@@ -341,7 +301,7 @@ final class AgentRunner: Sendable {
             state.withLock { $0.isReady = false }
             guard !isDone else { return }
             log("the program \(how)")
-            try? introduce(problem: "the program \(how)")
+            report(problem: "the program \(how)")
         case .message("ready", let params):
             state.withLock { state in
                 if let list = params["capabilities"]?.elements { state.capabilities = list.compactMap(\.string) }

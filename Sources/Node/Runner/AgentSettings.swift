@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import JSON
 
 /// The settings in the first lines of a program: `# hypha: capabilities=writing,summaries max=2 timeout=60s`.

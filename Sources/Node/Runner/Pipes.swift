@@ -1,5 +1,5 @@
 import CEpoll
-import Client
+import CLISupport
 import Glibc
 import Transport
 

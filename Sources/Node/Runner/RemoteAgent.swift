@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Transport
 
@@ -11,8 +12,8 @@ struct RemoteAgent {
         guard let (node, path) = NodeURL.split(url) else {
             return .failure("\(url) is no address: expected http:// or https:// and a host", retry: false)
         }
-        var client = HTTPClient(node, token: "")
-        client.answerMs = timeoutMs
+        var client = Client.forUser([node], token: "", retryTimeout: .zero)
+        client.requestTimeout = .milliseconds(timeoutMs)
         let text = JSONValue.string((task["input"] ?? .null).plain)
         // The names differ from version to version; an agent knows one of them.
         let versions: [(method: JSONValue, role: JSONValue, part: JSONValue)] = [
@@ -25,7 +26,11 @@ struct RemoteAgent {
                 "jsonrpc": "2.0", "id": .number(1), "method": method, "params": ["message": message],
             ]
             let answer: JSONValue
-            do { answer = try client.json("POST", path.isEmpty ? "/" : path, body: body.encoded()).0 } catch {
+            do {
+                answer = try blockingWait { [client] in
+                    try await client.request(.post, .init(encoded: path.isEmpty ? "/" : path), body: body)
+                }
+            } catch {
                 return .failure("\(error)")
             }
             if let error = answer["error"], error != .null {

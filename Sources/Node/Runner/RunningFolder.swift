@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import Glibc
 import JSON
 import Transport
@@ -32,7 +33,7 @@ package struct RunningFolder {
             (url, secret) = ("http://\(address)", drawn)
         }
         around = AgentRunner.Surroundings(
-            cluster: AnyNode(nodes: nodes), directory: folder.path, library: library,
+            cluster: .forUser(nodes), directory: folder.path, library: library,
             gateway: url.isEmpty ? nil : url, gatewaySecret: secret,
             log: { agent, text in writeAll(Array("\(agent)  \(printable(text))\n".utf8), to: STDERR_FILENO) })
     }
@@ -88,7 +89,8 @@ package struct RunningFolder {
         let around = around
         BackgroundThread.start {
             do {
-                let answer = try around.cluster.ask("PUT", "/api/workflows/\(part(name))", try JSONValue(definition))
+                let answer = try around.cluster.blockingRequest(
+                    .put, "/api/workflows/\(name)", body: try JSONValue(definition))
                 around.log(name, answer["message"]?.plain ?? "")
             } catch {
                 around.log(name, "\(error)")

@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import Glibc
 import JSON
 import Synchronization

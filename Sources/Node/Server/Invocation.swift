@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import Commands
 import Engine
 

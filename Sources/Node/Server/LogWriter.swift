@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import Glibc
 import Synchronization
 import Transport

@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import Commands
 import Glibc
 
@@ -17,7 +17,7 @@ import Glibc
             complain("\(error.message)\nsee: \(help)")
             exit(2)
         } catch {
-            complain("\(error)")
+            complain(describe(error))
             exit(1)
         }
     }

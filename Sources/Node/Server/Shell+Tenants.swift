@@ -1,5 +1,5 @@
 import CRDT
-import Client
+import CLISupport
 import Engine
 import Gossip
 import NodeCore

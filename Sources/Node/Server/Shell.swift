@@ -1,7 +1,7 @@
 import Access
 import CEpoll
 import CRDT
-import Client
+import CLISupport
 import Commands
 import Engine
 import Glibc

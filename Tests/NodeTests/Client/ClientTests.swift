@@ -4,7 +4,7 @@ import JSON
 import Testing
 import Transport
 
-@testable import Client
+@testable import CLISupport
 
 /// A server for one connection on a free port. It reads a head and so many bytes of body, sends the pieces that
 /// `answer` returns for the request, and closes.

@@ -1,7 +1,7 @@
 import Testing
 import Transport
 
-@testable import Client
+@testable import CLISupport
 
 @Suite("Durations, sizes, numbers and near misses")
 struct QuantityTests {

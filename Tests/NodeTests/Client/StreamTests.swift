@@ -1,6 +1,6 @@
 import Testing
 
-@testable import Client
+@testable import CLISupport
 
 @Suite("Streams of lines and events")
 struct StreamTests {

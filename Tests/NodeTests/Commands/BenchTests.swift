@@ -2,7 +2,7 @@ import Gossip
 import Testing
 
 @testable import Server
-@testable import Client
+@testable import CLISupport
 @testable import Commands
 
 @Suite("Benchmark tools")

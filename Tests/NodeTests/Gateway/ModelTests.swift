@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Testing
 

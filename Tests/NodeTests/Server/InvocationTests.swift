@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 @testable import Engine
 import Foundation
 import JSON

@@ -1,4 +1,5 @@
-import Client
+import Transport
+import CLISupport
 import Commands
 @testable import Engine
 import Gossip

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Transport
 
@@ -42,11 +43,12 @@ struct BenchExecutionsCommand: Command {
         let loop = try EventLoop()
         let run = UInt32(truncatingIfNeeded: Entropy.next())
         let path = "/api/workflows/bench-\(run)"
-        _ = try HTTPClient(load.nodes[0]).json("PUT", path, body: definition(run: run).encoded())
+        try Client.forUser(load.nodes, retryTimeout: .zero).blockingRequest(
+            .put, .init(encoded: path), body: definition(run: run))
         let agents = try startAgents(count: agents, nodes: load.nodes, run: run, loop: loop)
         let publishers = try Publishers(
             count: connections, pipeline: 1, nodes: load.nodes,
-            request: FixedRequest("\(path)/execute", body: #"{"input":1}"#, host: load.host), loop: loop)
+            request: FixedRequest("\(path)/execute", body: #"{"input":1}"#, nodes: load.nodes), loop: loop)
         // Wait for the workflow and the agents to reach the other nodes.
         let settled = MonotonicClock.nanoseconds() + 500_000_000
         while MonotonicClock.nanoseconds() < settled { loop.turn(waitingAtMost: 10_000) }
@@ -68,7 +70,8 @@ struct BenchExecutionsCommand: Command {
     private func cpuSeconds() throws -> Double {
         var sum = 0.0
         for node in load.nodes {
-            let text = String(decoding: try HTTPClient(node).ask("GET", "/metrics").body, as: UTF8.self)
+            let metrics = try blockingWait { try await Client.forUser([node]).send(.init(.get, "/metrics"), to: node) }
+            let text = String(decoding: metrics.body, as: UTF8.self)
             let line = text.split(separator: "\n").first { $0.hasPrefix("hypha_cpu_seconds_total ") }
             sum += line.flatMap { Double($0.split(separator: " ")[1]) } ?? 0
         }

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import Transport
 
 /// `hypha bench fanout`: publishers post events. Every WebSocket subscriber must receive each event exactly once, and
@@ -38,7 +39,7 @@ struct BenchFanoutCommand: Command {
         let loop = try EventLoop()
         let run = UInt32(truncatingIfNeeded: Entropy.next())
         let subscribers = try Subscribers(self, run: run, loop: loop)
-        let event = EventTemplate(run: run, host: load.host)
+        let event = EventTemplate(run: run, nodes: load.nodes)
         let publishers = try Publishers(count: publishers, pipeline: 1, nodes: load.nodes, request: event, loop: loop)
         // Wait until each node has notified its peers of the first subscribers with a filter.
         let settled = MonotonicClock.nanoseconds() + 300_000_000

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import Transport
 
 /// `hypha bench post`: posts events as fast as possible over a fixed number of connections, each waiting for its
@@ -26,7 +27,7 @@ struct BenchPostCommand: Command {
     func run() throws {
         try makeRoom(forConnections: connections)
         let loop = try EventLoop()
-        let event = EventTemplate(run: UInt32(truncatingIfNeeded: Entropy.next()), host: load.host)
+        let event = EventTemplate(run: UInt32(truncatingIfNeeded: Entropy.next()), nodes: load.nodes)
         let publishers = try Publishers(
             count: connections, pipeline: pipeline, nodes: load.nodes, request: event, loop: loop)
         let (delays, _) = publishers.saturate(for: load, loop)

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
 /// The result of a benchmark of a cluster.

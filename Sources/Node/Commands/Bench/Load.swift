@@ -1,13 +1,12 @@
-import Client
+import HyphaClient
+import CLISupport
 
 /// The settings that all benchmarks of a cluster share.
 struct Load {
-    var nodes = [NodeURL.standard]
+    var nodes = [NodeURL.local]
     var seconds = 3.0
     var warmup = 0.5
     var json = false
-
-    var host: String { nodes[0].target.description }
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, Load>) -> [Flag<Settings>] {
         [

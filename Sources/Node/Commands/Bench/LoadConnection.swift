@@ -1,11 +1,13 @@
-import Client
+import HyphaClient
+import CLISupport
 import Glibc
 import Transport
 
 /// One benchmark connection: a socket on the benchmark's event loop, with buffers for incomplete input and unsent
 /// output.
 final class LoadConnection {
-    let socket: ClientSocket
+    /// Only its descriptor is used: the benchmark does its own I/O, without TLS.
+    let socket: Connection
     /// False once the node has closed the connection, or it has failed.
     private(set) var isOpen = true
     private var input: [UInt8]
@@ -16,7 +18,7 @@ final class LoadConnection {
 
     /// Registers the socket under the token `index`. `input` was already read from it.
     init(
-        _ socket: consuming ClientSocket, index: Int, input: [UInt8] = [], loop: EventLoop, handler: any EventHandler
+        _ socket: Connection, index: Int, input: [UInt8] = [], loop: EventLoop, handler: any EventHandler
     ) throws(SocketError) {
         self.socket = socket
         self.input = input

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Transport
 
@@ -14,12 +15,14 @@ final class LoadSockets: EventHandler {
 
     /// Opens the connections one after the other, spread over the nodes.
     init(count: Int, nodes: [NodeURL], loop: EventLoop, path: (_ index: Int) -> String) throws {
+        let client = Client.forUser(nodes)
         for index in 0..<count {
-            let node = nodes[index % nodes.count]
-            let socket = try ClientSocket(to: node, milliseconds: 5_000)
-            let (received, start) = try WebSocketClient.handshake(socket, node, path(index))
-            connections.append(
-                try LoadConnection(socket, index: index, input: Array(received[start...]), loop: loop, handler: self))
+            let (node, path) = (nodes[index % nodes.count], path(index))
+            let (socket, input) = try blockingWait {
+                let response = try await client.upgrade(path, at: node)
+                return (response.connection, await response.buffer)
+            }
+            connections.append(try LoadConnection(socket, index: index, input: input, loop: loop, handler: self))
             receivers.append(WebSocketReceiver(.client))
         }
     }

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import Transport
 
 /// A request of a benchmark, as it is sent.
@@ -12,10 +13,10 @@ protocol BenchRequest {
 struct FixedRequest: BenchRequest {
     let bytes: [UInt8]
 
-    init(_ path: String, body: String, host: String) {
-        let token = Surroundings.current.environment["HYPHA_TOKEN"].map { "Authorization: Bearer \($0)\r\n" } ?? ""
+    init(_ path: String, body: String, nodes: [NodeURL]) {
+        let token = Login.token(for: nodes).map { "Authorization: Bearer \($0)\r\n" } ?? ""
         bytes = Array(
-            ("POST \(path) HTTP/1.1\r\nHost: \(host)\r\nContent-Type: application/json\r\n\(token)"
+            ("POST \(path) HTTP/1.1\r\nHost: \(nodes[0].target)\r\nContent-Type: application/json\r\n\(token)"
                 + "Content-Length: \(body.utf8.count)\r\n\r\n\(body)").utf8)
     }
 
@@ -50,7 +51,9 @@ final class Publishers: EventHandler {
         self.pipeline = pipeline
         template = request
         for index in 0..<count {
-            let socket = try ClientSocket(to: nodes[index % nodes.count], milliseconds: 5_000)
+            let socket = try blockingWait {
+                try await Connection.open(to: nodes[index % nodes.count], trust: Login.trust, timeout: .seconds(5))
+            }
             connections.append(try LoadConnection(socket, index: index, loop: loop, handler: self))
             states.append(State())
         }
@@ -180,7 +183,7 @@ struct EventTemplate: BenchRequest {
     private let markAt: Int
     private let run: UInt32
 
-    init(run: UInt32, host: String) {
+    init(run: UInt32, nodes: [NodeURL]) {
         self.run = run
         let hole = { (count: Int) in String(repeating: "0", count: count) }
         let parts = [
@@ -189,7 +192,7 @@ struct EventTemplate: BenchRequest {
             hole(Mark.byteCount), #""}}"#,
         ]
         let body = parts.joined()
-        bytes = FixedRequest("/api/events", body: body, host: host).bytes
+        bytes = FixedRequest("/api/events", body: body, nodes: nodes).bytes
         let offsets = parts.reduce(into: [bytes.count - body.utf8.count]) {
             $0.append($0[$0.count - 1] + $1.utf8.count)
         }

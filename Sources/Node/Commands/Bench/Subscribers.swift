@@ -1,3 +1,4 @@
+import HyphaClient
 import Transport
 
 /// WebSocket clients that verify the events they receive.

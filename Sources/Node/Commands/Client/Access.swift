@@ -1,26 +1,24 @@
-import Client
+import HyphaClient
+import CLISupport
 import Glibc
 import JSON
 import Transport
 
 /// The settings that all client commands share.
 struct Access {
-    var node = NodeURL.standard
+    var node = NodeURL.local
     var json = false
     /// The agent that sends the requests (`Hypha-Agent`).
     var agent: String?
 
-    var client: HTTPClient {
-        var client = HTTPClient(node)
-        client.agent = agent ?? ""
-        return client
-    }
+    /// Commands do not retry, so that the user learns of a problem at once.
+    var client: Client { .forUser([node], agent: agent, retryTimeout: .zero) }
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, Access>) -> [Flag<Settings>] {
         [
             .value(
                 "node", "URL", path.appending(path: \.node), "The node to ask; any one will do",
-                default: "\(NodeURL.standard)", NodeURL.read),
+                default: "\(NodeURL.local)", NodeURL.read),
             .toggle("json", path.appending(path: \.json), "Print JSON, one value on a line"),
         ]
     }
@@ -46,18 +44,23 @@ struct ClockOption {
         }
     }
 
+    /// A client that waits for these tokens.
+    func client(_ access: Access) -> Client {
+        let client = access.client
+        if let tokens, !tokens.isEmpty { client.observe(clock: tokens) }
+        return client
+    }
+
     /// Sends a request with these tokens. The response's tokens go to standard error, so that standard output is the
     /// same with and without `--clock`.
-    func ask(
-        _ node: NodeURL, _ method: String, _ path: String, body: [UInt8]? = nil
-    ) throws(ClientError) -> (JSONValue, HTTPAnswer) {
-        let (value, answer) = try HTTPClient(node, clock: tokens).json(method, path, body: body)
+    func send(_ request: Client.Request, _ access: Access) async throws -> Client.Response {
+        let response = try await client(access).send(request)
         if tokens != nil {
-            let lines = [("clock", answer.clock), ("behind", answer.behind), ("lost", answer.lost)]
+            let lines = [("clock", response.clock), ("behind", response.clockBehind), ("lost", response.clockLost)]
             let text = lines.compactMap { name, token in token.map { "\(name): \(printable($0))\n" } }.joined()
             writeAll(Array(text.utf8), to: STDERR_FILENO)
         }
-        return (value, answer)
+        return response
     }
 }
 
@@ -66,5 +69,5 @@ package func line(_ value: JSONValue) -> String { String(decoding: value.encoded
 
 /// The flag `--node` of commands that use several nodes.
 func nodesFlag<Settings>(_ path: WritableKeyPath<Settings, [NodeURL]>, _ summary: String) -> Flag<Settings> {
-    .list("node", "URL,…", path, summary, default: "\(NodeURL.standard)", NodeURL.read)
+    .list("node", "URL,…", path, summary, default: "\(NodeURL.local)", NodeURL.read)
 }

@@ -1,7 +1,8 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
-struct AgentsCommand: Command {
+struct AgentsCommand: AsyncCommand {
     var access = Access()
     var agent = ""
     var status: String?
@@ -22,11 +23,11 @@ struct AgentsCommand: Command {
         ] + Access.flags(\.access)
     }
 
-    func run() throws {
-        if !agent.isEmpty { return try access.show("/api/agents/\(part(agent))") }
-        let filter = query([("status", status), ("capability", capability)])
-        try access.list(
-            "/api/agents\(filter)", "agent", limit: limit,
+    func execute() async throws {
+        if !agent.isEmpty { return try await access.show("/api/agents/\(agent)") }
+        let path = Client.Path("/api/agents").query(["status": status, "capability": capability])
+        try await access.list(
+            path, "agent", limit: limit,
             [
                 "AGENT": "agent_id", "CONNECTED": "online_status", "STATUS": "status", "CAN": "capabilities",
                 "DOES": "current_activities",

@@ -1,7 +1,8 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
-struct ChatsCommand: Command {
+struct ChatsCommand: AsyncCommand {
     var access = Access()
     var chat = ""
     var words: String?
@@ -28,18 +29,18 @@ struct ChatsCommand: Command {
         }
     }
 
-    func run() throws {
+    func execute() async throws {
         if chat.isEmpty {
-            let filter = query([("agent_id", access.agent)])
-            return try access.list(
-                "/api/chats\(filter)", "chat", limit: limit,
+            let path = Client.Path("/api/chats").query(["agent_id": access.agent])
+            return try await access.list(
+                path, "chat", limit: limit,
                 ["CHAT": "id", "TOPIC": "topic", "MEMBERS": "participants", "LAST MESSAGE": "last_activity_at"])
         }
-        let messages = "/api/chats/\(part(chat))/messages"
+        let messages: Client.Path = "/api/chats/\(chat)/messages"
         if let words, let agent = access.agent {
-            return try access.post(messages, ["from": .string(agent), "content": .string(words)])
+            return try await access.post(messages, ["from": .string(agent), "content": .string(words)])
         }
-        try access.list(
+        try await access.list(
             messages, "message", limit: limit, isOldestFirst: true,
             ["TIME": "timestamp", "FROM": "from", "MESSAGE": "content"])
     }

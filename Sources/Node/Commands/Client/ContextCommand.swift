@@ -1,7 +1,8 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
-struct ContextCommand: Command {
+struct ContextCommand: AsyncCommand {
     var access = Access()
     var namespace = ""
     var key = ""
@@ -40,24 +41,24 @@ struct ContextCommand: Command {
         }
     }
 
-    func run() throws {
-        let path = "/api/context/\(part(namespace))"
+    func execute() async throws {
+        let path: Client.Path = "/api/context/\(namespace)"
         if namespace.isEmpty {
-            return try access.list(
+            return try await access.list(
                 "/api/context", "namespace", limit: limit, ["NAMESPACE": "namespace", "KEYS": "keys"])
         }
         if key.isEmpty {
-            return try access.list(
+            return try await access.list(
                 path, "key", limit: limit, ["KEY": "key", "BY": "agent_id", "SINCE": "updated_at", "VALUE": "value"])
         }
         let client = access.client
-        let one = "\(path)/\(part(key))"
+        let one: Client.Path = "\(path)/\(key)"
         if deletes {
-            _ = try client.json("DELETE", one)
+            try await client.request(.delete, one)
         } else if let value {
-            _ = try client.json("PUT", one, body: JSONValue.members(["value": value]).encoded())
+            try await client.request(.put, one, body: JSONValue.members(["value": value]))
         } else {
-            let (entry, _) = try client.json("GET", one)
+            let entry = try await client.request(.get, one)
             say(line(access.json ? entry : entry["value"] ?? .null))
         }
     }

@@ -1,8 +1,9 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Transport
 
-struct EmitCommand: Command {
+struct EmitCommand: AsyncCommand {
     var access = Access()
     var type = ""
     var topic = ""
@@ -87,9 +88,9 @@ struct EmitCommand: Command {
         }
     }
 
-    func run() throws {
-        let event = event(freshTrace: UUID(random: Entropy.next(), Entropy.next()).text)
-        let (stored, _) = try clock.ask(access.node, "POST", "/api/events", body: event.encoded())
+    func execute() async throws {
+        let event = event(freshTrace: Client.randomID())
+        let stored = try await clock.send(.init(.post, "/api/events", body: event), access).json()
         say(access.json ? line(stored) : "\(printable(stored["id"]?.string ?? stored.plain))\n")
     }
 

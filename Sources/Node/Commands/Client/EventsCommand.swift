@@ -1,9 +1,10 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Transport
 
 /// `hypha events`: prints one line per event. The newest comes last, directly above the prompt.
-struct EventsCommand: Command {
+struct EventsCommand: AsyncCommand {
     var access = Access()
     var topic: String?
     var scope: String?
@@ -43,17 +44,16 @@ struct EventsCommand: Command {
         }
     }
 
-    func run() throws {
+    func execute() async throws {
         let chosen = [("/", id), ("/scope/", scope), ("/trace/", trace)].first { $0.1 != nil }
-        let path = chosen.map { $0.0 + ($0.1 ?? "").percentEncoded } ?? ""
+        let path = Client.Path(encoded: "/api/events" + (chosen.map { $0.0 + ($0.1 ?? "").percentEncoded } ?? ""))
         // Nodes list the two kinds separately. The text of the stamps gives their common order.
         var events: [JSONValue] = []
         if chosen == nil, topic == nil {
-            let client = HTTPClient(access.node, clock: clock.tokens)
-            events = try client.list("/api/events?topic=%3E", limit: limit).items
+            events = try await clock.client(access).items("/api/events?topic=%3E", limit: limit).items
         }
-        let parameters = id == nil ? query([("topic", topic), ("limit", "\(limit)")]) : ""
-        let (found, _) = try clock.ask(access.node, "GET", "/api/events\(path)\(parameters)")
+        let request = Client.Request(.get, id == nil ? path.query(["topic": topic, "limit": "\(limit)"]) : path)
+        let found = try await clock.send(request, access).json()
         events += found.elements ?? [found]
         events = events.sorted { $0["stamp"]?.string ?? "" < $1["stamp"]?.string ?? "" }.suffix(limit)
         say(events.map { access.json ? line($0) : eventText($0) + "\n" }.joined())

@@ -1,7 +1,8 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
-struct GroupsCommand: Command {
+struct GroupsCommand: AsyncCommand {
     var access = Access()
     var group = ""
 
@@ -11,9 +12,9 @@ struct GroupsCommand: Command {
     static var operands: [Operand<Self>] { [Operand("GROUP", \.group, "Show this queue group", isOptional: true)] }
     static var flags: [Flag<Self>] { Access.flags(\.access) }
 
-    func run() throws {
-        if !group.isEmpty { return try access.show("/api/groups/\(part(group))") }
-        try access.list(
+    func execute() async throws {
+        if !group.isEmpty { return try await access.show("/api/groups/\(group)") }
+        try await access.list(
             "/api/groups", "queue group",
             [
                 "GROUP": "group", "OPEN": "open", "IN WORK": "in_flight", "CONSUMERS": "consumers",

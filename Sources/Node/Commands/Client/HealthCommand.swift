@@ -1,8 +1,9 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
 /// `hypha health`: reports a node's health through the exit code, for containers that have no `curl`.
-struct HealthCommand: Command {
+struct HealthCommand: AsyncCommand {
     var access = Access()
     var isAliveEnough = false
 
@@ -17,12 +18,12 @@ struct HealthCommand: Command {
         [.toggle("alive", \.isAliveEnough, "Any answer will do", variable: false)] + Access.flags(\.access)
     }
 
-    func run() throws {
-        let answer = try HTTPClient(access.node).ask("GET", "/health")
-        guard let health = try? JSONValue(answer.body), let name = health["name"]?.plain else {
-            throw ClientError.notANode(access.node, reason: "GET /health is answered with HTTP \(answer.status)")
+    func execute() async throws {
+        let response = try await access.client.send(.init(.get, "/health"), to: access.node)
+        guard let health = try? JSONValue(response.body), let name = health["name"]?.plain else {
+            throw ConnectionError(.invalidResponse, access.node, "GET /health returned HTTP \(response.status)")
         }
-        let isReady = answer.status == 200
+        let isReady = response.status == 200
         let status = isReady ? "ready" : health["status"]?.plain ?? "not ready"
         let peers = health["peers_alive"]?.plain ?? "?"
         say(access.json ? line(health) : "\(printable(name)) is \(printable(status)), with \(peers) peers\n")

@@ -1,7 +1,8 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
-struct KeyListCommand: Command {
+struct KeyListCommand: AsyncCommand {
     var settings = Administration()
 
     static let page = HelpPage(
@@ -9,8 +10,8 @@ struct KeyListCommand: Command {
         examples: [("key list --data ~/hypha", "beside the data directory of a node")])
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
 
-    func run() throws {
-        let keys = try settings.client().list("/api/cluster/keys").items
+    func execute() async throws {
+        let keys = try await settings.client().items("/api/cluster/keys").items
         guard !settings.access.json else { return say(keys.map(line).joined()) }
         var table = Table(["KEY", "MADE", "IN USE", "MEMBERS", "MISSING"])
         for key in keys {
@@ -24,7 +25,7 @@ struct KeyListCommand: Command {
     }
 }
 
-struct KeyRotateCommand: Command {
+struct KeyRotateCommand: AsyncCommand {
     var settings = Administration()
     var evicted: String?
 
@@ -44,15 +45,16 @@ struct KeyRotateCommand: Command {
             + Administration.flags(\.settings, ofTenants: false)
     }
 
-    func run() throws {
-        let (answer, _) = try settings.client().json("POST", "/api/cluster/keys\(query([("evict", evicted)]))")
-        guard !settings.access.json else { return say(line(answer)) }
-        say("the cluster's new key is \(answer["id"]?.plain ?? "")\n")
-        if evicted != nil { say("machines that were away need it: \(answer["key"]?.plain ?? "")\n") }
+    func execute() async throws {
+        let response = try await settings.client().request(
+            .post, Client.Path("/api/cluster/keys").query(["evict": evicted]))
+        guard !settings.access.json else { return say(line(response)) }
+        say("the cluster's new key is \(response["id"]?.plain ?? "")\n")
+        if evicted != nil { say("machines that were away need it: \(response["key"]?.plain ?? "")\n") }
     }
 }
 
-struct KeyDropCommand: Command {
+struct KeyDropCommand: AsyncCommand {
     var settings = Administration()
     var key = ""
 
@@ -62,8 +64,8 @@ struct KeyDropCommand: Command {
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
     static var operands: [Operand<Self>] { [Operand("ID", \.key, "The key's id")] }
 
-    func run() throws {
-        _ = try settings.client().json("DELETE", "/api/cluster/keys/\(part(key))")
+    func execute() async throws {
+        try await settings.client().request(.delete, "/api/cluster/keys/\(key)")
         say("nobody accepts \(key) any more\n")
     }
 }

@@ -1,11 +1,12 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Transport
 
 extension Access {
     /// Fetches one resource and prints it with one field per line, or as JSON.
-    func show(_ path: String) throws(ClientError) {
-        let (thing, _) = try client.json("GET", path)
+    func show(_ path: Client.Path) async throws {
+        let thing = try await client.request(.get, path)
         say(json ? line(thing) : membersText(of: thing))
     }
 
@@ -13,11 +14,11 @@ extension Access {
     ///
     /// - Parameters:
     ///   - noun: the singular name of an item, for the line below the table: `task`.
-    ///   - limit: the maximum number of items; see `HTTPClient.list`.
+    ///   - limit: the maximum number of items.
     func list(
-        _ path: String, _ noun: String, limit: Int = 1_000_000, isOldestFirst: Bool = false, _ columns: Columns
-    ) throws(ClientError) {
-        let (things, hasMore) = try client.list(path, limit: limit, isOldestFirst: isOldestFirst)
+        _ path: Client.Path, _ noun: String, limit: Int = 1_000_000, isOldestFirst: Bool = false, _ columns: Columns
+    ) async throws {
+        let (things, hasMore) = try await client.items(path, limit: limit, isOldestFirst: isOldestFirst)
         if json {
             say(things.map(line).joined())
         } else if things.isEmpty {
@@ -29,9 +30,27 @@ extension Access {
     }
 
     /// Posts a value, and prints the id of the result.
-    func post(_ path: String, _ body: JSONValue) throws(ClientError) {
-        let (stored, _) = try client.json("POST", path, body: body.encoded())
+    func post(_ path: Client.Path, _ body: JSONValue) async throws {
+        let stored = try await client.request(.post, path, body: body, retry: .withIdempotencyKey)
         say(json ? line(stored) : "\(printable(stored["id"]?.plain ?? "done"))\n")
+    }
+}
+
+extension Client {
+    /// Fetches the pages of a list until it ends or `limit` items have arrived.
+    ///
+    /// - Parameter isOldestFirst: Whether later pages have older items, which then go first.
+    func items(
+        _ path: Path, limit: Int = 1_000_000, isOldestFirst: Bool = false
+    ) async throws -> (items: [JSONValue], hasMore: Bool) {
+        let maximumPages = 10_000
+        var (items, pages) = ([JSONValue](), list(path.query(["limit": "\(limit)"])))
+        for _ in 0..<maximumPages {
+            guard items.count < limit, let page = try await pages.nextItems() else { break }
+            items.insert(contentsOf: page, at: isOldestFirst ? 0 : items.count)
+        }
+        let hasMore = pages.hasMorePages || items.count > limit
+        return (Array(isOldestFirst ? items.suffix(limit) : items.prefix(limit)), hasMore)
     }
 }
 

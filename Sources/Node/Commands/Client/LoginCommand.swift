@@ -1,9 +1,10 @@
-import Client
+import HyphaClient
+import CLISupport
 import Glibc
 import JSON
 import Transport
 
-struct LoginCommand: Command {
+struct LoginCommand: AsyncCommand {
     var url = ""
     var usesSystemAuthorities = false
 
@@ -25,7 +26,7 @@ struct LoginCommand: Command {
         ]
     }
 
-    func run() throws {
+    func execute() async throws {
         let node = try Self.node(url)
         guard node.isSecure || node.target.isLoopback else {
             throw Problem("\(node) cannot be verified without TLS, so the token is not sent; use its https:// address")
@@ -36,15 +37,15 @@ struct LoginCommand: Command {
             ? try Keyboard.secret(
                 "token: ", else: Self.refusal("the token is missing: give it in HYPHA_TOKEN, or type it at a terminal"))
             : given
-        var client = HTTPClient(node, token: token)
+        var trust = Login.trust
         var authority: String?
         if node.isSecure {
-            let found = try Self.fetchAuthority(of: token, from: node)
+            let found = try await Self.fetchAuthority(of: token, from: node)
             let isPrivate = NameConstraints([node.target.host]).permits(node.target.host)
             if usesSystemAuthorities || !isPrivate {
-                client.trust = .system(andFile: nil)
+                trust = .system(andFile: nil)
             } else if let found {
-                client.trust = .only(found)
+                trust = .only(found)
             } else {
                 throw Problem(
                     "the token has no fingerprint with which to verify \(node); use one from `hypha token create`, or add "
@@ -53,10 +54,13 @@ struct LoginCommand: Command {
             authority = found ?? ""
         }
         let me: JSONValue
-        do throws(ClientError) { me = try client.json("GET", "/api/access/me").0 } catch {
-            guard case .unreachable(_, let reason) = error, reason.hasPrefix("TLS:") else { throw error }
+        var client = Client(nodes: [node], token: token, trust: trust)
+        client.retryTimeout = .zero
+        do { me = try await client.request(.get, "/api/access/me") } catch let error as ConnectionError
+            where error.kind == .handshakeFailed
+        {
             throw Problem(
-                "\(node) could not be verified (\(reason)), so the token was not sent. Use a private address or a name that "
+                "\(node) could not be verified (TLS: \(error.reason)), so the token was not sent. Use a private address or a name that "
                     + "the node knows (--host). A public name or address needs --tls-cert at the node; to accept such a "
                     + "certificate for a private one, add --system-ca")
         }
@@ -73,13 +77,12 @@ struct LoginCommand: Command {
     }
 
     /// The certificate that matches the token's fingerprint, as PEM; nil if the token has no fingerprint.
-    private static func fetchAuthority(of token: String, from node: NodeURL) throws -> String? {
+    private static func fetchAuthority(of token: String, from node: NodeURL) async throws -> String? {
         guard let wanted = fingerprint(in: token) else { return nil }
         let library = try OpenSSL.shared.get()
-        var client = HTTPClient(node, token: "")
-        client.trust = .unverified
-        let answer = try client.ask("GET", "/authority.pem")
-        guard answer.status == 200, let found = CertificateAuthority.find(library, fingerprint: wanted, in: answer.body)
+        let response = try await Client(nodes: [node], trust: .unverified).send(.init(.get, "/authority.pem"), to: node)
+        guard response.status == 200,
+            let found = CertificateAuthority.find(library, fingerprint: wanted, in: response.body)
         else {
             throw Problem(
                 "\(node) is no node of the cluster that made this token, or it runs version 0.1.0, whose authority has no "

@@ -1,20 +1,20 @@
-import Client
+import HyphaClient
+import CLISupport
 import Glibc
 import JSON
-import Synchronization
 import Transport
 
 /// `hypha mcp`: exposes the cluster as an MCP server over standard input and output, for clients that launch their
 /// servers as subprocesses.
 struct MCPCommand: Command {
-    var nodes = [NodeURL.standard]
+    var nodes = [NodeURL.local]
     var agent = ""
 
     static let page = HelpPage(
         name: "mcp",
         summary: "Offer the cluster to a program that starts its MCP servers itself, such as Claude Desktop.",
         detail: """
-            Each line of standard input is a request, each line of standard output an answer. If a node is gone, the
+            Each line of standard input is a request, each line of standard output an response. If a node is gone, the
             next one is asked.
             In the program's settings: {"mcpServers": {"hypha": {"command": "hypha", "args": ["mcp", "--agent", "desk"]}}}. Programs
             that reach a URL need none of this: a node speaks MCP at /mcp.
@@ -33,108 +33,82 @@ struct MCPCommand: Command {
     }
 
     func run() throws {
-        let bridge = MCPBridge(nodes, agent: agent)
+        let proxy = MCPProxy(.forUser(nodes, agent: agent.isEmpty ? nil : agent, retryTimeout: .seconds(1)))
         while let line = readLine() {
-            if !line.isEmpty { bridge.take(Array(line.utf8)) }
+            if !line.isEmpty { try blockingWait { await proxy.receive(Array(line.utf8)) } }
         }
-        bridge.finish()
+        // The client may have stopped reading, so the wait for outstanding responses is limited.
+        let deadline = Deadline(milliseconds: 30_000)
+        try blockingWait(unless: { deadline.remainingMs == 0 }) { await proxy.finish() }
     }
 }
 
-/// Forwards each request to a node on its own thread, and relays the responses.
-private final class MCPBridge: Sendable {
-    private struct State {
-        var agent: String
-        /// The ids of in-flight requests, as JSON.
-        var open: Set<[UInt8]> = []
-        var cancelled: Set<[UInt8]> = []
-        var node = 0
+/// Forwards JSON-RPC messages to a node's `/mcp` concurrently, and writes the responses to standard output.
+private actor MCPProxy {
+    private static let requestTimeout = Duration.seconds(3_600)
+
+    private var client: Client
+    /// The messages being forwarded, by their idempotency key.
+    private var inFlight: [String: (id: JSONValue?, task: Task<Void, Never>)] = [:]
+
+    init(_ client: Client) { self.client = client }
+
+    func receive(_ line: [UInt8]) {
+        guard let message = try? JSONValue(line) else { return respond(to: .null, code: -32_700, "Parse error") }
+        if message["method"] == "notifications/cancelled", let id = message["params"]?["requestId"] {
+            for request in inFlight.values where request.id == id { request.task.cancel() }
+            return
+        }
+        // The agent's name defaults to the MCP client's name.
+        client.agent = client.agent ?? message["params"]?["clientInfo"]?["name"]?.string
+        let key = Client.randomID()
+        let task = Task {
+            do { try await forward(message, key: key) } catch {
+                let reason = (error as? APIError)?.message ?? "\(error)"
+                if let id = message["id"], !Task.isCancelled { respond(to: id, code: -32_603, reason) }
+            }
+            inFlight[key] = nil
+        }
+        inFlight[key] = (message["id"], task)
     }
 
-    private let nodes: [NodeURL]
-    private let pool = UpstreamPool()
-    private let state: Mutex<State>
-    private let output = Mutex(())
-
-    init(_ nodes: [NodeURL], agent: String) {
-        self.nodes = nodes
-        state = Mutex(State(agent: agent))
+    /// Waits for the messages in flight. Cancellation ends them.
+    func finish() async {
+        let tasks = inFlight.values.map(\.task)
+        await withTaskCancellationHandler {
+            for task in tasks { await task.value }
+        } onCancel: {
+            for task in tasks { task.cancel() }
+        }
     }
 
-    func take(_ line: [UInt8]) {
-        let message = (try? JSONValue(line)) ?? .null
-        let id = message["id"]?.encoded()
-        if message["method"]?.string == "notifications/cancelled", let request = message["params"]?["requestId"] {
-            state.withLock { state in
-                if state.open.contains(request.encoded()) { state.cancelled.insert(request.encoded()) }
+    /// The idempotency key ensures that a request creates only one task or message, even if two nodes receive it.
+    private func forward(_ message: JSONValue, key: String) async throws {
+        var request = Client.Request(.post, "/mcp", body: message, retry: .idempotent)
+        request.headers = [("Accept", "application/json, text/event-stream"), ("Idempotency-Key", key)]
+        try await client.withFailover(isIdempotent: true) { [client, request] node in
+            try await self.relay(client.start(request, at: node, until: .now + Self.requestTimeout))
+        }
+    }
+
+    private func relay(_ response: ResponseReader) async throws {
+        if response.header("content-type")?.hasPrefix("text/event-stream") == true {
+            var events = ServerEvents()
+            while let part = try await response.next(until: .now + Self.requestTimeout) {
+                events.feed(part[...]) { write(Array($0)) }
             }
             return
         }
-        state.withLock { state in
-            if let id { state.open.insert(id) }
-            // The agent's name defaults to the client's name.
-            if state.agent.isEmpty, let name = message["params"]?["clientInfo"]?["name"]?.string { state.agent = name }
-        }
-        BackgroundThread.start { [self] in
-            pass(line, id: message["id"])
-            if let id { state.withLock { _ = ($0.open.remove(id), $0.cancelled.remove(id)) } }
-        }
+        let (status, body) = (response.head.status, try await response.body(until: .now + Self.requestTimeout))
+        let json = (try? JSONValue(body)) ?? .null
+        guard status != 503, status < 300 || json["jsonrpc"] != nil else { throw APIError(json, status: status) }
+        if !body.isEmpty { write(body) }
     }
 
-    /// Waits for in-flight requests, with a timeout because the client may no longer read the responses.
-    func finish() {
-        let end = Deadline(milliseconds: 30_000)
-        while end.remainingMs > 0, state.withLock({ !$0.open.isEmpty }) { usleep(5_000) }
-    }
-
-    private func write(_ line: [UInt8]) {
-        output.withLock { _ in writeAll(line + [0x0a], to: STDOUT_FILENO) }
-    }
-
-    /// Tries each node in turn until one responds. An idempotency key ensures that a request creates only one task or
-    /// message even if two nodes receive it.
-    private func pass(_ line: [UInt8], id: JSONValue?) {
-        let key = UUID(random: Entropy.next(), Entropy.next()).text
-        var reason = ""
-        for _ in 0..<max(3, nodes.count * 2) {
-            let (at, agent) = state.withLock { ($0.node, $0.agent) }
-            do throws(UpstreamFailure) { return try ask(nodes[at % nodes.count], line, id, key, agent) } catch {
-                guard error != .cancelled else { return }
-                reason = "\(nodes[at % nodes.count]) \(error.text)"
-            }
-            state.withLock { if $0.node == at { $0.node = at + 1 } }
-            usleep(200_000)
-        }
-        if let id { refuse(id, "no node answers: \(reason)") }
-    }
-
-    private func refuse(_ id: JSONValue, _ message: String) {
-        let error: JSONValue = ["code": .number("-32603"), "message": .string(message)]
+    private func respond(to id: JSONValue, code: Int, _ message: String) {
+        let error: JSONValue = ["code": JSONValue(code), "message": .string(message)]
         write(JSONValue.members(["jsonrpc": "2.0", "id": id, "error": error]).encoded())
     }
 
-    private func ask(
-        _ node: NodeURL, _ line: [UInt8], _ id: JSONValue?, _ key: String, _ agent: String
-    ) throws(UpstreamFailure) {
-        var headers = "Accept: application/json, text/event-stream\r\nIdempotency-Key: \(key)\r\n"
-        if !agent.isEmpty { headers += "Hypha-Agent: \(agent.percentEncoded)\r\n" }
-        if let token = Login.token(for: node), !token.isEmpty { headers += "Authorization: Bearer \(token)\r\n" }
-        let name = id?.encoded() ?? []
-        let request = UpstreamRequest(
-            pool: pool, node: node, path: "/mcp", headers: headers, body: line, timeoutMs: 3_600_000,
-            isCancelled: { [self] in state.withLock { $0.cancelled.contains(name) } })
-        var (status, isStream, whole, events) = (0, false, [UInt8](), ServerEvents())
-        try request.send { head, bytes in
-            status = head.status
-            isStream =
-                head.header("content-type", in: bytes).map { bytes.text($0).hasPrefix("text/event-stream") } ?? false
-        } take: { [self] piece in
-            if isStream { events.feed(piece) { write(Array($0)) } } else { whole += piece }
-        }
-        // The node is leaving, or has not joined its cluster yet.
-        guard status != 503 else { throw .brokenOff("is not ready") }
-        guard !isStream, !whole.isEmpty else { return }
-        guard let answer = try? JSONValue(whole), answer["jsonrpc"] == nil else { return write(whole) }
-        if let id { refuse(id, answer["message"]?.string ?? "the node answered with status \(status)") }
-    }
+    private func write(_ line: [UInt8]) { writeAll(line + [0x0a], to: STDOUT_FILENO) }
 }

@@ -1,29 +1,30 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Transport
 
-struct MembersCommand: Command {
+struct MembersCommand: AsyncCommand {
     var access = Access()
 
     static let page = HelpPage(
         name: "members", summary: "Show who is in the cluster, as one node sees it.",
         examples: [
-            ("members", "of the node at \(NodeURL.standard)"),
+            ("members", "of the node at \(NodeURL.local)"),
             ("members --node http://127.0.0.1:5001 --json", "as JSON, seen by another"),
         ])
     static var flags: [Flag<Self>] { Access.flags(\.access) }
 
-    func run() throws {
-        let (cluster, _) = try HTTPClient(access.node).json("GET", "/api/cluster")
-        say(access.json ? line(cluster) : membersText(cluster) + waitingShares(cluster))
+    func execute() async throws {
+        let cluster = try await access.client.request(.get, "/api/cluster")
+        say(access.json ? line(cluster) : await membersText(cluster) + waitingShares(cluster))
     }
 
     /// A line for each absent member that holds credits.
-    private func waitingShares(_ cluster: JSONValue) -> String {
+    private func waitingShares(_ cluster: JSONValue) async -> String {
         let absent = (cluster["members"]?.elements ?? []).filter { ["dead", "left"].contains($0["state"]?.plain) }
         guard !absent.isEmpty else { return "" }
         var waiting: [String: (credits: Int, accounts: Int)] = [:]
-        guard let accounts = try? HTTPClient(access.node).list("/api/accounts").items else {
+        guard let accounts = try? await access.client.items("/api/accounts").items else {
             return "the credits that wait at absent members are unknown: GET /api/accounts failed\n"
         }
         for case .object(let shares)? in accounts.map({ $0["waiting"] }) {
@@ -42,7 +43,7 @@ struct MembersCommand: Command {
     }
 }
 
-struct MembersRemoveCommand: Command {
+struct MembersRemoveCommand: AsyncCommand {
     var settings = Administration()
     var member = ""
 
@@ -53,8 +54,8 @@ struct MembersRemoveCommand: Command {
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
     static var operands: [Operand<Self>] { [Operand("NAME", \.member, "The member's name or replica")] }
 
-    func run() throws {
-        _ = try settings.client().json("DELETE", "/api/cluster/members/\(part(member))")
+    func execute() async throws {
+        try await settings.client().request(.delete, "/api/cluster/members/\(member)")
         say("\(member) is removed\n")
     }
 }

@@ -1,7 +1,8 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
-struct MessagesCommand: Command {
+struct MessagesCommand: AsyncCommand {
     var access = Access()
     var agent = ""
     var all = false
@@ -32,19 +33,16 @@ struct MessagesCommand: Command {
         }
     }
 
-    func run() throws {
+    func execute() async throws {
         if let words, let sender {
             let body: JSONValue = [
                 "sender": .string(sender), "receiver": .string(agent), "message_type": "notification",
                 "content": .string(words),
             ]
-            return try access.post("/api/bus/messages", body)
+            return try await access.post("/api/bus/messages", body)
         }
-        let path =
-            all
-            ? "/api/bus/history" + query([("agent_id", agent)])
-            : "/api/bus/peek" + query([("agent_id", agent)])
-        try access.list(
+        let path: Client.Path = all ? "/api/bus/history?agent_id=\(agent)" : "/api/bus/peek?agent_id=\(agent)"
+        try await access.list(
             path, "message", limit: limit, isOldestFirst: all,
             ["TIME": "timestamp", "FROM": "sender", "TO": "receiver", "TYPE": "message_type", "MESSAGE": "content"])
     }

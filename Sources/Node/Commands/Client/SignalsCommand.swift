@@ -1,7 +1,8 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
-struct SignalsCommand: Command {
+struct SignalsCommand: AsyncCommand {
     var access = Access()
     var scope: String?
     var pattern: String?
@@ -39,18 +40,18 @@ struct SignalsCommand: Command {
         return value
     }
 
-    func run() throws {
-        let filter = query([
-            ("scope", scope), ("pattern", pattern), ("min_strength", minimumStrength.map { "\($0)" }),
-            ("at", at.map { "\($0)" }),
+    func execute() async throws {
+        let path = Client.Path("/api/signals").query([
+            "scope": scope, "pattern": pattern, "min_strength": minimumStrength.map { "\($0)" },
+            "at": at.map { "\($0)" },
         ])
-        let (signals, answer) = try clock.ask(access.node, "GET", "/api/signals\(filter)")
+        let response = try await clock.send(.init(.get, path), access)
         let name = { (signal: JSONValue) in (signal["scope"]?.plain ?? "", signal["pattern"]?.plain ?? "") }
-        let sorted = (signals.elements ?? []).sorted { a, b in
+        let sorted = try (response.json().elements ?? []).sorted { a, b in
             let (x, y) = (a["strength"]?.double ?? 0, b["strength"]?.double ?? 0)
             return x != y ? x > y : name(a) < name(b)
         }
-        say(access.json ? sorted.map(line).joined() : signalsText(sorted, tick: answer.tick))
+        say(access.json ? sorted.map(line).joined() : signalsText(sorted, tick: response.tick))
     }
 }
 

@@ -1,7 +1,8 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
-struct TasksCommand: Command {
+struct TasksCommand: AsyncCommand {
     var access = Access()
     var task = ""
     var status: String?
@@ -27,18 +28,18 @@ struct TasksCommand: Command {
         ] + Access.flags(\.access)
     }
 
-    func run() throws {
-        if !task.isEmpty { return try access.show("/api/tasks/\(part(task))") }
+    func execute() async throws {
+        if !task.isEmpty { return try await access.show("/api/tasks/\(task)") }
         if let description {
             let skills = JSONValue.texts(skill.map { [$0] } ?? [])
             let body: JSONValue = [
                 "description": .string(description), "skills_required": skills, "created_by": .optional(agent),
             ]
-            return try access.post("/api/tasks", body)
+            return try await access.post("/api/tasks", body)
         }
-        let filter = query([("status", status), ("skill", skill), ("agent_id", agent)])
-        try access.list(
-            "/api/tasks\(filter)", "task", limit: limit,
+        let path = Client.Path("/api/tasks").query(["status": status, "skill": skill, "agent_id": agent])
+        try await access.list(
+            path, "task", limit: limit,
             [
                 "TASK": "id", "STATUS": "status", "FROM": "created_by", "WITH": "assigned_to", "SINCE": "updated_at",
                 "WHAT": "description",

@@ -1,9 +1,9 @@
-import Client
-import Glibc
+import HyphaClient
+import CLISupport
 import JSON
 
 /// `hypha tenant create`: creates a tenant. Every node then runs a separate core for its data.
-struct TenantCreateCommand: Command {
+struct TenantCreateCommand: AsyncCommand {
     var settings = Administration()
     var name = ""
 
@@ -14,32 +14,36 @@ struct TenantCreateCommand: Command {
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "Lower-case letters, digits and hyphens")] }
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
 
-    func run() throws {
+    func execute() async throws {
         let client = try settings.client()
-        func members(_ client: HTTPClient) -> Int {
-            Int((try? client.json("GET", "/api/cluster").0)?["reachable"]?.plain ?? "") ?? 0
+        func reachableNodes(_ client: Client) async -> Int {
+            (try? await client.request(.get, "/api/cluster"))?["reachable"]?.wholeNumber ?? 0
         }
-        let nodes = members(client)
-        let (made, _) = try client.json("PUT", "/api/access/tenants/\(part(name))")
-        var inTenant = client
-        inTenant.tenant = name
-        for _ in 0..<100 where members(inTenant) < nodes { usleep(50_000) }
-        let served = members(inTenant)
+        let nodes = await reachableNodes(client)
+        let made = try await client.request(.put, "/api/access/tenants/\(name)")
+        var options = settings
+        options.tenant = name
+        let tenantClient = try options.client()
+        var served = await reachableNodes(tenantClient)
+        for _ in 0..<100 where served < nodes {
+            try await Task.sleep(for: .milliseconds(50))
+            served = await reachableNodes(tenantClient)
+        }
         say(settings.access.json ? line(made) : "\(name) is served by \(served) of \(nodes) nodes\n")
     }
 }
 
-struct TenantListCommand: Command {
+struct TenantListCommand: AsyncCommand {
     var settings = Administration()
 
     static let page = HelpPage(
         name: "tenant list", summary: "List the tenants.", examples: [("tenant list --json", "for programs")])
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
 
-    func run() throws { try settings.list("/api/access/tenants", ["NAME": "name"]) }
+    func execute() async throws { try await settings.list("/api/access/tenants", ["NAME": "name"]) }
 }
 
-struct TenantRemoveCommand: Command {
+struct TenantRemoveCommand: AsyncCommand {
     var settings = Administration()
     var name = ""
 
@@ -51,8 +55,8 @@ struct TenantRemoveCommand: Command {
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "The tenant's name")] }
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
 
-    func run() throws {
-        _ = try settings.client().json("DELETE", "/api/access/tenants/\(part(name))")
+    func execute() async throws {
+        try await settings.client().request(.delete, "/api/access/tenants/\(name)")
         say("no node serves \(name) any more\n")
     }
 }

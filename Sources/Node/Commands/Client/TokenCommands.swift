@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 import Transport
 
@@ -19,20 +20,18 @@ struct Administration {
             + Access.flags(path.appending(path: \.access))
     }
 
-    func client() throws -> HTTPClient {
-        var client = HTTPClient(access.node, token: try source.token())
-        client.tenant = tenant
-        return client
+    func client() throws -> Client {
+        .forUser([access.node], token: try source.token(), tenant: tenant.isEmpty ? nil : tenant, retryTimeout: .zero)
     }
 
     /// Prints a list as a table, or as lines of JSON.
-    func list(_ path: String, _ columns: Columns) throws {
-        let things = try client().list(path).items
+    func list(_ path: Client.Path, _ columns: Columns) async throws {
+        let things = try await client().items(path).items
         say(access.json ? things.map(line).joined() : tableText(things, columns))
     }
 }
 
-struct TokenCreateCommand: Command {
+struct TokenCreateCommand: AsyncCommand {
     var settings = Administration()
     var subject = ""
     var roles: [String] = []
@@ -62,20 +61,20 @@ struct TokenCreateCommand: Command {
         ] + Administration.flags(\.settings)
     }
 
-    func run() throws {
+    func execute() async throws {
         let client = try settings.client()
         let roles = self.roles.isEmpty && grants.isEmpty ? ["agent"] : self.roles
         let body = JSONValue.members([
             "subject": .string(subject), "roles": .texts(roles), "grants": .texts(grants),
             "expires_at": lifetimeMs.map { .number("\(WallClock.milliseconds() + $0)") },
         ])
-        let members = try client.json("GET", "/api/cluster").0["reachable"]?.plain ?? "1"
-        let (made, _) = try client.json("POST", "/api/access/tokens?ack=mem:\(members)", body: body.encoded())
+        let members = try await client.request(.get, "/api/cluster")["reachable"]?.plain ?? "1"
+        let made = try await client.request(.post, "/api/access/tokens?ack=mem:\(members)", body: body)
         say(settings.access.json ? line(made) : "\(made["token"]?.plain ?? "")\n")
     }
 }
 
-struct TokenListCommand: Command {
+struct TokenListCommand: AsyncCommand {
     var settings = Administration()
 
     static let page = HelpPage(
@@ -83,8 +82,8 @@ struct TokenListCommand: Command {
         examples: [("token list --data ~/hypha", "beside the data directory of a node")])
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws {
-        try settings.list(
+    func execute() async throws {
+        try await settings.list(
             "/api/access/tokens",
             [
                 "ID": "id", "NAME": "subject", "ROLES": "roles", "GRANTS": "grants", "EXPIRES": "expires_at",
@@ -93,7 +92,7 @@ struct TokenListCommand: Command {
     }
 }
 
-struct TokenRevokeCommand: Command {
+struct TokenRevokeCommand: AsyncCommand {
     var settings = Administration()
     var id = ""
 
@@ -103,13 +102,13 @@ struct TokenRevokeCommand: Command {
     static var operands: [Operand<Self>] { [Operand("ID", \.id, "The token's id")] }
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws {
-        _ = try settings.client().json("DELETE", "/api/access/tokens/\(part(id))")
+    func execute() async throws {
+        try await settings.client().request(.delete, "/api/access/tokens/\(id)")
         say("nobody accepts \(id) any more\n")
     }
 }
 
-struct RoleSetCommand: Command {
+struct RoleSetCommand: AsyncCommand {
     var settings = Administration()
     var name = ""
     var grants: [String] = []
@@ -134,29 +133,29 @@ struct RoleSetCommand: Command {
         ] + Administration.flags(\.settings)
     }
 
-    func run() throws {
+    func execute() async throws {
         let body = JSONValue.members(["grants": .texts(grants), "limits": requests.map { ["requests": .number($0)] }])
-        let (role, _) = try settings.client().json("PUT", "/api/access/roles/\(part(name))", body: body.encoded())
+        let role = try await settings.client().request(.put, "/api/access/roles/\(name)", body: body)
         say(settings.access.json ? line(role) : "\(name) may \(grants.joined(separator: ", "))\n")
     }
 }
 
-struct RoleListCommand: Command {
+struct RoleListCommand: AsyncCommand {
     var settings = Administration()
 
     static let page = HelpPage(
         name: "role list", summary: "List the roles, and what they may do.", examples: [("role list", "all of them")])
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws {
-        for role in try settings.client().list("/api/access/roles").items {
+    func execute() async throws {
+        for role in try await settings.client().items("/api/access/roles").items {
             let grants = (role["grants"]?.elements ?? []).map { "  \($0.plain)\n" }.joined()
             say(settings.access.json ? line(role) : "\(role["name"]?.plain ?? "")\n\(grants)")
         }
     }
 }
 
-struct RoleRemoveCommand: Command {
+struct RoleRemoveCommand: AsyncCommand {
     var settings = Administration()
     var name = ""
 
@@ -166,14 +165,14 @@ struct RoleRemoveCommand: Command {
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "The role's name")] }
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws {
-        _ = try settings.client().json("DELETE", "/api/access/roles/\(part(name))")
+    func execute() async throws {
+        try await settings.client().request(.delete, "/api/access/roles/\(name)")
         say("\(name) is removed\n")
     }
 }
 
 /// `hypha can`: a dry run of a permission check.
-struct CanCommand: Command {
+struct CanCommand: AsyncCommand {
     var settings = Administration()
     var name = ""
     var grant = ""
@@ -187,11 +186,11 @@ struct CanCommand: Command {
     }
     static var flags: [Flag<Self>] { Administration.flags(\.settings) }
 
-    func run() throws {
-        let path = "/api/access/check" + query([("subject", name), ("grant", grant)])
-        let (answer, _) = try settings.client().json("GET", path)
-        let isAllowed = answer["allowed"]?.plain == "true"
-        say(settings.access.json ? line(answer) : isAllowed ? "yes\n" : "no: \(name) lacks the grant `\(grant)`\n")
+    func execute() async throws {
+        let path = Client.Path("/api/access/check").query(["subject": name, "grant": grant])
+        let response = try await settings.client().request(.get, path)
+        let isAllowed = response["allowed"]?.plain == "true"
+        say(settings.access.json ? line(response) : isAllowed ? "yes\n" : "no: \(name) lacks the grant `\(grant)`\n")
         guard isAllowed else { throw ExitCode.failure }
     }
 }

@@ -1,7 +1,8 @@
-import Client
+import HyphaClient
+import CLISupport
 import JSON
 
-struct WorkflowCommand: Command {
+struct WorkflowCommand: AsyncCommand {
     var access = Access()
     var name = ""
     var file = ""
@@ -29,25 +30,28 @@ struct WorkflowCommand: Command {
         if name.isEmpty, !file.isEmpty || input != nil || deletes { throw Self.refusal("name the workflow") }
     }
 
-    func run() throws {
+    func execute() async throws {
         guard !name.isEmpty else {
-            return try access.list("/api/workflows", "workflow", ["WORKFLOW": "name", "STEPS": "steps.id"])
+            return try await access.list("/api/workflows", "workflow", ["WORKFLOW": "name", "STEPS": "steps.id"])
         }
-        let (client, path) = (HTTPClient(access.node), "/api/workflows/\(part(name))")
+        let (client, path) = (access.client, "/api/workflows/\(name)" as Client.Path)
         if !file.isEmpty {
             let text: String
             do { text = try Surroundings.current.readFile(file) } catch { throw Problem("\(file): \(error)") }
-            say("\(printable(try client.json("PUT", path, body: Array(text.utf8)).0["message"]?.plain ?? ""))\n")
+            let definition: JSONValue
+            do { definition = try JSONValue(Array(text.utf8)) } catch { throw Problem("\(file): \(error)") }
+            let stored = try await client.request(.put, path, body: definition)
+            say("\(printable(stored["message"]?.plain ?? ""))\n")
         }
         if let input {
             let body = JSONValue.object([("input", input)])
-            let (run, _) = try client.json("POST", "\(path)/execute", body: body.encoded())
+            let run = try await client.request(.post, "\(path)/execute", body: body)
             say(access.json ? line(run) : ExecutionCommand.text(of: run))
             guard run["status"]?.string == "completed" else { throw ExitCode.failure }
         } else if deletes {
-            _ = try client.json("DELETE", path)
+            try await client.request(.delete, path)
         } else if file.isEmpty {
-            let (definition, _) = try client.json("GET", path)
+            let definition = try await client.request(.get, path)
             say(access.json ? line(definition) : Self.graph(of: definition))
         }
     }
@@ -73,12 +77,12 @@ struct WorkflowCommand: Command {
     }
 }
 
-struct ExecutionCommand: Command {
+struct ExecutionCommand: AsyncCommand {
     var access = Access()
     var id = ""
     var workflow: String?
     var status: String?
-    var wish = ""
+    var action = ""
     var step = ""
     var rejects = false
     var agent: String?
@@ -96,7 +100,7 @@ struct ExecutionCommand: Command {
             .value("workflow", "NAME", \.workflow, "Only those of this workflow", variable: false, Read.text),
             .value("status", "STATUS", \.status, "Only those of this status", variable: false, Read.text),
             .value(
-                "do", "cancel|pause|resume", \.wish, "Do this with it", variable: false,
+                "do", "cancel|pause|resume", \.action, "Do this with it", variable: false,
                 Read.choice(["cancel", "pause", "resume"].map { ($0, $0) })),
             .value("approve", "STEP", \.step, "Answer this step's question with yes", variable: false, Read.text),
             .toggle("reject", \.rejects, "With --approve: answer no", variable: false),
@@ -105,23 +109,23 @@ struct ExecutionCommand: Command {
         ] + Access.flags(\.access)
     }
 
-    func run() throws {
+    func execute() async throws {
         guard !id.isEmpty else {
-            let filter = query([("workflow", workflow), ("status", status)])
-            return try access.list(
-                "/api/executions\(filter)", "execution", limit: limit,
+            let path = Client.Path("/api/executions").query(["workflow": workflow, "status": status])
+            return try await access.list(
+                path, "execution", limit: limit,
                 [
                     "EXECUTION": "id", "WORKFLOW": "workflow", "STATUS": "status", "SINCE": "started_at",
                     "MS": "duration_ms", "WHY": "error.message",
                 ])
         }
-        let (client, path) = (HTTPClient(access.node), "/api/executions/\(part(id))")
-        if !wish.isEmpty { _ = try client.json("POST", "\(path)/\(wish)") }
+        let (client, path) = (access.client, "/api/executions/\(id)" as Client.Path)
+        if !action.isEmpty { try await client.request(.post, "\(path)/\(action)") }
         if !step.isEmpty {
             let body: JSONValue = ["approved": .bool(!rejects), "agent_id": .optional(agent)]
-            _ = try client.json("POST", "\(path)/steps/\(part(step))/answer", body: body.encoded())
+            try await client.request(.post, "\(path)/steps/\(step)/answer", body: body)
         }
-        let (run, _) = try client.json("GET", path)
+        let run = try await client.request(.get, path)
         say(access.json ? line(run) : Self.text(of: run))
     }
 

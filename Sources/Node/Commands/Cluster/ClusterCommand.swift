@@ -1,4 +1,6 @@
-import Client
+import HyphaClient
+import Transport
+import CLISupport
 
 /// `hypha cluster`: starts one process per node, forwards their logs, reports when all nodes see each other, and stops
 /// them.

@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import Glibc
 
 /// Reads key presses from the terminal without waiting for Enter. Reads nothing if standard input is not a terminal, or

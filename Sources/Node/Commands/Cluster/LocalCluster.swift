@@ -1,5 +1,6 @@
+import HyphaClient
 import CEpoll
-import Client
+import CLISupport
 import Glibc
 import JSON
 import Runner
@@ -177,23 +178,23 @@ struct LocalCluster {
 
     /// Why a node is not ready; nil if it is healthy and reaches all others.
     private func unreadiness(_ index: Int) -> String? {
-        var client = HTTPClient(options.url(index))
-        client.connectMs = 200
-        client.answerMs = 500
-        do throws(ClientError) {
-            let health = try client.ask("GET", "/health")
-            guard health.status == 200 else { return "/health answers \(health.status)" }
-            let (cluster, _) = try client.json("GET", "/api/cluster")
-            let reachable = cluster["reachable"]?.plain ?? "unknown"
-            return reachable == "\(options.nodes)" ? nil : "it reaches \(reachable) of \(options.nodes)"
+        let node = options.url(index)
+        var client = Client.forUser([node], retryTimeout: .zero)
+        client.requestTimeout = .milliseconds(500)
+        do {
+            try client.blockingRequest(.get, "/health")
+            let reachable = try client.blockingRequest(.get, "/api/cluster")["reachable"]?.plain ?? "unknown"
+            return reachable == "\(options.nodes)" ? nil : "it reaches \(reachable) of \(options.nodes) nodes"
+        } catch let error as APIError {
+            return "it responds with HTTP \(error.status)"
         } catch {
-            return "it does not answer"
+            return "it does not respond"
         }
     }
 
     private func sayReady() {
         let urls = nodes.map { options.url($0).description }
-        let node = { (index: Int) in urls[index] == "\(NodeURL.standard)" ? "" : " --node \(urls[index])" }
+        let node = { (index: Int) in urls[index] == "\(NodeURL.local)" ? "" : " --node \(urls[index])" }
         let keys = keyboard.isOurs ? "\(keyHelp)\n" : ""
         let nats = options.natsPort > 0 ? "\nclients of NATS: nats://127.0.0.1:\(options.natsPort)" : ""
         say(

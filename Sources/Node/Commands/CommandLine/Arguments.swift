@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 
 /// One value of a flag, with its source for error messages.
 package struct Given: Equatable {

@@ -1,4 +1,5 @@
-import Client
+import HyphaClient
+import CLISupport
 
 /// A subcommand of the program. Its properties are its settings.
 package protocol Command: SendableMetatype {
@@ -44,6 +45,17 @@ extension Command {
     static var words: [(usage: String, summary: String)] { operands.map { ($0.usage, $0.summary) } }
 
     package static var help: String { page.text(rows, operands: words) }
+}
+
+/// A command that runs in a task while the main thread waits.
+///
+/// The program's entry point is synchronous, so that `hypha serve` starts no threads for Swift concurrency.
+protocol AsyncCommand: Command, Sendable {
+    func execute() async throws
+}
+
+extension AsyncCommand {
+    func run() throws { try blockingWait { try await execute() } }
 }
 
 /// Ends the program with this code and no message. The command has already printed its result.

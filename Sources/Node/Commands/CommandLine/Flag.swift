@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 
 /// The help entry of one flag.
 package struct FlagRow: Equatable {

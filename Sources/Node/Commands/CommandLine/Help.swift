@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 
 /// The help text of a command.
 package struct HelpPage: Sendable {

@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 
 /// Rows and columns for a terminal: every column as wide as its widest cell, two spaces between them.
 package struct Table {

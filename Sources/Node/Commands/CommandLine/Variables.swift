@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 
 /// The `HYPHA_…` environment variables.
 package enum Variables {

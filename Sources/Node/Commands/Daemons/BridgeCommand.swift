@@ -1,12 +1,13 @@
+import HyphaClient
 import Bridge
-import Client
+import CLISupport
 import Transport
 
 struct BridgeCommand: Command {
     enum Ways: String, CaseIterable { case both, send, receive }
 
     var url = ""
-    var nodes = [NodeURL.standard]
+    var nodes = [NodeURL.local]
     var topics: [String] = []
     var scopes: [String] = []
     var ways = Ways.both
@@ -46,8 +47,8 @@ struct BridgeCommand: Command {
         let others = try url.split(separator: ",").map { try Self.node(String($0)) }
         guard !others.isEmpty else { throw Self.refusal("the other cluster is missing: name one of its nodes") }
         let tokens = chooseTokens(others: others)
-        let here = try BridgeEnd(nodes, token: tokens.here)
-        let there = try BridgeEnd(others, token: tokens.there)
+        let here = try blockingWait { [nodes] in try await BridgeEnd(.forUser(nodes, token: tokens.here)) }
+        let there = try blockingWait { try await BridgeEnd(.forUser(others, token: tokens.there)) }
         guard here.name != there.name else {
             throw Problem(
                 "both clusters are called \(here.name), so events could go round for ever; start the nodes of one of them with "
@@ -58,7 +59,7 @@ struct BridgeCommand: Command {
         for (way, source, target) in [(Ways.send, here, there), (.receive, there, here)]
         where ways == .both || ways == way {
             let lane = BridgeLane(from: source, to: target, filter, isFromStart: isFromStart)
-            BackgroundThread.start { lane.run() }
+            Task { try await lane.run() }
         }
         while !stop.wait(milliseconds: 60_000) {}
     }

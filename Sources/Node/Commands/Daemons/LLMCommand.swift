@@ -1,11 +1,13 @@
-import Client
+import HyphaClient
+import Transport
+import CLISupport
 import Gateway
 import Glibc
 
 struct LLMCommand: Command {
     var file = "llm.json"
     var address = HostPort(host: "127.0.0.1", port: 4_000)
-    var nodes = [NodeURL.standard]
+    var nodes = [NodeURL.local]
     var name = ""
 
     static let page = HelpPage(

@@ -1,9 +1,10 @@
-import Client
+import HyphaClient
+import CLISupport
 import Runner
 
 struct RunCommand: Command {
     var folder = "."
-    var nodes = [NodeURL.standard]
+    var nodes = [NodeURL.local]
     var gateway = ""
 
     static let page = HelpPage(

@@ -1,168 +1,138 @@
-import Client
-import Glibc
+import HyphaClient
+import CLISupport
 import JSON
 import Transport
 
-/// One agent of `hypha demo`. Like any other agent, it receives events over a WebSocket and acts through HTTP requests.
+/// One agent of `hypha demo`. It consumes orders from a queue group, works on tasks and talks in a chat.
 struct DemoAgent {
     private static let names = ["ada", "bob", "cleo", "dev", "eve", "finn", "gil", "hana", "ivo", "kim"]
     private static let skills = ["bake", "cook", "taste"]
     private static let dishes = ["ramen", "lasagne", "tagine", "paella", "curry"]
-    private static let ways = [
+    private static let methods = [
         ("sauce", "slow"), ("sauce", "with wine"), ("bread", "sourdough"), ("bread", "yeast"), ("plate", "flowers"),
     ]
     private static let remarks = [
         "We need more basil.", "The oven is free.", "Who tastes the soup?", "Table four is waiting.",
         "That smells good.",
     ]
-    /// How long an agent keeps looking for a responsive node.
-    private static let patienceMs = 10_000
 
     private let name: String
     private let skill: String
-    private let nodes: [NodeURL]
-    /// The index of the connected node.
-    private var at: Int
+    private let client: Client
 
     init(_ index: Int, nodes: [NodeURL]) {
         let round = index / Self.names.count
         name = Self.names[index % Self.names.count] + (round > 0 ? "-\(round + 1)" : "")
         skill = Self.skills[index % Self.skills.count]
-        self.nodes = nodes
-        at = index % nodes.count
+        // Each agent starts at a different node.
+        let first = index % nodes.count
+        client = .forUser(Array(nodes[first...] + nodes[..<first]), agent: name, retryTimeout: .seconds(10))
     }
 
-    /// Runs until no node has responded for `patienceMs`.
-    mutating func live() {
-        var end = Deadline(milliseconds: Self.patienceMs)
-        while end.remainingMs > 0 {
-            do throws(ClientError) {
-                try introduce()
-                var socket = try WebSocketClient(to: nodes[at], path: "/ws?agent=\(name)")
-                try socket.send(Self.subscription.encoded())
-                while true {
-                    end = Deadline(milliseconds: Self.patienceMs)
-                    switch try socket.next(milliseconds: Self.random(500...4_000)) {
-                    case .text(let text): try serve(text, &socket)
-                    case .silence: try findSomethingToDo()
-                    }
-                }
-            } catch {
-                at = (at + 1) % nodes.count
-                poll(nil, 0, 300)
+    /// Runs until all nodes have been unreachable for the client's retry timeout.
+    func run() async throws {
+        try await register()
+        try await client.joinChat("kitchen")
+        let orders = try await client.consume(group: "kitchen", filter: .topic("kitchen.orders"), maxInFlight: 1)
+        try await withThrowingTaskGroup(of: Void.self) { group in
+            group.addTask { for try await order in orders { try await ignoringRejection { try await serve(order) } } }
+            group.addTask {
+                try await Worker(client: client) { _ in try await work() }.run { _ in try await register() }
             }
+            group.addTask {
+                while true {
+                    try await pause(500...4_000)
+                    try await ignoringRejection(act)
+                }
+            }
+            try await group.next()
+            group.cancelAll()
         }
     }
 
-    private func introduce() throws(ClientError) {
-        try ask(
-            "PUT", "/api/agents/\(name)",
-            ["status": "active", "capabilities": .texts([skill]), "public_profile": ["name": .string(name)]])
-        try ask(
-            "POST", "/api/chats",
-            ["id": "kitchen", "chat_type": "group", "created_by": .string(name), "topic": "what is cooking"])
-        try ask("PUT", "/api/chats/kitchen/members/\(name)", [:])
+    private func register() async throws {
+        try await client.request(
+            .put, "/api/agents/\(name)",
+            body: ["status": "active", "capabilities": .texts([skill]), "public_profile": ["name": .string(name)]])
     }
-
-    private static let subscription: JSONValue = [
-        "type": "subscribe", "group": "kitchen", "filter": ["topic": "kitchen.orders"], "max_in_flight": .number(1),
-    ]
 
     /// Prepares an order, reports it, and rates the method used. The preferred method changes every minute.
-    private func serve(_ text: [UInt8], _ socket: inout WebSocketClient) throws(ClientError) {
-        guard let frame = try? JSONValue(text), frame["group"] != nil, let order = frame["data"], let id = order["id"],
-            let trace = order["correlation_id"]
-        else { return }
-        poll(nil, 0, Int32(Self.random(200...1_500)))
-        let way = Self.random(0...Self.ways.count - 1)
-        let (scope, pattern) = Self.ways[way]
-        let taste = Int(MonotonicClock.now() / 60_000_000) % Self.ways.count
-        let (type, value) =
-            switch way {
-            case taste: ("reward", "0.08")
-            case (taste + Self.ways.count - 1) % Self.ways.count: ("penalty", "0.05")
-            default: ("reward", "0.01")
+    private func serve(_ order: Delivery) async throws {
+        try await pause(200...1_500)
+        let trace = order.event.json["correlation_id"] ?? .string(Client.randomID())
+        let method = Int.random(in: Self.methods.indices)
+        let (scope, pattern) = Self.methods[method]
+        let preferred = Int(MonotonicClock.now() / 60_000_000) % Self.methods.count
+        let (type, value): (JSONValue, JSONValue) =
+            switch method {
+            case preferred: ("reward", 0.08)
+            case (preferred + Self.methods.count - 1) % Self.methods.count: ("penalty", 0.05)
+            default: ("reward", 0.01)
             }
-        try ask(
-            "POST", "/api/events",
+        try await post(
+            "/api/events",
             [
-                "type": .string(type), "scope": .string("kitchen.\(scope)"), "trace_id": trace,
-                "agent_id": .string(name), "parent_ids": [id],
-                "payload": ["pattern": .string(pattern), "value": .number(value)],
+                "type": type, "scope": .string("kitchen.\(scope)"), "trace_id": trace, "agent_id": .string(name),
+                "parent_ids": [.string(order.event.id)], "payload": ["pattern": .string(pattern), "value": value],
             ])
-        try publish("kitchen.served", type: "served", order["data"] ?? .null, trace: trace)
-        let done: JSONValue = ["type": "ack", "group": "kitchen", "id": id]
-        try socket.send(done.encoded())
+        try await publish("kitchen.served", type: "served", order.event.data, trace: trace)
+        try await order.ack()
     }
 
-    private func findSomethingToDo() throws(ClientError) {
-        switch Self.random(0...9) {
+    /// Places an order, posts a task or talks, at random.
+    private func act() async throws {
+        let dish = Self.pick(Self.dishes)
+        switch Int.random(in: 0..<9) {
         case 0...2:
-            let trace = UUID(random: Entropy.next(), Entropy.next()).text
-            try publish("kitchen.orders", type: "ordered", .string(Self.random(Self.dishes)), trace: .string(trace))
+            try await publish("kitchen.orders", type: "ordered", .string(dish), trace: .string(Client.randomID()))
         case 3...4:
-            let needed = Self.random(Self.skills)
-            try ask(
-                "POST", "/api/tasks",
-                [
-                    "description": .string("\(needed) \(Self.random(Self.dishes))"), "created_by": .string(name),
-                    "skills_required": .texts([needed]),
-                ])
-        case 5...7: try work()
-        default: try talk()
+            let skill = Self.pick(Self.skills)
+            try await post(
+                "/api/tasks", ["description": .string("\(skill) \(dish)"), "skills_required": .texts([skill])])
+        case 5...6: try await talk()
+        default: break
         }
     }
 
-    /// Claims a task that this agent can do, and does it.
-    private func work() throws(ClientError) {
-        let open = try ask("GET", "/api/tasks?status=open&skill=\(skill)&limit=20")?.elements ?? []
-        guard !open.isEmpty, let id = Self.random(open)["id"]?.string else { return }
-        guard let claim = try ask("POST", "/api/tasks/\(id)/claim", ["agent_id": .string(name)]),
-            let token = claim["token"]
-        else { return }
-        try ask("PATCH", "/api/agents/\(name)", ["status": "busy"])
-        poll(nil, 0, Int32(Self.random(1_000...5_000)))
-        // One task in eight fails, and another agent may then retry it.
-        let outcome = Self.random(0...7) == 0 ? ("fail", "reason") : ("complete", "result")
-        try ask(
-            "POST", "/api/tasks/\(id)/\(outcome.0)",
-            ["agent_id": .string(name), "token": token, outcome.1: .string(outcome.0 == "fail" ? "burnt" : "done")])
-        try ask("PATCH", "/api/agents/\(name)", ["status": "active"])
+    /// Works on a task. One attempt in eight fails, and another agent may then retry it.
+    private func work() async throws -> JSONValue {
+        try await client.request(.patch, "/api/agents/\(name)", body: ["status": "busy"])
+        try await pause(1_000...5_000)
+        try await client.request(.patch, "/api/agents/\(name)", body: ["status": "active"])
+        if Int.random(in: 0..<8) == 0 { throw TaskFailure("burnt") }
+        return "done"
     }
 
     /// Posts a message in the chat if the agent gets the turn.
-    private func talk() throws(ClientError) {
-        let me: JSONValue = ["agent_id": .string(name)]
-        if try ask("POST", "/api/chats/kitchen/speaker/request", me)?["granted"] == .bool(true) {
-            poll(nil, 0, Int32(Self.random(300...2_000)))
-            let remark = Self.random(Self.remarks)
-            try ask("POST", "/api/chats/kitchen/messages", ["from": .string(name), "content": .string(remark)])
+    private func talk() async throws {
+        let agent: JSONValue = ["agent_id": .string(name)]
+        let turn = try await client.request(
+            .post, "/api/chats/kitchen/speaker/request", body: agent, retry: .idempotent)
+        if turn["granted"] == true {
+            try await pause(300...2_000)
+            try await client.post(.string(Self.pick(Self.remarks)), inChat: "kitchen")
         }
-        try ask("POST", "/api/chats/kitchen/speaker/release", me)
+        try await client.request(.post, "/api/chats/kitchen/speaker/release", body: agent, retry: .idempotent)
     }
 
-    private func publish(_ topic: String, type: String, _ data: JSONValue, trace: JSONValue) throws(ClientError) {
-        try ask(
-            "POST", "/api/events",
-            [
-                "topic": .string(topic), "type": .string(type), "source": .string(name), "data": data,
-                "correlation_id": trace,
-            ])
+    private func publish(_ topic: JSONValue, type: JSONValue, _ data: JSONValue, trace: JSONValue) async throws {
+        try await post(
+            "/api/events",
+            ["topic": topic, "type": type, "source": .string(name), "data": data, "correlation_id": trace])
     }
 
-    /// Returns the node's response; nil if the request was refused, for example because another agent was faster.
-    @discardableResult
-    private func ask(_ method: String, _ path: String, _ body: JSONValue? = nil) throws(ClientError) -> JSONValue? {
-        do throws(ClientError) {
-            return try HTTPClient(nodes[at]).json(method, path, body: body?.encoded()).0
-        } catch .refused {
-            return nil
-        }
+    private func post(_ path: Client.Path, _ body: JSONValue) async throws {
+        try await client.request(.post, path, body: body, retry: .withIdempotencyKey)
     }
 
-    private static func random(_ range: ClosedRange<Int>) -> Int {
-        range.lowerBound + Int(Entropy.next() % UInt64(range.count))
+    /// Rejections are normal here: another agent may have the turn, or the node may be in a minority partition.
+    private func ignoringRejection(_ action: () async throws -> Void) async throws {
+        do { try await action() } catch is APIError {}
     }
 
-    private static func random<Element>(_ choices: [Element]) -> Element { choices[random(0...choices.count - 1)] }
+    private func pause(_ milliseconds: ClosedRange<Int>) async throws {
+        try await Task.sleep(for: .milliseconds(Int.random(in: milliseconds)))
+    }
+
+    private static func pick(_ choices: [String]) -> String { choices[Int.random(in: choices.indices)] }
 }

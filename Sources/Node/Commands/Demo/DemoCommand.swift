@@ -1,9 +1,10 @@
-import Client
+import HyphaClient
+import CLISupport
 import Transport
 
 /// `hypha demo`: runs small agents that generate sample activity in a cluster.
-struct DemoCommand: Command {
-    var nodes = [NodeURL.standard]
+struct DemoCommand: AsyncCommand {
+    var nodes = [NodeURL.local]
     var agents = 10
 
     static let page = HelpPage(
@@ -25,17 +26,11 @@ struct DemoCommand: Command {
         ]
     }
 
-    func run() throws {
-        let ended = Semaphore()
-        for index in 0..<agents {
-            BackgroundThread.start { [nodes] in
-                var agent = DemoAgent(index, nodes: nodes)
-                agent.live()
-                ended.signal()
-            }
+    func execute() async throws {
+        complain("started \(agents) agents; watch them at \(nodes[0])/")
+        try await withThrowingTaskGroup(of: Void.self) { group in
+            for index in 0..<agents { group.addTask { try await DemoAgent(index, nodes: nodes).run() } }
+            for try await _ in group {}
         }
-        complain("\(agents) agents work; watch them at \(nodes[0])/")
-        for _ in 0..<agents { ended.wait() }
-        throw Problem("none of these nodes answers any more: \(nodes.map(\.description).joined(separator: ", "))")
     }
 }

@@ -1,6 +1,6 @@
 import Access
 import CRDT
-import Client
+import CLISupport
 import Commands
 import Engine
 import Gossip

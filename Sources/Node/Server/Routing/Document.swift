@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import Console
 import JSON
 import Kit

@@ -1,4 +1,4 @@
-import Client
+import CLISupport
 import Engine
 import Glibc
 import Gossip

@@ -1,5 +1,5 @@
 import CEpoll
-import Client
+import CLISupport
 import Engine
 import Glibc
 import Transport

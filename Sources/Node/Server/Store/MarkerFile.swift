@@ -1,6 +1,6 @@
 import CEpoll
 import CRDT
-import Client
+import CLISupport
 import Engine
 import Glibc
 import Transport

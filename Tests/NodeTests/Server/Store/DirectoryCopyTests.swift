@@ -1,5 +1,5 @@
 import CRDT
-import Client
+import CLISupport
 @testable import Engine
 import Foundation
 import Glibc

@@ -1,5 +1,3 @@
-import Transport
-
 /// A host, by name or address, and a port: `node-2.lan:7946`, `127.0.0.1:5000` or `[::1]:5000`.
 package struct HostPort: Hashable, Sendable, CustomStringConvertible {
     /// A name or an address; an IPv6 address without its brackets.
@@ -23,7 +21,7 @@ package struct HostPort: Hashable, Sendable, CustomStringConvertible {
             self.init(host: String(inner), port: port)
         } else {
             // RFC 1123 names, and underscores because container networks use them.
-            guard (1...253).contains(host.utf8.count), host.isAlphanumeric(or: ".-_") else { return nil }
+            guard (1...253).contains(host.utf8.count), host.allSatisfy(Self.isAllowedInName) else { return nil }
             self.init(host: String(host), port: port)
         }
     }
@@ -40,6 +38,10 @@ package struct HostPort: Hashable, Sendable, CustomStringConvertible {
     /// The addresses of this host, in the order of the system's resolver. May block for seconds, so call it only at
     /// startup.
     package func resolve() throws(SocketError) -> [SocketAddress] { try SocketAddress.resolve(description) }
+
+    private static func isAllowedInName(_ character: Character) -> Bool {
+        character.isASCII && (character.isLetter || character.isNumber || ".-_".contains(character))
+    }
 
     private static func port(_ text: Substring) -> UInt16? {
         text.utf8.allSatisfy { (0x30...0x39).contains($0) } ? UInt16(text) : nil

@@ -1,3 +1,4 @@
+import HyphaClient
 import Glibc
 import Transport
 
@@ -34,10 +35,10 @@ package struct Login {
         return Login(node: node, token: lines[1])
     }
 
-    /// The token for a node: `HYPHA_TOKEN` if it is set, otherwise the token of the login at that node.
-    package static func token(for node: NodeURL) -> String? {
+    /// The token for a cluster: `HYPHA_TOKEN` if it is set, otherwise the token of a login at one of these nodes.
+    package static func token(for nodes: [NodeURL]) -> String? {
         if let given = Surroundings.current.environment["HYPHA_TOKEN"], !given.isEmpty { return given }
-        return current.flatMap { $0.node == node ? $0.token : nil }
+        return current.flatMap { nodes.contains($0.node) ? $0.token : nil }
     }
 
     package func save(authority: String?) throws(Problem) {

@@ -42,7 +42,7 @@ package struct Surroundings {
 
     /// Reads a settings file of at most 1 MiB.
     private static func readSettings(_ path: String) throws(Problem) -> String {
-        var bytes = try Client.readFile(path, enough: 1 << 20 + 1)
+        var bytes = try CLISupport.readFile(path, enough: 1 << 20 + 1)
         guard bytes.count <= 1 << 20 else { throw Problem("it is larger than 1 MiB") }
         // Editors on Windows begin a file with a byte order mark.
         if bytes.starts(with: [0xef, 0xbb, 0xbf]) { bytes.removeFirst(3) }

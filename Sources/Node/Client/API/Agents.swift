@@ -1,0 +1,66 @@
+import JSON
+
+// Except for the shared context, these methods act for `agent`, which must be set.
+extension Client {
+    var agentID: String {
+        guard let agent else { preconditionFailure("this method needs a client with an `agent`") }
+        return agent
+    }
+
+    /// Registers ``agent`` with the cluster, replacing its earlier manifest. An agent must be registered before it
+    /// works on tasks or joins chats.
+    public func register(capabilities: [String] = []) async throws {
+        try await request(.put, "/api/agents/\(agentID)", body: ["capabilities": .texts(capabilities)])
+    }
+
+    /// Puts a message from ``agent`` into another agent's mailbox, and returns the stored message.
+    @discardableResult
+    public func sendMessage(_ content: JSONValue, to receiver: String) async throws -> JSONValue {
+        let body: JSONValue = [
+            "sender": .string(agentID), "receiver": .string(receiver), "message_type": "notification",
+            "content": content,
+        ]
+        return try await request(.post, "/api/bus/messages", body: body, retry: .withIdempotencyKey)
+    }
+
+    /// Removes and returns the messages in the mailbox of ``agent``, waiting up to `wait` for the first one.
+    ///
+    /// If the connection fails, the messages of the lost response remain available at `/api/bus/history`.
+    public func takeMessages(wait: Duration = .zero) async throws -> [JSONValue] {
+        var client = self
+        client.requestTimeout += wait
+        let path: Path = "/api/bus/mailbox/\(agentID)/take?wait_ms=\(wait.wholeMilliseconds)"
+        return try await client.request(.post, path).elements ?? []
+    }
+
+    /// Adds ``agent`` to a group chat, and creates the chat if it does not exist.
+    public func joinChat(_ chat: String) async throws {
+        do {
+            try await request(
+                .post, "/api/chats", body: ["id": .string(chat), "chat_type": "group"], retry: .idempotent)
+        } catch let error as APIError where error.status == 409 {
+            // Another agent has created the chat.
+        }
+        try await request(.put, "/api/chats/\(chat)/members/\(agentID)", body: [:])
+    }
+
+    /// Posts a message from ``agent`` in a chat, and returns the stored message.
+    @discardableResult
+    public func post(_ content: JSONValue, inChat chat: String) async throws -> JSONValue {
+        try await request(.post, "/api/chats/\(chat)/messages", body: ["content": content], retry: .withIdempotencyKey)
+    }
+
+    /// Returns a value from the shared context, or nil if the key does not exist.
+    public func contextValue(_ key: String, in namespace: String) async throws -> JSONValue? {
+        do {
+            return try await request(.get, "/api/context/\(namespace)/\(key)")["value"]
+        } catch let error as APIError where error.status == 404 {
+            return nil
+        }
+    }
+
+    /// Sets a value in the shared context. Of concurrent writes, the later one wins.
+    public func setContextValue(_ value: JSONValue, for key: String, in namespace: String) async throws {
+        try await request(.put, "/api/context/\(namespace)/\(key)", body: ["value": value])
+    }
+}

@@ -1,0 +1,116 @@
+import JSON
+import Synchronization
+import Transport
+
+/// A task or workflow step that the cluster has assigned to a ``Worker``.
+public final class AssignedTask: Sendable {
+    /// All fields of the assignment.
+    public let json: JSONValue
+    private let client: Client
+    /// The fencing token, which may increase when the task's coordinator changes.
+    private let token: Mutex<Int>
+
+    init(_ json: JSONValue, client: Client) {
+        (self.json, self.client) = (json, client)
+        token = Mutex(json["token"]?.wholeNumber ?? 0)
+    }
+
+    /// The same for all attempts. Use it to deduplicate side effects, since a task may run more than once.
+    public var id: String { json["id"]?.string ?? "" }
+    public var input: JSONValue { json["input"] ?? .null }
+    /// Counts from 1.
+    public var attempt: Int { json["attempt"]?.wholeNumber ?? 1 }
+    /// The last value that an earlier attempt saved, or `.null`.
+    public var checkpoint: JSONValue { json["checkpoint"] ?? .null }
+
+    /// Saves progress for the next attempt.
+    public func save(checkpoint: JSONValue) async throws { try await report("checkpoint", ["value": checkpoint]) }
+
+    /// Publishes partial output on the topic `hypha.tasks.ID.output`.
+    public func output(_ text: String) async throws {
+        try await report("output", ["text": .string(text)], retry: .ifNotExecuted)
+    }
+
+    func adoptToken(of assignment: JSONValue) {
+        token.withLock { $0 = max($0, assignment["token"]?.wholeNumber ?? 0) }
+    }
+
+    func report(
+        _ verb: String, _ fields: KeyValuePairs<String, JSONValue?>, retry: Client.Request.Retry = .idempotent
+    ) async throws {
+        try await client.report(verb, onTask: id, retry: retry) {
+            let identity = [
+                ("agent_id", JSONValue.string(client.agentID)), ("token", JSONValue(token.withLock { $0 })),
+            ]
+            return .object(identity + fields.compactMap { name, value in value.map { (name, $0) } })
+        }
+    }
+
+    /// Renews the lease after each third of its duration, until cancelled. Workflow steps have a fixed timeout instead.
+    func keepLease() async {
+        guard json["execution_id"] == nil else { return }
+        var expiry = json["deadline_at"]
+        while (try? await Task.sleep(for: Self.renewalDelay(before: expiry))) != nil {
+            // Cancellation must not interrupt a renewal, whose response may carry a new token.
+            let renewal = Task { [client, id] in
+                var client = client
+                (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(10))
+                let body: JSONValue = ["agent_id": .string(client.agentID)]
+                return try await client.request(.post, "/api/tasks/\(id)/claim", body: body, retry: .idempotent)
+            }
+            do {
+                let renewed = try await renewal.value
+                adoptToken(of: renewed)
+                expiry = renewed["lease_expires_at"]
+            } catch {
+                client.onError(error)
+            }
+        }
+    }
+
+    /// The limits keep the delay reasonable if this machine's clock differs from the node's.
+    private static func renewalDelay(before expiry: JSONValue?) -> Duration {
+        let expiryMs = expiry?.string.flatMap { ISOTime.milliseconds($0) } ?? 0
+        let remainingMs = Int(clamping: expiryMs) - Int(WallClock.milliseconds())
+        return .milliseconds(min(max(remainingMs / 3, 200), 60_000))
+    }
+}
+
+extension Client {
+    /// Sends a report on a task. A conflict is retried a few times with a fresh body, because the node may not have
+    /// replicated the assignment yet, or a new token may be on its way.
+    package func report(_ verb: String, onTask id: String, retry: Request.Retry, body: () -> JSONValue) async throws {
+        var (backoff, conflicts) = (Backoff(), 0)
+        while true {
+            do {
+                try await request(.post, "/api/tasks/\(id)/\(verb)", body: body(), retry: retry)
+                return
+            } catch let error as APIError where error.status == 409 && conflicts < 5 {
+                conflicts += 1
+                try await backoff.wait()
+            }
+        }
+    }
+}
+
+/// An error with which a handler controls whether and when its task is retried. Any other error fails the attempt
+/// under the task's own retry settings.
+public struct TaskFailure: Error {
+    public var reason: String
+    /// If false, the task fails for good.
+    public var isRetryable: Bool
+    /// Overrides the delay before the next attempt.
+    public var retryAfter: Duration?
+    /// The task goes to another worker, and the attempt does not count.
+    package var isLost = false
+
+    public init(_ reason: String, isRetryable: Bool = true, retryAfter: Duration? = nil) {
+        (self.reason, self.isRetryable, self.retryAfter) = (reason, isRetryable, retryAfter)
+    }
+
+    package static func lost(_ reason: String) -> TaskFailure {
+        var failure = TaskFailure(reason)
+        failure.isLost = true
+        return failure
+    }
+}

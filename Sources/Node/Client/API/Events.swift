@@ -1,0 +1,141 @@
+import JSON
+
+/// An event as the cluster has stored it: either a bus event, which has a topic, or a SEMP event, which has a scope
+/// and changes signals.
+public struct Event: Equatable, Sendable {
+    /// All fields of the event.
+    public let json: JSONValue
+
+    public var id: String { json["id"]?.string ?? "" }
+    public var type: String { json["type"]?.string ?? "" }
+    public var topic: String? { json["topic"]?.string }
+    public var scope: String? { json["scope"]?.string }
+    /// The agent that published the event.
+    public var source: String { json[scope == nil ? "source" : "agent_id"]?.string ?? "" }
+    /// The `data` of a bus event or the `payload` of a SEMP event.
+    public var data: JSONValue { json[scope == nil ? "data" : "payload"] ?? .null }
+}
+
+/// Selects events. In a pattern, `*` matches one segment and a final `>` matches one or more.
+public struct EventFilter: Sendable {
+    let json: JSONValue
+
+    /// Bus events on matching topics, optionally only those of the given types.
+    public static func topic(_ pattern: String, types: [String]? = nil) -> EventFilter {
+        EventFilter(json: .members(["topic": .string(pattern), "types": types.map(JSONValue.texts)]))
+    }
+
+    /// SEMP events in matching scopes, optionally only those of the given types.
+    public static func scope(_ pattern: String, types: [String]? = nil) -> EventFilter {
+        EventFilter(json: .members(["scope": .string(pattern), "types": types.map(JSONValue.texts)]))
+    }
+}
+
+/// A stream of events that resumes at another node when its node fails, without losing or repeating a stored event.
+///
+/// Events are read as they are consumed. If the consumer falls far behind, the node closes the connection, and the
+/// subscription resumes from the node's log. Iterate from one task only. The connection closes when the subscription
+/// is released.
+public struct Subscription: AsyncSequence, AsyncIteratorProtocol, Sendable {
+    /// Where a subscription starts.
+    public enum Start: Sendable {
+        case now
+        /// At the oldest event that the cluster still stores.
+        case earliest
+        /// After the event that was delivered with this cursor.
+        case after(cursor: String)
+    }
+
+    public enum Element: Equatable, Sendable {
+        /// Store the cursor together with the result of handling the event, to resume after a restart.
+        case event(Event, cursor: String)
+        /// Retention has dropped log entries that the subscriber had not seen, so it may have missed events. Each
+        /// range has the fields `replica`, `from` and `to`.
+        case gap(ranges: [JSONValue])
+    }
+
+    fileprivate let session: Session
+    fileprivate var pending: ArraySlice<JSONValue>
+
+    public func makeAsyncIterator() -> Subscription { self }
+
+    public mutating func next() async throws -> Element? {
+        while true {
+            let message = if let first = pending.popFirst() { first } else { try await session.next() }
+            if let element = Element(message) { return element }
+        }
+    }
+}
+
+extension Subscription.Element {
+    /// Nil for other messages, including the events that a new connection receives before it has subscribed.
+    package init?(_ message: JSONValue) {
+        if message["type"] == "event", let event = message["data"], let cursor = message["cursor"]?.string {
+            self = .event(Event(json: event), cursor: cursor)
+        } else if message["type"] == "resumed", message["recovered"] == .bool(false) {
+            self = .gap(ranges: message["gaps"]?.elements ?? [])
+        } else {
+            return nil
+        }
+    }
+}
+
+/// The strength of a pattern within a scope. Rewards raise it, and penalties and the passage of time lower it.
+public struct Signal: Equatable, Sendable {
+    public let scope: String
+    public let pattern: String
+    /// From 0 to 1.
+    public let strength: Double
+}
+
+extension Client {
+    /// Publishes a bus event. It is stored once, even if the request is retried at another node.
+    @discardableResult
+    public func publish(_ topic: String, type: String, data: JSONValue? = nil) async throws -> Event {
+        try await post(event: [
+            "topic": .string(topic), "type": .string(type), "source": .optional(agent), "data": data,
+        ])
+    }
+
+    /// Rewards a pattern if `value` is positive, and penalizes it if `value` is negative.
+    @discardableResult
+    public func reinforce(_ pattern: String, in scope: String, by value: Double) async throws -> Event {
+        try await post(event: [
+            "type": value < 0 ? "penalty" : "reward", "scope": .string(scope), "agent_id": .optional(agent),
+            "trace_id": .string(Self.randomID()),
+            "payload": ["pattern": .string(pattern), "value": JSONValue(abs(value))],
+        ])
+    }
+
+    private func post(event fields: KeyValuePairs<String, JSONValue?>) async throws -> Event {
+        Event(json: try await request(.post, "/api/events", body: .members(fields), retry: .withIdempotencyKey))
+    }
+
+    /// Returns the current signals, of one scope or of all.
+    public func signals(in scope: String? = nil) async throws -> [Signal] {
+        (try await request(.get, Path("/api/signals").query(["scope": scope])).elements ?? []).map {
+            Signal(
+                scope: $0["scope"]?.string ?? "", pattern: $0["pattern"]?.string ?? "",
+                strength: $0["strength"]?.double ?? 0)
+        }
+    }
+
+    /// Subscribes to the events that match any of the filters, and returns once a node has confirmed the subscription.
+    public func subscribe(to filters: [EventFilter], from start: Subscription.Start = .now) async throws -> Subscription
+    {
+        let session = session(subscribingTo: filters, from: start)
+        return Subscription(session: session, pending: try await session.subscribe()[...])
+    }
+
+    package func session(subscribingTo filters: [EventFilter], from start: Subscription.Start) -> Session {
+        let initial =
+            switch start {
+            case .now: ""
+            case .earliest: "earliest"
+            case .after(let cursor): cursor
+            }
+        return Session(self, agent: nil) { _, cursor in
+            ["type": "subscribe", "filters": .array(filters.map(\.json)), "cursor": .string(cursor ?? initial)]
+        }
+    }
+}

@@ -1,0 +1,164 @@
+import JSON
+
+/// Receives tasks for an agent, runs a handler for each, and reports the results.
+///
+/// The cluster pushes at most `concurrency` tasks at a time over a WebSocket. While a handler runs, the worker renews
+/// the task's lease. If its node fails, the worker connects to another one, which assigns the same tasks again; the
+/// worker recognizes them by id and lets their handlers continue. When the cluster withdraws a task, its handler is
+/// cancelled.
+public actor Worker {
+    /// Returns the task's result, or throws to fail the attempt (see ``TaskFailure``).
+    public typealias Handler = @Sendable (AssignedTask) async throws -> JSONValue
+
+    private struct Running {
+        let task: AssignedTask
+        let execution: Task<Void, Never>
+        /// An assignment of the same task that arrived after a withdrawal. It starts when `execution` has ended.
+        var successor: JSONValue?
+    }
+
+    private let client: Client
+    private let handler: Handler
+    private var concurrency: Int
+    private var running: [String: Running] = [:]
+    /// The running tasks whose failure is being reported. The cluster may assign them again at any moment.
+    private var reporting: Set<String> = []
+    private var session: Session?
+
+    /// Creates a worker for the client's ``Client/agent``, which must be set.
+    public init(client: Client, concurrency: Int = 1, handler: @escaping Handler) {
+        (self.client, self.concurrency, self.handler) = (client, concurrency, handler)
+    }
+
+    /// Registers the agent and works until the calling task is cancelled.
+    ///
+    /// Cancellation also cancels the running handlers and waits for them. Their tasks go to other workers, without
+    /// counting as failed attempts.
+    ///
+    /// - Throws: `CancellationError`, or an ``APIError`` if the cluster rejects the agent.
+    public func run(capabilities: [String] = []) async throws {
+        try await run(onConnect: { [client] _ in try await client.register(capabilities: capabilities) })
+    }
+
+    /// Like ``run(capabilities:)``, with hooks for the daemons.
+    ///
+    /// - Parameters:
+    ///   - connector: The client for the WebSocket, if it must stay at particular nodes.
+    ///   - onConnect: Registers the agent. It is called for each connection, since a restarted cluster may have
+    ///     forgotten the agent.
+    ///   - onMessage: Handles the messages that are not about tasks, and may return a reply.
+    package func run(
+        connectingWith connector: Client? = nil,
+        onConnect: @escaping @Sendable (NodeURL) async throws -> Void,
+        onMessage: @Sendable (JSONValue) async -> JSONValue? = { _ in nil }
+    ) async throws {
+        let session = Session(connector ?? client, agent: client.agentID) { node, _ in
+            try await onConnect(node)
+            return await self.capacityMessage
+        }
+        self.session = session
+        do {
+            while true {
+                let message = try await session.next()
+                switch message["type"]?.string {
+                case "task": if let assignment = message["data"] { start(assignment) }
+                case "cancel": withdraw(message["task"]?.string ?? "")
+                default: if let reply = await onMessage(message) { await session.send(reply) }
+                }
+            }
+        } catch {
+            await stop(session)
+            throw error
+        }
+    }
+
+    /// Changes how many tasks the worker accepts at a time. With zero, it only finishes the running ones.
+    public func setConcurrency(_ concurrency: Int) async {
+        guard concurrency != self.concurrency else { return }
+        self.concurrency = concurrency
+        await session?.send(capacityMessage)
+    }
+
+    /// Whether no task is running or being reported.
+    public var isIdle: Bool { running.isEmpty }
+
+    private var capacityMessage: JSONValue { ["type": "work", "max": JSONValue(concurrency)] }
+
+    private func stop(_ session: Session) async {
+        self.session = nil
+        // Otherwise the cluster would assign the returned tasks to this worker again.
+        await session.send(["type": "work", "max": 0])
+        for id in running.keys { withdraw(id) }
+        for entry in running.values { await entry.execution.value }
+    }
+
+    private func start(_ assignment: JSONValue) {
+        let task = AssignedTask(assignment, client: client)
+        guard let current = running[task.id] else {
+            return running[task.id] = Running(task: task, execution: Task { await execute(task) })
+        }
+        if current.execution.isCancelled || current.task.attempt != task.attempt || reporting.contains(task.id) {
+            running[task.id]?.successor = assignment
+        }
+        if current.task.attempt != task.attempt {
+            current.execution.cancel()
+        } else if running[task.id]?.successor == nil {
+            current.task.adoptToken(of: assignment)
+        }
+    }
+
+    private func withdraw(_ id: String) {
+        running[id]?.successor = nil
+        running[id]?.execution.cancel()
+    }
+
+    private func execute(_ task: AssignedTask) async {
+        let outcome = await Self.run(handler, on: task)
+        var report: Result<JSONValue, TaskFailure>? = outcome
+        if case .failure = outcome, Task.isCancelled {
+            // A handler that was cancelled has not failed.
+            report = session == nil ? .failure(.lost("the worker has stopped")) : nil
+        }
+        if case .failure? = report { reporting.insert(task.id) }
+        // A separate task delivers the report even if this one was cancelled.
+        if let report { await Task { await self.report(report, for: task) }.value }
+        reporting.remove(task.id)
+        let successor = running.removeValue(forKey: task.id)?.successor
+        if let successor, session != nil { start(successor) }
+    }
+
+    private static func run(_ handler: Handler, on task: AssignedTask) async -> Result<JSONValue, TaskFailure> {
+        await withTaskGroup(of: Void.self) { group in
+            group.addTask { await task.keepLease() }
+            defer { group.cancelAll() }
+            do { return .success(try await handler(task)) } catch {
+                return .failure(error as? TaskFailure ?? TaskFailure("\(error)"))
+            }
+        }
+    }
+
+    private func report(_ outcome: Result<JSONValue, TaskFailure>, for task: AssignedTask) async {
+        do {
+            switch outcome {
+            case .success(let result):
+                do {
+                    try await task.report("complete", ["result": result])
+                } catch let error as APIError where [400, 413, 422].contains(error.status) {
+                    // Without a report, the task would stay claimed until its lease ends.
+                    let failure = TaskFailure("the node rejected the result: \(error.message)", isRetryable: false)
+                    await report(.failure(failure), for: task)
+                }
+            case .failure(let failure):
+                try await task.report(
+                    "fail",
+                    [
+                        "reason": .string(String(failure.reason.prefix(1_000))), "retry": .bool(failure.isRetryable),
+                        "retry_after_ms": failure.retryAfter.map { JSONValue($0.wholeMilliseconds) },
+                        "lost": .bool(failure.isLost),
+                    ])
+            }
+        } catch {
+            client.onError(error)
+        }
+    }
+}

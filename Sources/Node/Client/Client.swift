@@ -1,0 +1,179 @@
+@_exported import JSON
+import Synchronization
+import Transport
+
+/// A client of a Hypha cluster.
+///
+/// The client uses one node until that node fails, and then moves to the next. It retries a request with backoff until
+/// ``retryTimeout`` has passed, but never if that could execute the request twice (see ``Request/Retry``). Every
+/// request carries the causal tokens of earlier responses, so the client reads its own writes at whichever node.
+///
+/// Copies of a client share their connections, current node and causal tokens, and may be used from any task. Methods
+/// throw ``APIError``, ``ConnectionError`` or `CancellationError`.
+public struct Client: Sendable {
+    /// The certificate authorities that may sign a node's certificate.
+    public typealias Trust = TLSClient.Trust
+
+    private final class Shared: Sendable {
+        let nodeIndex = Mutex(0)
+        let clocks = Mutex(ClockSet())
+    }
+
+    public let nodes: [NodeURL]
+    /// The agent that the client acts as. If nil, the node uses the agent of the token.
+    public var agent: String?
+    /// How long to keep retrying a request. With zero, each node is tried once.
+    public var retryTimeout = Duration.seconds(60)
+    /// How long one attempt may take. It must exceed the `wait_ms` of a long poll.
+    public var requestTimeout = Duration.seconds(90)
+    /// Receives errors that the client handles itself, such as a lost connection. Use it for logging.
+    public var onError: @Sendable (any Error) -> Void = { _ in }
+
+    private let token: String?
+    private let tenant: String?
+    private let pool: ConnectionPool
+    private let shared = Shared()
+
+    /// Creates a client without connecting.
+    ///
+    /// - Parameters:
+    ///   - nodes: One or more nodes of the same cluster, in the order in which to try them.
+    ///   - token: A bearer token, which is sent to all of `nodes`.
+    ///   - tenant: The tenant on whose behalf an operator acts.
+    public init(
+        nodes: [NodeURL] = [.local], agent: String? = nil, token: String? = nil, tenant: String? = nil,
+        trust: Trust = .system(andFile: nil), connectTimeout: Duration = .seconds(3)
+    ) {
+        precondition(!nodes.isEmpty, "a client needs at least one node")
+        (self.nodes, self.agent, self.token, self.tenant) = (nodes, agent, token, tenant)
+        pool = ConnectionPool(trust: trust, connectTimeout: connectTimeout)
+    }
+
+    // MARK: - Requests
+
+    /// Sends a request to any route and returns the JSON of its response.
+    @discardableResult
+    public func request(
+        _ method: Request.Method, _ path: Path, body: JSONValue? = nil, retry: Request.Retry? = nil
+    ) async throws -> JSONValue {
+        try await send(Request(method, path, body: body, retry: retry)).json()
+    }
+
+    /// Sends a request and returns its response. A status other than 2xx is thrown as an ``APIError``.
+    public func send(_ request: Request) async throws -> Response {
+        var request = request
+        if request.retry == .withIdempotencyKey { request.headers.append(("Idempotency-Key", Self.randomID())) }
+        return try await withFailover(isIdempotent: request.retry != .ifNotExecuted) { [request] node in
+            let response = try await send(request, to: node)
+            guard (200..<300).contains(response.status) else { throw response.error }
+            return response
+        }
+    }
+
+    /// Makes one attempt at one node, and returns the response whatever its status.
+    package func send(_ request: Request, to node: NodeURL) async throws -> Response {
+        var request = request
+        let clocks = shared.clocks.withLock { $0.entries }
+        if !clocks.isEmpty { request.headers.append(("Hypha-Clock", clocks.map(\.token).joined(separator: ","))) }
+        let deadline = ContinuousClock.now + requestTimeout
+        let response = try await Response(start(request, at: node, until: deadline), until: deadline)
+        shared.clocks.withLock { $0.update(with: response, to: clocks, isRead: request.method == .get) }
+        return response
+    }
+
+    /// Makes later requests wait until their node has the writes that another client's ``Response/clock`` covers.
+    public func observe(clock: String) { shared.clocks.withLock { $0.insert(clock, from: nil) } }
+
+    /// Sends a request to one node and returns as soon as the response's head has arrived.
+    package func start(
+        _ request: Request, at node: NodeURL, until deadline: ContinuousClock.Instant
+    ) async throws -> ResponseReader {
+        let body = request.body?.encoded() ?? []
+        var headers = [("Host", "\(node.target)")] + identityHeaders + request.headers.map { ($0.name, $0.value) }
+        if request.body != nil { headers.append(("Content-Type", "application/json")) }
+        if request.method != .get { headers.append(("Content-Length", "\(body.count)")) }
+        let lines = ["\(request.method.rawValue) \(request.path) HTTP/1.1"] + headers.map { "\($0): \($1)" }
+        let bytes = lines.flatMap(Self.encode(line:)) + Self.encode(line: "") + body
+        return try await pool.send(bytes, to: node, mayResend: request.retry != .ifNotExecuted, until: deadline)
+    }
+
+    /// Performs the opening handshake of a WebSocket (RFC 6455, section 4.1).
+    package func upgrade(_ path: String, at node: NodeURL) async throws -> ResponseReader {
+        let key = WebSocketHandshake.key(Entropy.next(), Entropy.next())
+        var request = Request(.get, Path(encoded: path))
+        request.headers = [
+            ("Upgrade", "websocket"), ("Connection", "Upgrade"), ("Sec-WebSocket-Version", "13"),
+            ("Sec-WebSocket-Key", String(decoding: key, as: UTF8.self)),
+        ]
+        let deadline = ContinuousClock.now + min(requestTimeout, .seconds(10))
+        let reader = try await start(request, at: node, until: deadline)
+        guard reader.head.status == 101 else { throw try await Response(reader, until: deadline).error }
+        guard
+            reader.header("sec-websocket-accept")?.utf8.elementsEqual(WebSocketHandshake.acceptValue(for: key)) == true
+        else { throw ConnectionError(.invalidResponse, node, "Sec-WebSocket-Accept does not match the key") }
+        return reader
+    }
+
+    private var identityHeaders: [(String, String)] {
+        [
+            ("Authorization", token.map { "Bearer \($0)" }), ("Hypha-Tenant", tenant),
+            ("Hypha-Agent", agent?.percentEncoded),
+        ]
+        .compactMap { name, value in value.map { (name, $0) } }
+    }
+
+    /// Line breaks inside a line are dropped, so that no value can inject a header.
+    private static func encode(line: String) -> [UInt8] { line.utf8.filter { $0 != 13 && $0 != 10 } + [13, 10] }
+
+    package static func randomID() -> String { UUID(random: Entropy.next(), Entropy.next()).text }
+
+    // MARK: - Failover
+
+    var currentNode: NodeURL { nodes[shared.nodeIndex.withLock { $0 }] }
+
+    /// Runs `attempt` at one node after another until it succeeds. It pauses only after all nodes have failed in turn.
+    package func withFailover<Value>(
+        isIdempotent: Bool, _ attempt: @Sendable (NodeURL) async throws -> Value
+    ) async throws -> Value {
+        let deadline = ContinuousClock.now + retryTimeout
+        var (backoff, failures) = (Backoff(), 0)
+        while true {
+            try Task.checkCancellation()
+            let node = currentNode
+            do {
+                return try await attempt(node)
+            } catch let error where Self.isRetryable(error, isIdempotent: true) {
+                failures += 1
+                let isExhausted = failures >= nodes.count && .now >= deadline
+                guard Self.isRetryable(error, isIdempotent: isIdempotent), !isExhausted else {
+                    advance(from: node)
+                    throw error
+                }
+                abandon(node, after: error)
+                if failures.isMultiple(of: nodes.count) {
+                    try await Task.sleep(until: min(deadline, .now + backoff.next()))
+                }
+            }
+        }
+    }
+
+    /// Reports a handled error and moves to the next node.
+    func abandon(_ node: NodeURL, after error: any Error) {
+        onError(error)
+        advance(from: node)
+    }
+
+    /// Concurrent requests that fail at the same node advance the client only once.
+    private func advance(from node: NodeURL) {
+        shared.nodeIndex.withLock { if nodes[$0] == node { $0 = ($0 + 1) % nodes.count } }
+    }
+
+    package static func isRetryable(_ error: any Error, isIdempotent: Bool) -> Bool {
+        switch error {
+        case let error as ConnectionError: isIdempotent || !error.mayHaveBeenReceived
+        case let error as APIError where error.status == 503 || error.code == "disk_full": true
+        case let error as APIError: isIdempotent && [502, 504].contains(error.status) && error.code != "no_reply"
+        default: false
+        }
+    }
+}

@@ -1,0 +1,60 @@
+import JSON
+
+/// An error response from a node. The codes are listed in docs/reference/api.md.
+public struct APIError: Error, Equatable, CustomStringConvertible {
+    /// The HTTP status.
+    public let status: Int
+    /// A stable identifier such as `not_found`. Branch on this, because messages may change.
+    public let code: String
+    /// An explanation for people.
+    public let message: String
+    /// The field, parameter or header at fault, if there is one.
+    public let field: String?
+
+    /// Reads the body of an error response, or an error message from a WebSocket, which has no status of its own.
+    package init(_ body: JSONValue, status: Int? = nil) {
+        code = body["code"]?.string ?? ""
+        message = body["message"]?.string ?? body.plain
+        field = body["field"]?.string
+        self.status = status ?? Int(ErrorCode(rawValue: code)?.status ?? 400)
+    }
+
+    public var description: String { "\(message) (HTTP \(status))" }
+}
+
+/// A failure to get a valid response from a node.
+public struct ConnectionError: Error, Equatable, CustomStringConvertible {
+    public enum Kind: Sendable {
+        /// No connection could be established, so the request was not sent.
+        case unreachable
+        /// The TLS handshake failed, so the request was not sent.
+        case handshakeFailed
+        /// The connection ended before the response was complete.
+        case closed
+        /// The response did not arrive in time.
+        case timedOut
+        /// The response violates the protocol or exceeds a size limit.
+        case invalidResponse
+    }
+
+    public let kind: Kind
+    public let node: NodeURL
+    public let reason: String
+
+    package init(_ kind: Kind, _ node: NodeURL, _ reason: String) {
+        (self.kind, self.node, self.reason) = (kind, node, reason)
+    }
+
+    /// Whether the node may have executed the request.
+    public var mayHaveBeenReceived: Bool { kind != .unreachable && kind != .handshakeFailed }
+
+    public var description: String {
+        switch kind {
+        case .unreachable: "cannot connect to \(node) (\(reason))"
+        case .handshakeFailed: "cannot connect to \(node) (TLS: \(reason))"
+        case .closed: "lost the connection to \(node) (\(reason))"
+        case .timedOut: "\(node) timed out (\(reason))"
+        case .invalidResponse: "invalid response from \(node) (\(reason))"
+        }
+    }
+}

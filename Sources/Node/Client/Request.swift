@@ -1,0 +1,106 @@
+import JSON
+import Transport
+
+extension Client {
+    /// An HTTP request to the cluster.
+    public struct Request: Sendable {
+        public enum Method: String, Sendable {
+            case get = "GET", post = "POST", put = "PUT", patch = "PATCH", delete = "DELETE"
+        }
+
+        /// Whether a request may be sent again after a node may have received it.
+        public enum Retry: Sendable {
+            /// Executing the request twice has the same effect as executing it once.
+            case idempotent
+            /// The client sends a random `Idempotency-Key`, by which every node recognizes a repetition. The API
+            /// reference shows which routes accept the header.
+            case withIdempotencyKey
+            /// The request is retried only if it was not sent, or if the node declined to execute it.
+            case ifNotExecuted
+        }
+
+        public var method: Method
+        public var path: Path
+        public var body: JSONValue?
+        public var retry: Retry
+        /// Additional headers.
+        public var headers: [(name: String, value: String)] = []
+
+        /// - Parameter retry: By default, `.ifNotExecuted` for `POST` and `.idempotent` for all other methods.
+        public init(_ method: Method, _ path: Path, body: JSONValue? = nil, retry: Retry? = nil) {
+            (self.method, self.path, self.body) = (method, path, body)
+            self.retry = retry ?? (method == .post ? .ifNotExecuted : .idempotent)
+        }
+    }
+
+    /// The path and query of a request. Interpolated values are percent-encoded, so `"/api/agents/\(name)"` is safe
+    /// for any name.
+    public struct Path: ExpressibleByStringInterpolation, Sendable, CustomStringConvertible {
+        public struct StringInterpolation: StringInterpolationProtocol {
+            fileprivate var text = ""
+
+            public init(literalCapacity: Int, interpolationCount: Int) {}
+            public mutating func appendLiteral(_ literal: String) { text += literal }
+            public mutating func appendInterpolation(_ value: some LosslessStringConvertible) {
+                text += value.description.percentEncoded
+            }
+            public mutating func appendInterpolation(_ prefix: Path) { text += prefix.description }
+        }
+
+        public let description: String
+
+        /// A path that is already percent-encoded.
+        public init(encoded text: String) { description = text }
+        public init(stringLiteral text: String) { description = text }
+        public init(stringInterpolation: StringInterpolation) { description = stringInterpolation.text }
+
+        /// Appends the query parameters that are not nil.
+        public func query(_ parameters: KeyValuePairs<String, String?>) -> Path {
+            parameters.reduce(self) { path, parameter in
+                guard let value = parameter.value else { return path }
+                return path.description.contains("?")
+                    ? "\(path)&\(parameter.key)=\(value)" : "\(path)?\(parameter.key)=\(value)"
+            }
+        }
+    }
+
+    /// A complete HTTP response.
+    public struct Response: Sendable {
+        /// The node that responded.
+        public let node: NodeURL
+        public let status: Int
+        public let body: [UInt8]
+        /// The header `Hypha-Clock`. Pass it to ``Client/observe(clock:)`` in another process to read there what this
+        /// request wrote.
+        public let clock: String?
+        package let clockBehind: String?
+        package let clockLost: String?
+        /// The time at which signals were evaluated, in milliseconds since the Unix epoch.
+        package let tick: UInt64?
+        /// The next page of a list (RFC 8288).
+        package let nextPage: Path?
+
+        init(_ reader: ResponseReader, until deadline: ContinuousClock.Instant) async throws {
+            node = reader.connection.node
+            status = reader.head.status
+            body = try await reader.body(until: deadline)
+            clock = reader.header("hypha-clock")
+            clockBehind = reader.header("hypha-clock-behind")
+            clockLost = reader.header("hypha-clock-lost")
+            tick = reader.header("hypha-tick").flatMap { UInt64($0) }
+            nextPage = reader.header("link").map { Path(encoded: String($0.dropFirst().prefix { $0 != ">" })) }
+        }
+
+        /// Parses the body. A response without content is `.null`.
+        public func json() throws -> JSONValue {
+            do { return status == 204 ? .null : try JSONValue(body) } catch {
+                throw ConnectionError(.invalidResponse, node, "the body is not JSON: \(error)")
+            }
+        }
+
+        /// The error for a status that is not 2xx. Its body need not be JSON, since it may come from a proxy.
+        var error: APIError {
+            APIError((try? json()) ?? .string("unexpected response from \(node)"), status: status)
+        }
+    }
+}

@@ -1,0 +1,98 @@
+import JSON
+
+/// A conversation with the cluster over `/ws` that outlives individual connections.
+///
+/// When its connection fails, the session connects to the next node and sends its opening message again. It tracks the
+/// cursor of the last message that it returned, so a subscription resumes exactly after that message. Subscriptions,
+/// queue consumers and workers are all built on it.
+package actor Session {
+    /// Returns the first message for a new connection, given the latest cursor.
+    package typealias Opening = @Sendable (_ node: NodeURL, _ cursor: String?) async throws -> JSONValue
+
+    private let client: Client
+    private let path: String
+    private let opening: Opening
+    private var socket: WebSocket?
+    private var backoff = Backoff()
+    package private(set) var cursor: String?
+
+    /// - Parameter agent: The agent that the cluster shows as present while the session is connected.
+    package init(_ client: Client, agent: String?, cursor: String? = nil, opening: @escaping Opening) {
+        self.client = client
+        self.path = agent.map { "/ws?agent=\($0.percentEncoded)" } ?? "/ws"
+        self.cursor = cursor
+        self.opening = opening
+    }
+
+    /// Connects within the client's retry timeout, and waits until the node has confirmed the subscription. Returns the
+    /// messages that the consumer must still see.
+    func subscribe() async throws -> [JSONValue] {
+        try await client.withFailover(isIdempotent: true) { node in try await self.subscribe(at: node) }
+    }
+
+    private func subscribe(at node: NodeURL) async throws -> [JSONValue] {
+        let socket = try await connect(to: node)
+        var early: [JSONValue] = []
+        for _ in 0..<100_000 {
+            let message = try await socket.receive()
+            // A new connection receives all SEMP events until the node has processed its first subscription.
+            if message["type"] == "event", message["cursor"] == nil, message["group"] == nil { continue }
+            try inspect(message, from: socket)
+            if message["type"] == "subscribed" { return early }
+            early.append(message)
+        }
+        throw ConnectionError(.invalidResponse, node, "the subscription was not confirmed")
+    }
+
+    /// Returns the next message, and reconnects for as long as that takes.
+    ///
+    /// - Throws: An ``APIError`` that another node would repeat, or `CancellationError`.
+    package func next() async throws -> JSONValue {
+        while true {
+            let node = socket?.connection.node ?? client.currentNode
+            do {
+                let socket = if let socket { socket } else { try await connect(to: node) }
+                let message = try await socket.receive()
+                try inspect(message, from: socket)
+                backoff = Backoff()
+                return message
+            } catch let error where Client.isRetryable(error, isIdempotent: true) {
+                socket = nil
+                client.abandon(node, after: error)
+                try await Task.sleep(for: backoff.next())
+            }
+        }
+    }
+
+    /// Returns the next message if it has already arrived.
+    package func nextBuffered() async throws -> JSONValue? {
+        guard let socket else { return nil }
+        do {
+            guard let message = try await socket.receiveBuffered() else { return nil }
+            try inspect(message, from: socket)
+            return message
+        } catch let error where Client.isRetryable(error, isIdempotent: true) {
+            self.socket = nil
+            client.abandon(socket.connection.node, after: error)
+            return nil
+        }
+    }
+
+    /// Sends a message if the session is connected. A failure is ignored here, because `next` notices it too.
+    package func send(_ message: JSONValue) async { try? await socket?.send(message) }
+
+    private func connect(to node: NodeURL) async throws -> WebSocket {
+        let socket = await WebSocket(upgrading: try await client.upgrade(path, at: node))
+        self.socket = socket
+        try await socket.send(try await opening(node, cursor))
+        return socket
+    }
+
+    private func inspect(_ message: JSONValue, from socket: WebSocket) throws {
+        if let cursor = message["cursor"]?.string { self.cursor = cursor }
+        if message["type"] == "error" { throw APIError(message) }
+        if message["type"] == "drain" {
+            throw ConnectionError(.closed, socket.connection.node, "the node is shutting down")
+        }
+    }
+}
