@@ -26,7 +26,7 @@ package final class BridgeLane: Sendable {
         key = ([source.name] + (filter.topics + filter.scopes).sorted()).joined(separator: " ")
     }
 
-    private func log(_ text: String) { complain(printable("\(source.name) → \(target.name): \(text)")) }
+    private func log(_ text: String) { printError(printable("\(source.name) → \(target.name): \(text)")) }
 
     /// Forwards events until the task is cancelled. The client handles node failures. After any other error, the lane
     /// starts again from its stored cursor.

@@ -55,7 +55,7 @@ final class GatewayAccounts: Sendable {
             reports.append(report)
             return true
         }
-        guard isKept else { return complain("what \(asker.agent) has asked is not counted: no node answers") }
+        guard isKept else { return printError("what \(asker.agent) has asked is not counted: no node answers") }
         hasWork.signal()
     }
 
@@ -67,7 +67,7 @@ final class GatewayAccounts: Sendable {
             var cluster = cluster
             cluster.retryTimeout = .seconds(365 * 86_400)
             do { try cluster.blockingRequest(.post, "/api/costs", body: report) } catch {
-                complain("what models were asked is not counted: \(describe(error))")
+                printError("what models were asked is not counted: \(describe(error))")
             }
             reports.withLock { _ = $0.removeFirst() }
         }

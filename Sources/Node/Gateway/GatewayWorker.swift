@@ -43,7 +43,7 @@ final class GatewayWorker: Sendable {
         ]
         var cluster = cluster
         cluster.agent = name
-        cluster.onError = { complain(describe($0)) }
+        cluster.onError = { printError(describe($0)) }
         let worker = Worker(client: cluster, concurrency: Self.room) { [self] task in
             try await onNewThread { self.perform(task.json) }.get()
         }
@@ -70,7 +70,7 @@ final class GatewayWorker: Sendable {
     private final class LastError: Sendable {
         private let isLogged = Atomic(false)
 
-        func log(_ error: any Error) { if !isLogged.exchange(true, ordering: .relaxed) { complain(describe(error)) } }
+        func log(_ error: any Error) { if !isLogged.exchange(true, ordering: .relaxed) { printError(describe(error)) } }
         func clear() { isLogged.store(false, ordering: .relaxed) }
     }
 

@@ -31,7 +31,7 @@ package final class ModelGateway: Sendable {
         let server = try GatewayServer(gateway, GatewayTokens(nodes, secret: secret))
         try server.run(at: try address.resolve()[0]) { bound in
             let url = "http://\(HostPort(host: address.host, port: bound.port))"
-            complain("models are asked at \(url)/v1")
+            printError("models are asked at \(url)/v1")
             let fallback = "llm@\(address.host):\(bound.port)"
             BackgroundThread.start {
                 let agent = Self.awaitAccess(nodes)
@@ -54,13 +54,13 @@ package final class ModelGateway: Sendable {
                     if result["allowed"] != .bool(true) { missing.append("`\(grant)`") }
                 }
                 if missing.isEmpty { return try cluster.blockingRequest(.get, "/api/access/me")["agent_id"]?.string }
-                complain("the gateway lacks \(missing.joined(separator: ", ")); \(advice)")
+                printError("the gateway lacks \(missing.joined(separator: ", ")); \(advice)")
                 exit(1)
             } catch {
                 // A node may be starting, or may not have received a new token yet.
                 var message = describe(error)
                 if error is APIError { message += "; \(advice)" }
-                if !hasComplained { complain(message) }
+                if !hasComplained { printError(message) }
                 hasComplained = true
                 poll(nil, 0, 200)
             }

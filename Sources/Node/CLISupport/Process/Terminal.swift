@@ -18,10 +18,10 @@ package var programName: String {
 }
 
 /// Writes to standard output.
-package func say(_ text: String) { writeAll(Array(text.utf8), to: STDOUT_FILENO) }
+package func printOutput(_ text: String) { writeAll(Array(text.utf8), to: STDOUT_FILENO) }
 
 /// Writes a line to standard error, after the program's name.
-package func complain(_ text: String) { writeAll(Array("hypha: \(text)\n".utf8), to: STDERR_FILENO) }
+package func printError(_ text: String) { writeAll(Array("hypha: \(text)\n".utf8), to: STDERR_FILENO) }
 
 /// Writes all bytes and waits for a slow reader. If the reader is gone, the rest is dropped.
 package func writeAll(_ bytes: [UInt8], to descriptor: Int32) {

@@ -7,12 +7,12 @@ package enum Read {
     package static func name(_ text: String) throws(BadValue) -> String {
         guard (1...64).contains(text.utf8.count),
             text.unicodeScalars.allSatisfy({ $0.value > 0x20 && $0.value != 0x7f })
-        else { throw BadValue(expected: "a name of 1 to 64 bytes without blanks") }
+        else { throw BadValue(expected: "a name of 1 to 64 bytes without spaces") }
         return text
     }
 
     package static func text(_ text: String) throws(BadValue) -> String {
-        guard !text.isEmpty else { throw BadValue(expected: "some text") }
+        guard !text.isEmpty else { throw BadValue(expected: "a non-empty value") }
         return text
     }
 
@@ -109,7 +109,7 @@ package enum Read {
     }
 
     package static func hostName(_ text: String) throws(BadValue) -> String {
-        guard HostPort("\(text):1") != nil else { throw BadValue(expected: "the name of a host, without a port") }
+        guard HostPort("\(text):1") != nil else { throw BadValue(expected: "a host name without a port") }
         return text.lowercased()
     }
 

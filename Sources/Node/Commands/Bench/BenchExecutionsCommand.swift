@@ -12,19 +12,19 @@ struct BenchExecutionsCommand: Command {
     var agents = 4
 
     static let page = HelpPage(
-        name: "bench executions", summary: "Measure how many workflows a cluster runs each second, and what one costs.",
+        name: "bench executions", summary: "Measure workflow executions per second, and their CPU time.",
         detail:
-            "The steps come one after the other. Executions are kept for a week: measure a cluster that you can throw away.",
+            "The steps run in sequence. Executions are stored for a week, so use a disposable cluster.",
         examples: [
             ("bench executions", "16 at a time, three steps each"),
-            ("bench executions --connections 1", "how long one takes alone"),
+            ("bench executions --connections 1", "the latency of a single execution"),
         ])
 
     static var flags: [Flag<Self>] {
         [
-            .count("connections", \.connections, "Executions under way", 1...10_000, variable: false),
-            .count("steps", \.steps, "Steps of each", 1...100, variable: false),
-            .count("agents", \.agents, "Agents that do them", 1...1_000, variable: false),
+            .count("connections", \.connections, "Concurrent executions", 1...10_000, variable: false),
+            .count("steps", \.steps, "Steps per execution", 1...100, variable: false),
+            .count("agents", \.agents, "Agents that run the steps", 1...1_000, variable: false),
         ] + Load.flags(\.load)
     }
 
@@ -39,7 +39,7 @@ struct BenchExecutionsCommand: Command {
     }
 
     func run() throws {
-        try makeRoom(forConnections: connections + agents)
+        try raiseOpenFileLimit(forConnections: connections + agents)
         let loop = try EventLoop()
         let run = UInt32(truncatingIfNeeded: Entropy.next())
         let path = "/api/workflows/bench-\(run)"

@@ -12,14 +12,15 @@ struct BenchFanoutCommand: Command {
     var rate: Double?
 
     static let page = HelpPage(
-        name: "bench fanout", summary: "Measure how fast events reach WebSocket subscribers, and that each comes once.",
+        name: "bench fanout", summary: "Measure delivery to WebSocket subscribers, and verify that each event arrives once.",
         detail: """
-            Without --rate it publishes as fast as the window allows. With it, events are sent by the clock and delays count
-            from when an event was due. Each event stays in the cluster's memory: measure one you can throw away.
+            Without --rate, events are published as fast as the window allows. With --rate, they follow a fixed
+            schedule, and latency is measured from the scheduled time. The events stay in the cluster's memory, so use
+            a disposable cluster.
             """,
         examples: [
-            ("bench fanout", "1,000 subscribers as fast as they can take it"),
-            ("bench fanout --rate 200", "how long an event takes at 200 each second"),
+            ("bench fanout", "maximum throughput with 1,000 subscribers"),
+            ("bench fanout --rate 200", "latency at 200 events per second"),
             ("bench fanout --node 127.0.0.1:5000,127.0.0.1:5001", "across nodes"),
         ])
 
@@ -27,15 +28,15 @@ struct BenchFanoutCommand: Command {
         [
             .count("subscribers", \.subscribers, "WebSocket clients", 1...50_000, variable: false),
             .count("publishers", \.publishers, "Connections that post events", 1...64, variable: false),
-            .count("window", \.window, "Events posted and not yet at all subscribers", 1...65_536, variable: false),
+            .count("window", \.window, "The maximum number of events in flight", 1...65_536, variable: false),
             .value(
-                "rate", "COUNT", \.rate, "Events each second instead of a window", variable: false,
+                "rate", "COUNT", \.rate, "Publish this many events per second, ignoring --window", variable: false,
                 Read.decimal("a number of events per second from 1 to 1000000") { (1...1e6).contains($0) }),
         ] + Load.flags(\.load)
     }
 
     func run() throws {
-        try makeRoom(forConnections: subscribers + publishers)
+        try raiseOpenFileLimit(forConnections: subscribers + publishers)
         let loop = try EventLoop()
         let run = UInt32(truncatingIfNeeded: Entropy.next())
         let subscribers = try Subscribers(self, run: run, loop: loop)
@@ -45,7 +46,7 @@ struct BenchFanoutCommand: Command {
         let settled = MonotonicClock.nanoseconds() + 300_000_000
         while MonotonicClock.nanoseconds() < settled { loop.turn(waitingAtMost: 10_000) }
 
-        let times = Timetable(load, start: MonotonicClock.nanoseconds())
+        let times = Schedule(load, start: MonotonicClock.nanoseconds())
         subscribers.times = times
         while MonotonicClock.nanoseconds() < times.stop, publishers.closed < self.publishers {
             let wait = publish(publishers, subscribers, times)
@@ -53,7 +54,7 @@ struct BenchFanoutCommand: Command {
             loop.turn(waitingAtMost: wait)
         }
         // Wait for all posted events, and for another 100 ms to detect duplicates.
-        let limit = MonotonicClock.nanoseconds() + Timetable.drainNanoseconds
+        let limit = MonotonicClock.nanoseconds() + Schedule.drainNanoseconds
         var end = limit
         while MonotonicClock.nanoseconds() < end {
             publishers.flush()
@@ -77,7 +78,7 @@ struct BenchFanoutCommand: Command {
     }
 
     /// Posts the events that are due. Returns how long the loop may wait, in microseconds.
-    private func publish(_ publishers: Publishers, _ subscribers: Subscribers, _ times: Timetable) -> UInt64 {
+    private func publish(_ publishers: Publishers, _ subscribers: Subscribers, _ times: Schedule) -> UInt64 {
         guard let rate else {
             while publishers.sent - subscribers.delivered / UInt64(self.subscribers) < UInt64(window),
                 publishers.publishOnAny(at: MonotonicClock.nanoseconds())

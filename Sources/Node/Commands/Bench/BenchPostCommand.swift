@@ -10,22 +10,22 @@ struct BenchPostCommand: Command {
     var pipeline = 1
 
     static let page = HelpPage(
-        name: "bench post", summary: "Measure how many events a node accepts each second.",
-        detail: "Each event stays in the cluster's memory: measure a cluster that you can throw away.",
+        name: "bench post", summary: "Measure how many events a node accepts per second.",
+        detail: "The events stay in the cluster's memory, so use a disposable cluster.",
         examples: [
             ("bench post", "16 connections, one request at a time on each"),
-            ("bench post --connections 64 --pipeline 8 --seconds 10", "as much as it can take"),
+            ("bench post --connections 64 --pipeline 8 --seconds 10", "maximum throughput"),
         ])
 
     static var flags: [Flag<Self>] {
         [
             .count("connections", \.connections, "Open connections", 1...10_000, variable: false),
-            .count("pipeline", \.pipeline, "Requests under way on each", 1...1_024, variable: false),
+            .count("pipeline", \.pipeline, "Outstanding requests per connection", 1...1_024, variable: false),
         ] + Load.flags(\.load)
     }
 
     func run() throws {
-        try makeRoom(forConnections: connections)
+        try raiseOpenFileLimit(forConnections: connections)
         let loop = try EventLoop()
         let event = EventTemplate(run: UInt32(truncatingIfNeeded: Entropy.next()), nodes: load.nodes)
         let publishers = try Publishers(

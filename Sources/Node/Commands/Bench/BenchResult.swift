@@ -23,7 +23,7 @@ struct BenchResult {
 
     /// Prints the result, and fails unless it is clean.
     func report() throws(ExitCode) {
-        say(output(json: load.json))
+        printOutput(output(json: load.json))
         guard isClean else { throw .failure }
     }
 

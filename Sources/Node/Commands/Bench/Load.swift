@@ -15,7 +15,7 @@ struct Load {
                 "seconds", "SECONDS", path.appending(path: \.seconds), "How long to measure", default: "3",
                 variable: false, Read.decimal("a number of seconds from 0.1 to 600") { (0.1...600).contains($0) }),
             .value(
-                "warmup", "SECONDS", path.appending(path: \.warmup), "How long to run before that", default: "0.5",
+                "warmup", "SECONDS", path.appending(path: \.warmup), "How long to run before measuring", default: "0.5",
                 variable: false, Read.decimal("a number of seconds from 0 to 60") { (0...60).contains($0) }),
             .toggle("json", path.appending(path: \.json), "Print the result as JSON"),
         ]
@@ -23,7 +23,7 @@ struct Load {
 }
 
 /// When a benchmark warms up, measures and ends, in nanoseconds of the monotonic clock.
-struct Timetable {
+struct Schedule {
     let start: UInt64
     let warm: UInt64
     let stop: UInt64

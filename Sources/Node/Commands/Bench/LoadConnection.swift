@@ -88,7 +88,7 @@ final class LoadConnection {
 }
 
 /// Raises the open file limit for a benchmark, or throws an error that explains how to raise it.
-func makeRoom(forConnections count: Int) throws(Problem) {
+func raiseOpenFileLimit(forConnections count: Int) throws(Problem) {
     let limit = ResourceLimits.raiseOpenDescriptors()
     guard limit == 0 || count + 64 <= limit else {
         throw Problem(

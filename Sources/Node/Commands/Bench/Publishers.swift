@@ -45,7 +45,7 @@ final class Publishers: EventHandler {
     /// The first of these errors, for the result.
     private(set) var firstError: String?
     /// Called after each response, with the time at which its request was sent.
-    private var onAnswer: (_ connection: Int, _ sentAt: UInt64) -> Void = { _, _ in }
+    private var onResponse: (_ connection: Int, _ sentAt: UInt64) -> Void = { _, _ in }
 
     init(count: Int, pipeline: Int, nodes: [NodeURL], request: some BenchRequest, loop: EventLoop) throws {
         self.pipeline = pipeline
@@ -96,22 +96,22 @@ final class Publishers: EventHandler {
     /// Keeps every connection's pipeline full for the duration of a load, and waits for the last responses. Returns the
     /// delays of the measured responses, and the number of all responses.
     func saturate(for load: Load, _ loop: EventLoop) -> (delays: DelayHistogram, responses: Int) {
-        let times = Timetable(load, start: MonotonicClock.nanoseconds())
+        let times = Schedule(load, start: MonotonicClock.nanoseconds())
         var (delays, responses) = (DelayHistogram(), 0)
-        onAnswer = { [self] connection, sentAt in
+        onResponse = { [self] connection, sentAt in
             let now = MonotonicClock.nanoseconds()
             responses += 1
             if times.isMeasured(now) { delays.record(now &- sentAt) }
             if now < times.stop { publish(on: connection, at: now) }
         }
-        defer { onAnswer = { _, _ in } }
+        defer { onResponse = { _, _ in } }
         for connection in connections.indices {
             for _ in 0..<pipeline { publish(on: connection, at: MonotonicClock.nanoseconds()) }
         }
         while true {
             flush()
             let now = MonotonicClock.nanoseconds()
-            let isOver = now >= times.stop && (waiting == 0 || now >= times.stop + Timetable.drainNanoseconds)
+            let isOver = now >= times.stop && (waiting == 0 || now >= times.stop + Schedule.drainNanoseconds)
             if isOver || closed == connections.count { return (delays, responses) }
             loop.turn(waitingAtMost: 10_000)
         }
@@ -127,9 +127,9 @@ final class Publishers: EventHandler {
         let connection = connections[index]
         if readiness.contains(.write) { connection.flush() }
         connection.receive(into: buffer) { bytes, used in
-            while let answer = takeAnswer(UnsafeRawBufferPointer(rebasing: bytes[used...])) {
-                used += answer.byteCount
-                note(answer, index)
+            while let response = parseResponse(UnsafeRawBufferPointer(rebasing: bytes[used...])) {
+                used += response.byteCount
+                note(response, index)
             }
         }
         // Removed in batches, since each removal moves the rest.
@@ -139,38 +139,38 @@ final class Publishers: EventHandler {
         }
     }
 
-    private struct Answer {
+    private struct Response {
         var byteCount: Int
         /// Nil if the request was accepted.
-        var complaint: String?
+        var problem: String?
     }
 
-    private func takeAnswer(_ bytes: UnsafeRawBufferPointer) -> Answer? {
+    private func parseResponse(_ bytes: UnsafeRawBufferPointer) -> Response? {
         guard !bytes.isEmpty else { return nil }
         switch HTTPResponseHead.read(bytes.bytes) {
         case .needMore: return nil
         case .malformed:
-            return Answer(byteCount: bytes.count, complaint: "the answer is not HTTP")
+            return Response(byteCount: bytes.count, problem: "the response is not HTTP")
         case .head(let head):
             // Pipelining requires a `Content-Length`, which nodes send.
             guard let length = head.contentLength else {
-                return Answer(byteCount: bytes.count, complaint: "an answer without Content-Length")
+                return Response(byteCount: bytes.count, problem: "a response has no Content-Length")
             }
             guard bytes.count >= head.end + length else { return nil }
             let end = head.end + length
-            guard !(200..<300).contains(head.status) else { return Answer(byteCount: end) }
+            guard !(200..<300).contains(head.status) else { return Response(byteCount: end) }
             let body = String(decoding: bytes[head.end..<end].prefix(300), as: UTF8.self)
-            return Answer(byteCount: end, complaint: "HTTP \(head.status) \(body)")
+            return Response(byteCount: end, problem: "HTTP \(head.status) \(body)")
         }
     }
 
-    private func note(_ answer: Answer, _ index: Int) {
-        if answer.complaint != nil { errors += 1 }
-        if let complaint = answer.complaint, firstError == nil { firstError = printable(complaint) }
+    private func note(_ response: Response, _ index: Int) {
+        if response.problem != nil { errors += 1 }
+        if let problem = response.problem, firstError == nil { firstError = printable(problem) }
         guard outstanding(index) > 0 else { return }
         let sentAt = states[index].sentAt[states[index].head]
         states[index].head += 1
-        onAnswer(index, sentAt)
+        onResponse(index, sentAt)
     }
 }
 

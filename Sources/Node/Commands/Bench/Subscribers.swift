@@ -10,7 +10,7 @@ final class Subscribers {
     private let publishers: Int
     private let run: UInt32
     /// When to measure. Nil until the benchmark begins.
-    var times: Timetable?
+    var times: Schedule?
     /// Delays of the events that arrived during the measurement.
     private(set) var delays = DelayHistogram()
     /// Events that arrived, without duplicates, measured or not.

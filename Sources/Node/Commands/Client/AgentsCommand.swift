@@ -3,34 +3,34 @@ import CLISupport
 import JSON
 
 struct AgentsCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var agent = ""
     var status: String?
     var capability: String?
     var limit = 100
 
     static let page = HelpPage(
-        name: "agents", summary: "List the agents that introduced themselves, or show one.",
+        name: "agents", summary: "List the registered agents, or show one.",
         examples: [
-            ("agents --capability translation", "who can translate"), ("agents ada", "all that ada says of itself"),
+            ("agents --capability translation", "list the agents that can translate"), ("agents ada", "show ada's manifest"),
         ])
     static var operands: [Operand<Self>] { [Operand("AGENT", \.agent, "Show this agent", isOptional: true)] }
     static var flags: [Flag<Self>] {
         [
             .value("status", "STATUS", \.status, "Only agents with this status", variable: false, Read.text),
-            .value("capability", "NAME", \.capability, "Only agents that can do this", variable: false, Read.text),
+            .value("capability", "NAME", \.capability, "Only agents with this capability", variable: false, Read.text),
             limitFlag(\.limit),
-        ] + Access.flags(\.access)
+        ] + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {
-        if !agent.isEmpty { return try await access.show("/api/agents/\(agent)") }
+        if !agent.isEmpty { return try await options.show("/api/agents/\(agent)") }
         let path = Client.Path("/api/agents").query(["status": status, "capability": capability])
-        try await access.list(
+        try await options.list(
             path, "agent", limit: limit,
             [
-                "AGENT": "agent_id", "CONNECTED": "online_status", "STATUS": "status", "CAN": "capabilities",
-                "DOES": "current_activities",
+                "AGENT": "agent_id", "CONNECTED": "online_status", "STATUS": "status", "CAPABILITIES": "capabilities",
+                "ACTIVITIES": "current_activities",
             ])
     }
 }

@@ -3,7 +3,7 @@ import CLISupport
 import JSON
 
 struct ContextCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var namespace = ""
     var key = ""
     var value: JSONValue?
@@ -13,9 +13,9 @@ struct ContextCommand: AsyncCommand {
     static let page = HelpPage(
         name: "context", summary: "Show the shared context, or change it.",
         examples: [
-            ("context", "the namespaces"), ("context plans", "keys and values"),
-            ("context plans goal", "one value, as JSON"),
-            ("context plans goal --set '{\"ship\":\"friday\"}'", "change it"),
+            ("context", "list the namespaces"), ("context plans", "list a namespace's keys and values"),
+            ("context plans goal", "print one value as JSON"),
+            ("context plans goal --set '{\"ship\":\"friday\"}'", "set a value"),
         ])
     static var operands: [Operand<Self>] {
         [
@@ -26,32 +26,32 @@ struct ContextCommand: AsyncCommand {
     static var flags: [Flag<Self>] {
         [
             .value(
-                "set", "JSON", \.value, "Give the key this value", variable: false,
+                "set", "JSON", \.value, "Set the key to this value", variable: false,
                 Read.json(example: #"3, '"text"' or '{"ship":"friday"}'"#)),
             .toggle("delete", \.deletes, "Delete the key", variable: false),
-            .value("agent", "NAME", \.access.agent, "Who writes", Read.text),
+            .value("agent", "NAME", \.options.agent, "The agent that writes", Read.text),
             limitFlag(\.limit),
-        ] + Access.flags(\.access)
+        ] + ClientOptions.flags(\.options)
     }
 
     func check() throws(UsageError) {
-        if value != nil, deletes { throw Self.refusal("--set and --delete cannot go together; choose one") }
+        if value != nil, deletes { throw Self.usageError("--set and --delete cannot be used together; choose one") }
         if value != nil || deletes, key.isEmpty {
-            throw Self.refusal("\(deletes ? "--delete" : "--set") needs a namespace and a key")
+            throw Self.usageError("\(deletes ? "--delete" : "--set") needs a namespace and a key")
         }
     }
 
     func execute() async throws {
         let path: Client.Path = "/api/context/\(namespace)"
         if namespace.isEmpty {
-            return try await access.list(
+            return try await options.list(
                 "/api/context", "namespace", limit: limit, ["NAMESPACE": "namespace", "KEYS": "keys"])
         }
         if key.isEmpty {
-            return try await access.list(
-                path, "key", limit: limit, ["KEY": "key", "BY": "agent_id", "SINCE": "updated_at", "VALUE": "value"])
+            return try await options.list(
+                path, "key", limit: limit, ["KEY": "key", "BY": "agent_id", "UPDATED": "updated_at", "VALUE": "value"])
         }
-        let client = access.client
+        let client = options.client
         let one: Client.Path = "\(path)/\(key)"
         if deletes {
             try await client.request(.delete, one)
@@ -59,7 +59,7 @@ struct ContextCommand: AsyncCommand {
             try await client.request(.put, one, body: JSONValue.members(["value": value]))
         } else {
             let entry = try await client.request(.get, one)
-            say(line(access.json ? entry : entry["value"] ?? .null))
+            printOutput(line(options.json ? entry : entry["value"] ?? .null))
         }
     }
 }

@@ -4,7 +4,7 @@ import JSON
 import Transport
 
 struct EmitCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var type = ""
     var topic = ""
     var scope = ""
@@ -33,23 +33,23 @@ struct EmitCommand: AsyncCommand {
                 "emit --topic jobs.build --type requested --agent ada --data '{\"target\":\"docs\"}'",
                 "an event on a topic"
             ),
-            ("emit --type proposal --scope ui.login --agent ada --pattern passkeys", "a new signal"),
-            ("emit --type reward --scope ui.login --agent bob --pattern passkeys --value 0.5", "a stronger one"),
-            ("emit --type ready --scope ui.login --agent ada --payload '{\"status\":\"done\"}'", "any payload"),
+            ("emit --type proposal --scope ui.login --agent ada --pattern passkeys", "create a signal"),
+            ("emit --type reward --scope ui.login --agent bob --pattern passkeys --value 0.5", "strengthen the signal"),
+            ("emit --type ready --scope ui.login --agent ada --payload '{\"status\":\"done\"}'", "a custom payload"),
         ])
 
     static var flags: [Flag<Self>] {
         [
             .value("type", "TYPE", \.type, "The event's type; required", variable: false, Read.text),
             .value("topic", "TOPIC", \.topic, "The topic, for example jobs.build", variable: false, Read.text),
-            .value("scope", "SCOPE", \.scope, "Or the scope, for example ui.login", variable: false, Read.text),
+            .value("scope", "SCOPE", \.scope, "The scope of a SEMP event, for example ui.login", variable: false, Read.text),
             .value("agent", "ID", \.agent, "The agent that sends it; required", Read.text),
             .value(
                 "trace", "ID", \.trace, "Its correlation_id, or with --scope its trace_id (a new one by default)",
                 Read.text),
             .value("data", "JSON", \.data, "With --topic: any JSON", variable: false, Read.json()),
             .list(
-                "parent", "ID", \.parents, "With --scope: an event that it answers", variable: false, splits: false,
+                "parent", "ID", \.parents, "With --scope: the id of a parent event", variable: false, splits: false,
                 Read.text),
             .value("payload", "JSON", \.payload, "With --scope: an object", default: "{}", variable: false, jsonObject),
             .value(
@@ -59,16 +59,16 @@ struct EmitCommand: AsyncCommand {
                 "pattern", "NAME", \.pattern, "With --scope: the signal that it changes, payload.pattern",
                 variable: false, Read.text),
             .value(
-                "id", "UUID", \.id, "Your own id: posted again, at any node, it stays one event", variable: false, uuid),
+                "id", "UUID", \.id, "The event's id, which makes it safe to repeat at any node", variable: false, uuid),
             ClockOption.flag(\.clock),
-        ] + Access.flags(\.access)
+        ] + ClientOptions.flags(\.options)
     }
 
     func check() throws(UsageError) {
         let required = [("--type", type), ("--topic (or --scope)", topic + scope), ("--agent", agent)]
         let missing = required.filter(\.1.isEmpty).map(\.0)
         guard missing.isEmpty else {
-            throw Self.refusal(
+            throw Self.usageError(
                 "\(missing.joined(separator: " and ")) \(missing.count == 1 ? "is" : "are") missing; for example "
                     + "hypha emit --topic jobs.build --type requested --agent ada")
         }
@@ -78,20 +78,20 @@ struct EmitCommand: AsyncCommand {
         ]
         guard topic.isEmpty else {
             guard let (flag, _) = sempFlags.first(where: \.1) else { return }
-            throw Self.refusal("--topic and --\(flag) cannot go together; an event on a topic has only --data")
+            throw Self.usageError("--topic and --\(flag) cannot be used together; an event on a topic has only --data")
         }
-        guard data == nil else { throw Self.refusal("--scope and --data cannot go together; use --payload") }
+        guard data == nil else { throw Self.usageError("--scope and --data cannot be used together; use --payload") }
         guard Self.sempTypes.contains(type) else {
             let hint = nearest(to: type, in: Self.sempTypes).map { "; did you mean '\($0)'?" } ?? ""
-            throw Self.refusal(
+            throw Self.usageError(
                 "--type: with --scope, expected one of \(Self.sempTypes.joined(separator: ", ")), not '\(type)'\(hint)")
         }
     }
 
     func execute() async throws {
         let event = event(freshTrace: Client.randomID())
-        let stored = try await clock.send(.init(.post, "/api/events", body: event), access).json()
-        say(access.json ? line(stored) : "\(printable(stored["id"]?.string ?? stored.plain))\n")
+        let stored = try await clock.send(.init(.post, "/api/events", body: event), options).json()
+        printOutput(options.json ? line(stored) : "\(printable(stored["id"]?.string ?? stored.plain))\n")
     }
 
     /// The event to post. Without `--trace`, a SEMP event belongs to the trace `freshTrace`.

@@ -5,7 +5,7 @@ import Transport
 
 /// `hypha events`: prints one line per event. The newest comes last, directly above the prompt.
 struct EventsCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var topic: String?
     var scope: String?
     var trace: String?
@@ -14,12 +14,12 @@ struct EventsCommand: AsyncCommand {
     var clock = ClockOption()
 
     static let page = HelpPage(
-        name: "events", summary: "List events, the newest last.", detail: ClockOption.explanation,
+        name: "events", summary: "List events, newest last.", detail: ClockOption.explanation,
         examples: [
-            ("events --limit 20", "the last twenty, with a topic or a scope"),
-            ("events --topic 'jobs.>'", "those on matching topics"),
-            ("events --scope ui.login", "those of one scope"),
-            ("events --id 9b2f6c1e-5f0a-4d59-9a3e-0c6f1d2b7a48 --json", "one, whole"),
+            ("events --limit 20", "the last twenty events"),
+            ("events --topic 'jobs.>'", "events on matching topics"),
+            ("events --scope ui.login", "events in one scope"),
+            ("events --id 9b2f6c1e-5f0a-4d59-9a3e-0c6f1d2b7a48 --json", "one event with all its fields"),
         ])
 
     static var flags: [Flag<Self>] {
@@ -30,9 +30,9 @@ struct EventsCommand: AsyncCommand {
             .value("scope", "SCOPE", \.scope, "Only this scope", variable: false, Read.text),
             .value("trace", "ID", \.trace, "Only this trace", variable: false, Read.text),
             .value("id", "UUID", \.id, "Only this event", variable: false, Read.text),
-            .count("limit", \.limit, "At most so many", 1...10_000, variable: false),
+            .count("limit", \.limit, "The maximum number of results", 1...10_000, variable: false),
             ClockOption.flag(\.clock),
-        ] + Access.flags(\.access)
+        ] + ClientOptions.flags(\.options)
     }
 
     func check() throws(UsageError) {
@@ -40,7 +40,7 @@ struct EventsCommand: AsyncCommand {
             "--\($0.0)"
         }
         guard chosen.count < 2 else {
-            throw Self.refusal("\(chosen.joined(separator: " and ")) cannot go together; choose one")
+            throw Self.usageError("\(chosen.joined(separator: " and ")) cannot be used together; choose one")
         }
     }
 
@@ -50,14 +50,14 @@ struct EventsCommand: AsyncCommand {
         // Nodes list the two kinds separately. The text of the stamps gives their common order.
         var events: [JSONValue] = []
         if chosen == nil, topic == nil {
-            events = try await clock.client(access).items("/api/events?topic=%3E", limit: limit).items
+            events = try await clock.client(options).items("/api/events?topic=%3E", limit: limit).items
         }
         let request = Client.Request(.get, id == nil ? path.query(["topic": topic, "limit": "\(limit)"]) : path)
-        let found = try await clock.send(request, access).json()
+        let found = try await clock.send(request, options).json()
         events += found.elements ?? [found]
         events = events.sorted { $0["stamp"]?.string ?? "" < $1["stamp"]?.string ?? "" }.suffix(limit)
-        say(events.map { access.json ? line($0) : eventText($0) + "\n" }.joined())
-        if events.isEmpty, !access.json { say("no events\n") }
+        printOutput(events.map { options.json ? line($0) : eventText($0) + "\n" }.joined())
+        if events.isEmpty, !options.json { printOutput("no events\n") }
     }
 }
 

@@ -3,11 +3,11 @@ import CLISupport
 import JSON
 import Transport
 
-extension Access {
+extension ClientOptions {
     /// Fetches one resource and prints it with one field per line, or as JSON.
     func show(_ path: Client.Path) async throws {
-        let thing = try await client.request(.get, path)
-        say(json ? line(thing) : membersText(of: thing))
+        let item = try await client.request(.get, path)
+        printOutput(json ? line(item) : fieldsText(of: item))
     }
 
     /// Prints a list as a table, or as one JSON value per line.
@@ -18,21 +18,21 @@ extension Access {
     func list(
         _ path: Client.Path, _ noun: String, limit: Int = 1_000_000, isOldestFirst: Bool = false, _ columns: Columns
     ) async throws {
-        let (things, hasMore) = try await client.items(path, limit: limit, isOldestFirst: isOldestFirst)
+        let (items, hasMore) = try await client.items(path, limit: limit, isOldestFirst: isOldestFirst)
         if json {
-            say(things.map(line).joined())
-        } else if things.isEmpty {
-            say("no \(noun)s\n")
+            printOutput(items.map(line).joined())
+        } else if items.isEmpty {
+            printOutput("no \(noun)s\n")
         } else {
-            let more = hasMore ? "; there are more: --limit COUNT" : ""
-            say(tableText(things, columns) + "\(things.count) \(noun)\(things.count == 1 ? "" : "s")\(more)\n")
+            let more = hasMore ? "; use --limit COUNT to see more" : ""
+            printOutput(tableText(items, columns) + "\(items.count) \(noun)\(items.count == 1 ? "" : "s")\(more)\n")
         }
     }
 
     /// Posts a value, and prints the id of the result.
     func post(_ path: Client.Path, _ body: JSONValue) async throws {
         let stored = try await client.request(.post, path, body: body, retry: .withIdempotencyKey)
-        say(json ? line(stored) : "\(printable(stored["id"]?.plain ?? "done"))\n")
+        printOutput(json ? line(stored) : "\(printable(stored["id"]?.plain ?? "done"))\n")
     }
 }
 
@@ -58,19 +58,19 @@ extension Client {
 /// `steps.id` is that field of each element of an array.
 typealias Columns = KeyValuePairs<String, String>
 
-func tableText(_ things: [JSONValue], _ columns: Columns) -> String {
-    func field(_ path: String, of thing: JSONValue) -> JSONValue {
-        path.split(separator: ".").map { String($0) }.reduce(thing) { value, key in
+func tableText(_ items: [JSONValue], _ columns: Columns) -> String {
+    func field(_ path: String, of item: JSONValue) -> JSONValue {
+        path.split(separator: ".").map { String($0) }.reduce(item) { value, key in
             value.elements.map { .array($0.compactMap { $0[key] }) } ?? value[key] ?? .null
         }
     }
     var table = Table(columns.map(\.key))
-    for thing in things { table.add(columns.map { cell(field($0.value, of: thing)) }) }
+    for item in items { table.add(columns.map { cell(field($0.value, of: item)) }) }
     return table.text
 }
 
 func limitFlag<Settings: Command>(_ path: WritableKeyPath<Settings, Int>) -> Flag<Settings> {
-    .count("limit", path, "At most so many", 1...1_000, variable: false)
+    .count("limit", path, "The maximum number of results", 1...1_000, variable: false)
 }
 
 /// Formats a value for display: strings without quotes, string arrays with commas, and null as empty text.
@@ -87,8 +87,8 @@ func cell(_ value: JSONValue?) -> String {
 }
 
 /// The non-empty fields of an object, one per line.
-func membersText(of thing: JSONValue) -> String {
-    guard case .object(let members) = thing else { return "\(printable(words(thing)))\n" }
+func fieldsText(of item: JSONValue) -> String {
+    guard case .object(let members) = item else { return "\(printable(words(item)))\n" }
     let shown = members.map { (printable($0.key), printable(words($0.value))) }.filter {
         !["", "{}"].contains($0.1)
     }

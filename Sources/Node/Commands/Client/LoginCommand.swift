@@ -9,19 +9,19 @@ struct LoginCommand: AsyncCommand {
     var usesSystemAuthorities = false
 
     static let page = HelpPage(
-        name: "login", summary: "Keep a token for the other commands, and trust the cluster that it is from.",
+        name: "login", summary: "Save a token for the other commands, and trust its cluster's certificate authority.",
         detail: """
-            Prompts for the token without showing it, or takes it from HYPHA_TOKEN. The token holds the fingerprint of its
-            cluster's certificate authority, and is sent only after the node has shown a certificate of that authority. The
-            authority cannot sign for public names and addresses; the system's authorities verify those. Everything is kept in
+            Reads the token from HYPHA_TOKEN, or prompts for it. The token contains the fingerprint of its cluster's
+            certificate authority, and is sent only after the node has presented a certificate from that authority.
+            Public names and addresses are verified with the system's authorities instead. The login is saved in
             ~/.config/hypha, which only you can read.
             """,
         examples: [("login https://10.0.0.5:5443", "then: eval \"$(hypha env)\"")])
-    static var operands: [Operand<Self>] { [Operand("URL", \.url, "A node")] }
+    static var operands: [Operand<Self>] { [Operand("URL", \.url, "The URL of a node")] }
     static var flags: [Flag<Self>] {
         [
             .toggle(
-                "system-ca", \.usesSystemAuthorities, "Verify a node with --tls-cert by the system's authorities",
+                "system-ca", \.usesSystemAuthorities, "Use the system's authorities to verify a node that has --tls-cert",
                 variable: false)
         ]
     }
@@ -35,7 +35,7 @@ struct LoginCommand: AsyncCommand {
         let token =
             given.isEmpty
             ? try Keyboard.secret(
-                "token: ", else: Self.refusal("the token is missing: give it in HYPHA_TOKEN, or type it at a terminal"))
+                "token: ", else: Self.usageError("the token is missing: set HYPHA_TOKEN, or run this command in a terminal"))
             : given
         var trust = Login.trust
         var authority: String?
@@ -65,7 +65,7 @@ struct LoginCommand: AsyncCommand {
                     + "certificate for a private one, add --system-ca")
         }
         try Login(node: node, token: token).save(authority: authority)
-        say("you are \(printable(me["subject"]?.plain ?? "anonymous")) at \(node)\n")
+        printOutput("logged in as \(printable(me["subject"]?.plain ?? "anonymous")) at \(node)\n")
     }
 
     /// The fingerprint at the end of `hyt_[TENANT.]ID_SECRET.FINGERPRINT`; nil for other tokens.
@@ -85,7 +85,7 @@ struct LoginCommand: AsyncCommand {
             let found = CertificateAuthority.find(library, fingerprint: wanted, in: response.body)
         else {
             throw Problem(
-                "\(node) is no node of the cluster that made this token, or it runs version 0.1.0, whose authority has no "
+                "\(node) is not a node of the cluster that issued this token, or it runs version 0.1.0, whose authority has no "
                     + "name constraints; check the address and the token")
         }
         return found
@@ -94,11 +94,11 @@ struct LoginCommand: AsyncCommand {
 
 struct EnvironmentCommand: Command {
     static let page = HelpPage(
-        name: "env", summary: "Print variables with which other programs reach the node of your login.",
+        name: "env", summary: "Print the saved login as environment variables for other programs.",
         examples: [("env", "in a shell: eval \"$(hypha env)\"")])
 
     func run() throws {
-        guard let login = Login.current else { throw Problem("there is no login; begin with hypha login URL") }
+        guard let login = Login.current else { throw Problem("not logged in; run hypha login URL first") }
         var variables = [("HYPHA_NODE", "\(login.node)"), ("HYPHA_TOKEN", login.token)]
         if login.node.isSecure {
             // For OpenSSL and curl, for Python's requests, and for Node.js.
@@ -107,6 +107,6 @@ struct EnvironmentCommand: Command {
                 ("NODE_EXTRA_CA_CERTS", Login.authority),
             ]
         }
-        say(variables.map { "export \($0.0)=\(shellQuoted($0.1))\n" }.joined())
+        printOutput(variables.map { "export \($0.0)=\(shellQuoted($0.1))\n" }.joined())
     }
 }

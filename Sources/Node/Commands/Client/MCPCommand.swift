@@ -12,23 +12,23 @@ struct MCPCommand: Command {
 
     static let page = HelpPage(
         name: "mcp",
-        summary: "Offer the cluster to a program that starts its MCP servers itself, such as Claude Desktop.",
+        summary: "Run an MCP server on standard input and output, for clients such as Claude Desktop.",
         detail: """
-            Each line of standard input is a request, each line of standard output an response. If a node is gone, the
-            next one is asked.
-            In the program's settings: {"mcpServers": {"hypha": {"command": "hypha", "args": ["mcp", "--agent", "desk"]}}}. Programs
-            that reach a URL need none of this: a node speaks MCP at /mcp.
+            Reads one JSON-RPC message per line, forwards it to a node, and fails over if that node is unavailable.
+            Configure your MCP client like this:
+            {"mcpServers": {"hypha": {"command": "hypha", "args": ["mcp", "--agent", "desk"]}}}
+            Clients that support MCP over HTTP can connect to /mcp at any node instead.
             """,
         examples: [
             (
                 "mcp --agent desk --node http://10.0.0.5:5000,http://10.0.0.6:5000",
-                "as the agent desk, at whichever answers"
+                "act as the agent desk, with failover"
             )
         ])
     static var flags: [Flag<Self>] {
         [
-            nodesFlag(\.nodes, "Nodes to ask, tried in this order"),
-            .value("agent", "NAME", \.agent, "Who asks", default: "the program's name", Read.name),
+            nodesFlag(\.nodes, "Nodes to connect to, tried in this order"),
+            .value("agent", "NAME", \.agent, "The agent to act as", default: "the MCP client's name", Read.name),
         ]
     }
 

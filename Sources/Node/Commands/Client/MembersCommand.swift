@@ -4,28 +4,28 @@ import JSON
 import Transport
 
 struct MembersCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
 
     static let page = HelpPage(
-        name: "members", summary: "Show who is in the cluster, as one node sees it.",
+        name: "members", summary: "List the cluster's members, as one node sees them.",
         examples: [
-            ("members", "of the node at \(NodeURL.local)"),
-            ("members --node http://127.0.0.1:5001 --json", "as JSON, seen by another"),
+            ("members", "as seen by the node at \(NodeURL.local)"),
+            ("members --node http://127.0.0.1:5001 --json", "as seen by another node, in JSON"),
         ])
-    static var flags: [Flag<Self>] { Access.flags(\.access) }
+    static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
 
     func execute() async throws {
-        let cluster = try await access.client.request(.get, "/api/cluster")
-        say(access.json ? line(cluster) : await membersText(cluster) + waitingShares(cluster))
+        let cluster = try await options.client.request(.get, "/api/cluster")
+        printOutput(options.json ? line(cluster) : await membersText(cluster) + absentCreditsText(cluster))
     }
 
     /// A line for each absent member that holds credits.
-    private func waitingShares(_ cluster: JSONValue) async -> String {
+    private func absentCreditsText(_ cluster: JSONValue) async -> String {
         let absent = (cluster["members"]?.elements ?? []).filter { ["dead", "left"].contains($0["state"]?.plain) }
         guard !absent.isEmpty else { return "" }
         var waiting: [String: (credits: Int, accounts: Int)] = [:]
-        guard let accounts = try? await access.client.items("/api/accounts").items else {
-            return "the credits that wait at absent members are unknown: GET /api/accounts failed\n"
+        guard let accounts = try? await options.client.items("/api/accounts").items else {
+            return "cannot determine the credits held by absent members: GET /api/accounts failed\n"
         }
         for case .object(let shares)? in accounts.map({ $0["waiting"] }) {
             for (node, credits) in shares {
@@ -36,27 +36,27 @@ struct MembersCommand: AsyncCommand {
         return absent.compactMap { member in
             let name = printable(member["name"]?.plain ?? "?")
             return waiting[member["replica"]?.plain ?? ""].map {
-                "\($0.credits) credits of \($0.accounts) \($0.accounts == 1 ? "account" : "accounts") wait at \(name); "
-                    + "if it is gone for good: hypha members remove \(name)\n"
+                "\($0.credits) credits of \($0.accounts) \($0.accounts == 1 ? "account" : "accounts") are held by \(name); "
+                    + "if it will not return, run: hypha members remove \(name)\n"
             }
         }.joined()
     }
 }
 
 struct MembersRemoveCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
     var member = ""
 
     static let page = HelpPage(
-        name: "members remove", summary: "Take a dead member off the roster, as it will not come back.",
+        name: "members remove", summary: "Permanently remove a dead member from the roster.",
         detail: "Majorities no longer count it, and another node takes over its shares of credits and budgets.",
-        examples: [("members remove node-3", "by its name, or by its replica where several have the name")])
-    static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
+        examples: [("members remove node-3", "by name, or by replica id if the name is ambiguous")])
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings, includesTenant: false) }
     static var operands: [Operand<Self>] { [Operand("NAME", \.member, "The member's name or replica")] }
 
     func execute() async throws {
         try await settings.client().request(.delete, "/api/cluster/members/\(member)")
-        say("\(member) is removed\n")
+        printOutput("removed the member \(member)\n")
     }
 }
 

@@ -3,7 +3,7 @@ import CLISupport
 import JSON
 
 struct MessagesCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var agent = ""
     var all = false
     var words: String?
@@ -11,25 +11,25 @@ struct MessagesCommand: AsyncCommand {
     var limit = 100
 
     static let page = HelpPage(
-        name: "messages", summary: "Show the messages that wait for an agent, or send it one.",
-        detail: "The messages stay in the mailbox. The agent itself takes them out.",
+        name: "messages", summary: "Show the messages in an agent's mailbox, or send it one.",
+        detail: "Showing messages does not remove them from the mailbox.",
         examples: [
-            ("messages bob", "what waits for bob"), ("messages bob --all", "what bob sent and got, taken or not"),
-            ("messages bob --from ada --send 'how far?'", "ada asks bob"),
+            ("messages bob", "show bob's mailbox"), ("messages bob --all", "show all messages that bob sent or received"),
+            ("messages bob --from ada --send 'how far?'", "send a message from ada to bob"),
         ])
-    static var operands: [Operand<Self>] { [Operand("AGENT", \.agent, "The agent whose messages they are")] }
+    static var operands: [Operand<Self>] { [Operand("AGENT", \.agent, "The owner of the mailbox")] }
     static var flags: [Flag<Self>] {
         [
-            .toggle("all", \.all, "Also those that it has sent or taken", variable: false),
-            .value("send", "TEXT", \.words, "Send this to the agent", variable: false, Read.text),
-            .value("from", "NAME", \.sender, "Who sends it", variable: false, Read.text),
+            .toggle("all", \.all, "Include messages that the agent has sent or already taken", variable: false),
+            .value("send", "TEXT", \.words, "Send this message to the agent", variable: false, Read.text),
+            .value("from", "NAME", \.sender, "With --send: the sender", variable: false, Read.text),
             limitFlag(\.limit),
-        ] + Access.flags(\.access)
+        ] + ClientOptions.flags(\.options)
     }
 
     func check() throws(UsageError) {
         if (words == nil) != (sender == nil) {
-            throw Self.refusal("--send and --from go together: hypha messages bob --from ada --send 'how far?'")
+            throw Self.usageError("--send and --from must be used together: hypha messages bob --from ada --send 'how far?'")
         }
     }
 
@@ -39,10 +39,10 @@ struct MessagesCommand: AsyncCommand {
                 "sender": .string(sender), "receiver": .string(agent), "message_type": "notification",
                 "content": .string(words),
             ]
-            return try await access.post("/api/bus/messages", body)
+            return try await options.post("/api/bus/messages", body)
         }
         let path: Client.Path = all ? "/api/bus/history?agent_id=\(agent)" : "/api/bus/peek?agent_id=\(agent)"
-        try await access.list(
+        try await options.list(
             path, "message", limit: limit, isOldestFirst: all,
             ["TIME": "timestamp", "FROM": "sender", "TO": "receiver", "TYPE": "message_type", "MESSAGE": "content"])
     }

@@ -3,7 +3,7 @@ import CLISupport
 import JSON
 
 struct SignalsCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var scope: String?
     var pattern: String?
     var minimumStrength: Double?
@@ -11,11 +11,11 @@ struct SignalsCommand: AsyncCommand {
     var clock = ClockOption()
 
     static let page = HelpPage(
-        name: "signals", summary: "Show how strong each signal is, the strongest first.",
+        name: "signals", summary: "List signals and their strengths, strongest first.",
         detail: ClockOption.explanation,
         examples: [
-            ("signals", "all of them"),
-            ("signals --scope ui.login --min-strength 0.2", "the strong ones of one scope"),
+            ("signals", "show all signals"),
+            ("signals --scope ui.login --min-strength 0.2", "show the strong signals of one scope"),
         ])
 
     static var flags: [Flag<Self>] {
@@ -23,13 +23,13 @@ struct SignalsCommand: AsyncCommand {
             .value("scope", "SCOPE", \.scope, "Only this scope", variable: false, Read.text),
             .value("pattern", "NAME", \.pattern, "Only this pattern", variable: false, Read.text),
             .value(
-                "min-strength", "NUMBER", \.minimumStrength, "Only those at least this strong", variable: false,
+                "min-strength", "NUMBER", \.minimumStrength, "Only signals with at least this strength", variable: false,
                 Read.decimal("a number from 0 to 1") { (0...1).contains($0) }),
             .value(
-                "at", "MS", \.at, "As of this moment, in milliseconds since 1970", default: "now", variable: false,
+                "at", "MS", \.at, "Evaluate at this time, in milliseconds since 1970", default: "now", variable: false,
                 moment),
             ClockOption.flag(\.clock),
-        ] + Access.flags(\.access)
+        ] + ClientOptions.flags(\.options)
     }
 
     private static func moment(_ text: String) throws(BadValue) -> UInt64? {
@@ -45,13 +45,13 @@ struct SignalsCommand: AsyncCommand {
             "scope": scope, "pattern": pattern, "min_strength": minimumStrength.map { "\($0)" },
             "at": at.map { "\($0)" },
         ])
-        let response = try await clock.send(.init(.get, path), access)
+        let response = try await clock.send(.init(.get, path), options)
         let name = { (signal: JSONValue) in (signal["scope"]?.plain ?? "", signal["pattern"]?.plain ?? "") }
         let sorted = try (response.json().elements ?? []).sorted { a, b in
             let (x, y) = (a["strength"]?.double ?? 0, b["strength"]?.double ?? 0)
             return x != y ? x > y : name(a) < name(b)
         }
-        say(access.json ? sorted.map(line).joined() : signalsText(sorted, tick: response.tick))
+        printOutput(options.json ? sorted.map(line).joined() : signalsText(sorted, tick: response.tick))
     }
 }
 

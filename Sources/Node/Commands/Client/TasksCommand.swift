@@ -3,7 +3,7 @@ import CLISupport
 import JSON
 
 struct TasksCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var task = ""
     var status: String?
     var agent: String?
@@ -12,37 +12,37 @@ struct TasksCommand: AsyncCommand {
     var limit = 100
 
     static let page = HelpPage(
-        name: "tasks", summary: "List tasks, the newest first, show one, or post one.",
+        name: "tasks", summary: "List tasks, newest first, show one, or post one.",
         examples: [
-            ("tasks --status claimed", "what is being done"),
-            ("tasks --post 'sum the ledger' --skill arithmetic --agent ada", "ada wants a sum"),
+            ("tasks --status claimed", "list the tasks in progress"),
+            ("tasks --post 'sum the ledger' --skill arithmetic --agent ada", "post a task as ada"),
         ])
     static var operands: [Operand<Self>] { [Operand("TASK", \.task, "Show the task with this id", isOptional: true)] }
     static var flags: [Flag<Self>] {
         [
-            .value("status", "STATUS", \.status, "Only tasks of this status", variable: false, Read.text),
+            .value("status", "STATUS", \.status, "Only tasks with this status", variable: false, Read.text),
             .value("skill", "NAME", \.skill, "Only tasks that need this skill", variable: false, Read.text),
-            .value("agent", "NAME", \.agent, "Only what this agent does; with --post, who posts", Read.text),
+            .value("agent", "NAME", \.agent, "Only this agent's tasks; with --post, the task's creator", Read.text),
             .value("post", "TEXT", \.description, "Post a task with this description", variable: false, Read.text),
             limitFlag(\.limit),
-        ] + Access.flags(\.access)
+        ] + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {
-        if !task.isEmpty { return try await access.show("/api/tasks/\(task)") }
+        if !task.isEmpty { return try await options.show("/api/tasks/\(task)") }
         if let description {
             let skills = JSONValue.texts(skill.map { [$0] } ?? [])
             let body: JSONValue = [
                 "description": .string(description), "skills_required": skills, "created_by": .optional(agent),
             ]
-            return try await access.post("/api/tasks", body)
+            return try await options.post("/api/tasks", body)
         }
         let path = Client.Path("/api/tasks").query(["status": status, "skill": skill, "agent_id": agent])
-        try await access.list(
+        try await options.list(
             path, "task", limit: limit,
             [
-                "TASK": "id", "STATUS": "status", "FROM": "created_by", "WITH": "assigned_to", "SINCE": "updated_at",
-                "WHAT": "description",
+                "TASK": "id", "STATUS": "status", "FROM": "created_by", "ASSIGNED TO": "assigned_to", "UPDATED": "updated_at",
+                "DESCRIPTION": "description",
             ])
     }
 }

@@ -4,15 +4,15 @@ import JSON
 
 /// `hypha tenant create`: creates a tenant. Every node then runs a separate core for its data.
 struct TenantCreateCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
     var name = ""
 
     static let page = HelpPage(
-        name: "tenant create", summary: "Create a tenant, who shares the nodes with others and nothing else.",
-        detail: "Then make tokens for its callers: hypha token create NAME --tenant TENANT.",
-        examples: [("tenant create acme", "acme's agents see only each other")])
+        name: "tenant create", summary: "Create a tenant, whose data is isolated from other tenants on the same nodes.",
+        detail: "Then create tokens for its clients: hypha token create NAME --tenant TENANT.",
+        examples: [("tenant create acme", "acme's agents can see only each other")])
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "Lower-case letters, digits and hyphens")] }
-    static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings, includesTenant: false) }
 
     func execute() async throws {
         let client = try settings.client()
@@ -21,42 +21,42 @@ struct TenantCreateCommand: AsyncCommand {
         }
         let nodes = await reachableNodes(client)
         let made = try await client.request(.put, "/api/access/tenants/\(name)")
-        var options = settings
-        options.tenant = name
-        let tenantClient = try options.client()
+        var tenantSettings = settings
+        tenantSettings.tenant = name
+        let tenantClient = try tenantSettings.client()
         var served = await reachableNodes(tenantClient)
         for _ in 0..<100 where served < nodes {
             try await Task.sleep(for: .milliseconds(50))
             served = await reachableNodes(tenantClient)
         }
-        say(settings.access.json ? line(made) : "\(name) is served by \(served) of \(nodes) nodes\n")
+        printOutput(settings.options.json ? line(made) : "\(name) is served by \(served) of \(nodes) nodes\n")
     }
 }
 
 struct TenantListCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
 
     static let page = HelpPage(
-        name: "tenant list", summary: "List the tenants.", examples: [("tenant list --json", "for programs")])
-    static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
+        name: "tenant list", summary: "List the tenants.", examples: [("tenant list --json", "as JSON, for scripts")])
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings, includesTenant: false) }
 
     func execute() async throws { try await settings.list("/api/access/tenants", ["NAME": "name"]) }
 }
 
 struct TenantRemoveCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
     var name = ""
 
     static let page = HelpPage(
-        name: "tenant remove", summary: "Remove a tenant: no node serves it any more.",
+        name: "tenant remove", summary: "Remove a tenant from all nodes.",
         detail:
-            "Its tokens end. Its files stay below `tenants` in the data directories; a new tenant of the same name starts empty.",
-        examples: [("tenant remove acme", "")])
+            "Its tokens become invalid. Its files remain under `tenants` in the data directories. A new tenant with its name starts empty.",
+        examples: [("tenant remove acme", "remove the tenant acme")])
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "The tenant's name")] }
-    static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings, includesTenant: false) }
 
     func execute() async throws {
         try await settings.client().request(.delete, "/api/access/tenants/\(name)")
-        say("no node serves \(name) any more\n")
+        printOutput("removed the tenant \(name)\n")
     }
 }

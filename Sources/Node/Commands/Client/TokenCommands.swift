@@ -4,61 +4,61 @@ import JSON
 import Transport
 
 /// The settings that the operator's commands share: the node and the operator's credential.
-struct Administration {
-    var access = Access()
+struct OperatorOptions {
+    var options = ClientOptions()
     var source = KeySource()
     var tenant = ""
 
     /// `ofTenants` adds the flag `--tenant`, which selects one tenant's tokens and roles.
     static func flags<Settings>(
-        _ path: WritableKeyPath<Settings, Administration>, ofTenants: Bool = true
+        _ path: WritableKeyPath<Settings, OperatorOptions>, includesTenant: Bool = true
     ) -> [Flag<Settings>] {
         let tenant = Flag<Settings>.value(
-            "tenant", "NAME", path.appending(path: \.tenant), "The tenant whose tokens and roles it is about",
+            "tenant", "NAME", path.appending(path: \.tenant), "Manage the tokens and roles of this tenant",
             default: "none", variable: false, Read.text)
-        return (ofTenants ? [tenant] : []) + KeySource.flags(path.appending(path: \.source))
-            + Access.flags(path.appending(path: \.access))
+        return (includesTenant ? [tenant] : []) + KeySource.flags(path.appending(path: \.source))
+            + ClientOptions.flags(path.appending(path: \.options))
     }
 
     func client() throws -> Client {
-        .forUser([access.node], token: try source.token(), tenant: tenant.isEmpty ? nil : tenant, retryTimeout: .zero)
+        .forUser([options.node], token: try source.token(), tenant: tenant.isEmpty ? nil : tenant, retryTimeout: .zero)
     }
 
     /// Prints a list as a table, or as lines of JSON.
     func list(_ path: Client.Path, _ columns: Columns) async throws {
-        let things = try await client().items(path).items
-        say(access.json ? things.map(line).joined() : tableText(things, columns))
+        let items = try await client().items(path).items
+        printOutput(options.json ? items.map(line).joined() : tableText(items, columns))
     }
 }
 
 struct TokenCreateCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
     var subject = ""
     var roles: [String] = []
     var grants: [String] = []
     var lifetimeMs: UInt64?
 
     static let page = HelpPage(
-        name: "token create", summary: "Make a token, with which somebody proves who they are.",
+        name: "token create", summary: "Create an access token.",
         detail: """
-            Prints the token once; nobody can show it again. Clients send it as Authorization: Bearer, or in the variable
-            HYPHA_TOKEN of this program. Without --role and --can the role is agent. Waits until all nodes that are alive know the
-            token.
+            Prints the token, which cannot be shown again, after all live nodes have received it. Clients send it as
+            Authorization: Bearer, and this program reads it from HYPHA_TOKEN. Without --role and --can, the token has
+            the role agent.
             """,
         examples: [
-            ("token create ada", "ada may do what agents do"),
-            ("token create ada --can 'write topic jobs.>' --for 30d", "only this, for a month"),
+            ("token create ada", "a token with the role agent"),
+            ("token create ada --can 'write topic jobs.>' --for 30d", "a token with one grant, valid for 30 days"),
         ])
-    static var operands: [Operand<Self>] { [Operand("NAME", \.subject, "For whom it is; agents use their id")] }
+    static var operands: [Operand<Self>] { [Operand("NAME", \.subject, "The subject; for an agent, its id")] }
     static var flags: [Flag<Self>] {
         [
             .list(
-                "role", "ROLE,…", \.roles, "agent, reader, gateway, operator, or your own", variable: false, Read.text),
-            .list("can", "GRANT,…", \.grants, "More that it may do: 'write topic jobs.>'", variable: false, Read.text),
+                "role", "ROLE,…", \.roles, "agent, reader, gateway, operator or a custom role", variable: false, Read.text),
+            .list("can", "GRANT,…", \.grants, "Additional grants, such as 'write topic jobs.>'", variable: false, Read.text),
             .value(
-                "for", "DURATION", \.lifetimeMs, "When it ends", default: "never", variable: false,
+                "for", "DURATION", \.lifetimeMs, "How long the token is valid", default: "no expiry", variable: false,
                 Read.duration(1_000...10 * 365 * 86_400_000)),
-        ] + Administration.flags(\.settings)
+        ] + OperatorOptions.flags(\.settings)
     }
 
     func execute() async throws {
@@ -70,17 +70,17 @@ struct TokenCreateCommand: AsyncCommand {
         ])
         let members = try await client.request(.get, "/api/cluster")["reachable"]?.plain ?? "1"
         let made = try await client.request(.post, "/api/access/tokens?ack=mem:\(members)", body: body)
-        say(settings.access.json ? line(made) : "\(made["token"]?.plain ?? "")\n")
+        printOutput(settings.options.json ? line(made) : "\(made["token"]?.plain ?? "")\n")
     }
 }
 
 struct TokenListCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
 
     static let page = HelpPage(
-        name: "token list", summary: "List the tokens, and what they may do.",
-        examples: [("token list --data ~/hypha", "beside the data directory of a node")])
-    static var flags: [Flag<Self>] { Administration.flags(\.settings) }
+        name: "token list", summary: "List the tokens with their roles and grants.",
+        examples: [("token list --data ~/hypha", "authenticate with the key in a local node's data directory")])
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {
         try await settings.list(
@@ -93,104 +93,105 @@ struct TokenListCommand: AsyncCommand {
 }
 
 struct TokenRevokeCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
     var id = ""
 
     static let page = HelpPage(
-        name: "token revoke", summary: "End a token: its streams and waiting requests end at every node.",
-        examples: [("token revoke 3f9a01c2d4e5", "its id is in `hypha token list`, and behind hyt_ in the token")])
+        name: "token revoke", summary: "Revoke a token, and end its streams and pending requests at every node.",
+        examples: [("token revoke 3f9a01c2d4e5", "the id is shown by `hypha token list`, and follows hyt_ in the token")])
     static var operands: [Operand<Self>] { [Operand("ID", \.id, "The token's id")] }
-    static var flags: [Flag<Self>] { Administration.flags(\.settings) }
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {
         try await settings.client().request(.delete, "/api/access/tokens/\(id)")
-        say("nobody accepts \(id) any more\n")
+        printOutput("revoked the token \(id)\n")
     }
 }
 
 struct RoleSetCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
     var name = ""
     var grants: [String] = []
     var requests: Int?
 
     static let page = HelpPage(
-        name: "role set", summary: "Say what a role may do.",
+        name: "role set", summary: "Create a role or replace its grants.",
         detail: """
-            A grant is [not] VERB KIND PATTERN. Verbs: read, write, act, manage. Kinds: scope, topic, context, chat, task, group,
-            memory, agent, cluster. `not` is stronger than all others, and {me} is the caller's own name.
+            A grant is [not] VERB KIND PATTERN. Verbs: read, write, act, manage. Kinds: scope, topic, context, chat,
+            task, group, memory, agent, cluster. A grant with `not` overrides all others, and {me} stands for the
+            caller's name.
             """,
         examples: [
-            ("role set auditor --can 'read topic >,not read topic pay.>'", "sees all topics but those below pay")
+            ("role set auditor --can 'read topic >,not read topic pay.>'", "read all topics except those under pay")
         ])
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "The role's name")] }
     static var flags: [Flag<Self>] {
         [
-            .list("can", "GRANT,…", \.grants, "What it may do", variable: false, Read.text),
+            .list("can", "GRANT,…", \.grants, "The role's grants", variable: false, Read.text),
             .value(
-                "requests", "COUNT", \.requests, "The most requests in a minute, at each node", variable: false,
+                "requests", "COUNT", \.requests, "The rate limit, in requests per minute and node", variable: false,
                 Read.integer(1...1_000_000_000)),
-        ] + Administration.flags(\.settings)
+        ] + OperatorOptions.flags(\.settings)
     }
 
     func execute() async throws {
         let body = JSONValue.members(["grants": .texts(grants), "limits": requests.map { ["requests": .number($0)] }])
         let role = try await settings.client().request(.put, "/api/access/roles/\(name)", body: body)
-        say(settings.access.json ? line(role) : "\(name) may \(grants.joined(separator: ", "))\n")
+        printOutput(settings.options.json ? line(role) : "\(name) may \(grants.joined(separator: ", "))\n")
     }
 }
 
 struct RoleListCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
 
     static let page = HelpPage(
-        name: "role list", summary: "List the roles, and what they may do.", examples: [("role list", "all of them")])
-    static var flags: [Flag<Self>] { Administration.flags(\.settings) }
+        name: "role list", summary: "List the roles and their grants.", examples: [("role list", "list all roles")])
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {
         for role in try await settings.client().items("/api/access/roles").items {
             let grants = (role["grants"]?.elements ?? []).map { "  \($0.plain)\n" }.joined()
-            say(settings.access.json ? line(role) : "\(role["name"]?.plain ?? "")\n\(grants)")
+            printOutput(settings.options.json ? line(role) : "\(role["name"]?.plain ?? "")\n\(grants)")
         }
     }
 }
 
 struct RoleRemoveCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
     var name = ""
 
     static let page = HelpPage(
-        name: "role remove", summary: "Remove a role: who has it loses what it gave.",
-        examples: [("role remove auditor", "")])
+        name: "role remove", summary: "Remove a role. Tokens with that role lose its grants.",
+        examples: [("role remove auditor", "remove the role auditor")])
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "The role's name")] }
-    static var flags: [Flag<Self>] { Administration.flags(\.settings) }
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {
         try await settings.client().request(.delete, "/api/access/roles/\(name)")
-        say("\(name) is removed\n")
+        printOutput("removed the role \(name)\n")
     }
 }
 
 /// `hypha can`: a dry run of a permission check.
 struct CanCommand: AsyncCommand {
-    var settings = Administration()
+    var settings = OperatorOptions()
     var name = ""
     var grant = ""
 
     static let page = HelpPage(
-        name: "can", summary: "Say whether somebody may do something.",
-        detail: "Ends with 0 for yes and with 1 for no.",
-        examples: [("can ada 'write topic jobs.build'", "asks for all tokens of ada")])
+        name: "can", summary: "Check whether a subject has a grant.",
+        detail: "The exit code is 0 if it has the grant, and 1 otherwise.",
+        examples: [("can ada 'write topic jobs.build'", "considers all of ada's tokens")])
     static var operands: [Operand<Self>] {
-        [Operand("NAME", \.name, "Somebody with a token"), Operand("GRANT", \.grant, "VERB KIND PATTERN")]
+        [Operand("NAME", \.name, "The subject of a token"), Operand("GRANT", \.grant, "VERB KIND PATTERN")]
     }
-    static var flags: [Flag<Self>] { Administration.flags(\.settings) }
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {
         let path = Client.Path("/api/access/check").query(["subject": name, "grant": grant])
         let response = try await settings.client().request(.get, path)
         let isAllowed = response["allowed"]?.plain == "true"
-        say(settings.access.json ? line(response) : isAllowed ? "yes\n" : "no: \(name) lacks the grant `\(grant)`\n")
+        printOutput(settings.options.json ? line(response) : isAllowed ? "yes\n" : "no: \(name) lacks the grant `\(grant)`\n")
         guard isAllowed else { throw ExitCode.failure }
     }
 }

@@ -4,13 +4,13 @@ import JSON
 
 /// `hypha watch`: prints events as they happen. It exits on a signal, or if the node is unreachable at startup.
 struct WatchCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var topic: String?
     var scope: String?
 
     static let page = HelpPage(
         name: "watch", summary: "Print events of the whole cluster as they happen, until Ctrl-C.",
-        detail: "When the connection is lost it is made again after 1 s, then 2 s, up to 30 s.",
+        detail: "If the connection is lost, the command reconnects and resumes after the last event that it printed.",
         examples: [
             ("watch", "all events, with a topic or a scope"), ("watch --topic 'jobs.*'", "jobs.build, jobs.test, …"),
             ("watch --scope 'ui.>'", "ui.login, ui.login.form, …"),
@@ -22,19 +22,19 @@ struct WatchCommand: AsyncCommand {
                 "topic", "PATTERN", \.topic, "Matching topics: * is one segment, > the rest", variable: false,
                 Read.text),
             .value("scope", "PATTERN", \.scope, "Matching scopes", variable: false, Read.text),
-        ] + Access.flags(\.access)
+        ] + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {
-        var client = access.client
-        client.onError = { complain("\(printable("\($0)")); reconnecting") }
+        var client = options.client
+        client.onError = { printError("\(printable("\($0)")); reconnecting") }
         let subscription = try await client.subscribe(to: filters)
         let patterns = [topic, scope].compactMap { $0 }.joined(separator: " and ")
-        complain("watching \(patterns.isEmpty ? "all events" : patterns) at \(access.node)")
+        printError("watching \(patterns.isEmpty ? "all events" : patterns) at \(options.node)")
         for try await element in subscription {
             switch element {
-            case .event(let event, _): say(access.json ? line(event.json) : eventText(event.json) + "\n")
-            case .gap: complain("some events were missed, because the cluster no longer stores them")
+            case .event(let event, _): printOutput(options.json ? line(event.json) : eventText(event.json) + "\n")
+            case .gap: printError("some events were missed, because the cluster no longer stores them")
             }
         }
     }

@@ -3,7 +3,7 @@ import CLISupport
 import JSON
 
 struct WorkflowCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var name = ""
     var file = ""
     var input: JSONValue?
@@ -12,47 +12,47 @@ struct WorkflowCommand: AsyncCommand {
     static let page = HelpPage(
         name: "workflow", summary: "List workflows, show one as a graph, define one, or run it.",
         examples: [
-            ("workflow report --set report.json", "define it, or a new version of it"),
-            ("workflow report --run '{\"topic\":\"ants\"}'", "run it, and print what comes out"),
+            ("workflow report --set report.json", "create or update the workflow"),
+            ("workflow report --run '{\"topic\":\"ants\"}'", "run it and print the result"),
         ])
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "Show this workflow", isOptional: true)] }
     static var flags: [Flag<Self>] {
         [
             .value("set", "FILE", \.file, "Read the definition from this file", variable: false, Read.text),
             .value(
-                "run", "JSON", \.input, "Run it with this input", variable: false,
+                "run", "JSON", \.input, "Run the workflow with this input", variable: false,
                 Read.json(example: #"'{"topic":"ants"}'"#)),
-            .toggle("delete", \.deletes, "Delete it", variable: false),
-        ] + Access.flags(\.access)
+            .toggle("delete", \.deletes, "Delete the workflow", variable: false),
+        ] + ClientOptions.flags(\.options)
     }
 
     func check() throws(UsageError) {
-        if name.isEmpty, !file.isEmpty || input != nil || deletes { throw Self.refusal("name the workflow") }
+        if name.isEmpty, !file.isEmpty || input != nil || deletes { throw Self.usageError("--set, --run and --delete need a workflow name") }
     }
 
     func execute() async throws {
         guard !name.isEmpty else {
-            return try await access.list("/api/workflows", "workflow", ["WORKFLOW": "name", "STEPS": "steps.id"])
+            return try await options.list("/api/workflows", "workflow", ["WORKFLOW": "name", "STEPS": "steps.id"])
         }
-        let (client, path) = (access.client, "/api/workflows/\(name)" as Client.Path)
+        let (client, path) = (options.client, "/api/workflows/\(name)" as Client.Path)
         if !file.isEmpty {
             let text: String
             do { text = try Surroundings.current.readFile(file) } catch { throw Problem("\(file): \(error)") }
             let definition: JSONValue
             do { definition = try JSONValue(Array(text.utf8)) } catch { throw Problem("\(file): \(error)") }
             let stored = try await client.request(.put, path, body: definition)
-            say("\(printable(stored["message"]?.plain ?? ""))\n")
+            printOutput("\(printable(stored["message"]?.plain ?? ""))\n")
         }
         if let input {
             let body = JSONValue.object([("input", input)])
             let run = try await client.request(.post, "\(path)/execute", body: body)
-            say(access.json ? line(run) : ExecutionCommand.text(of: run))
+            printOutput(options.json ? line(run) : ExecutionCommand.text(of: run))
             guard run["status"]?.string == "completed" else { throw ExitCode.failure }
         } else if deletes {
             try await client.request(.delete, path)
         } else if file.isEmpty {
             let definition = try await client.request(.get, path)
-            say(access.json ? line(definition) : Self.graph(of: definition))
+            printOutput(options.json ? line(definition) : Self.graph(of: definition))
         }
     }
 
@@ -78,7 +78,7 @@ struct WorkflowCommand: AsyncCommand {
 }
 
 struct ExecutionCommand: AsyncCommand {
-    var access = Access()
+    var options = ClientOptions()
     var id = ""
     var workflow: String?
     var status: String?
@@ -89,44 +89,44 @@ struct ExecutionCommand: AsyncCommand {
     var limit = 100
 
     static let page = HelpPage(
-        name: "execution", summary: "List executions of workflows, the newest first, show one, or answer it.",
+        name: "execution", summary: "List workflow executions, newest first, or show, control or approve one.",
         examples: [
-            ("execution --status running", "what goes on"), ("execution 6f3a…", "its steps on a time line"),
-            ("execution 6f3a… --approve agree --agent ann", "answer its question"),
+            ("execution --status running", "list running executions"), ("execution 6f3a…", "show its steps on a timeline"),
+            ("execution 6f3a… --approve agree --agent ann", "approve the step agree"),
         ])
-    static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Show this one", isOptional: true)] }
+    static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Show this execution", isOptional: true)] }
     static var flags: [Flag<Self>] {
         [
-            .value("workflow", "NAME", \.workflow, "Only those of this workflow", variable: false, Read.text),
-            .value("status", "STATUS", \.status, "Only those of this status", variable: false, Read.text),
+            .value("workflow", "NAME", \.workflow, "Only executions of this workflow", variable: false, Read.text),
+            .value("status", "STATUS", \.status, "Only executions with this status", variable: false, Read.text),
             .value(
-                "do", "cancel|pause|resume", \.action, "Do this with it", variable: false,
+                "do", "cancel|pause|resume", \.action, "Cancel, pause or resume the execution", variable: false,
                 Read.choice(["cancel", "pause", "resume"].map { ($0, $0) })),
-            .value("approve", "STEP", \.step, "Answer this step's question with yes", variable: false, Read.text),
-            .toggle("reject", \.rejects, "With --approve: answer no", variable: false),
-            .value("agent", "NAME", \.agent, "Who answers", Read.text),
+            .value("approve", "STEP", \.step, "Approve this step", variable: false, Read.text),
+            .toggle("reject", \.rejects, "With --approve: reject the step instead", variable: false),
+            .value("agent", "NAME", \.agent, "The agent that approves or rejects", Read.text),
             limitFlag(\.limit),
-        ] + Access.flags(\.access)
+        ] + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {
         guard !id.isEmpty else {
             let path = Client.Path("/api/executions").query(["workflow": workflow, "status": status])
-            return try await access.list(
+            return try await options.list(
                 path, "execution", limit: limit,
                 [
-                    "EXECUTION": "id", "WORKFLOW": "workflow", "STATUS": "status", "SINCE": "started_at",
-                    "MS": "duration_ms", "WHY": "error.message",
+                    "EXECUTION": "id", "WORKFLOW": "workflow", "STATUS": "status", "STARTED": "started_at",
+                    "MS": "duration_ms", "ERROR": "error.message",
                 ])
         }
-        let (client, path) = (access.client, "/api/executions/\(id)" as Client.Path)
+        let (client, path) = (options.client, "/api/executions/\(id)" as Client.Path)
         if !action.isEmpty { try await client.request(.post, "\(path)/\(action)") }
         if !step.isEmpty {
             let body: JSONValue = ["approved": .bool(!rejects), "agent_id": .optional(agent)]
             try await client.request(.post, "\(path)/steps/\(step)/answer", body: body)
         }
         let run = try await client.request(.get, path)
-        say(access.json ? line(run) : Self.text(of: run))
+        printOutput(options.json ? line(run) : Self.text(of: run))
     }
 
     private static let width = 40

@@ -18,37 +18,38 @@ package struct ClusterCommand: Command {
     package init() {}
 
     package static let page = HelpPage(
-        name: "cluster", summary: "Run a cluster on this machine, one process for each node, until Ctrl-C.",
+        name: "cluster", summary: "Run a cluster on this machine, one process per node, until Ctrl-C.",
         detail: """
-            Logs go to standard error with the node's name in front. Once every node sees all others, one line on standard
-            output says `ready:` and the URLs. At a terminal, keys freeze nodes, part the cluster, kill a node and start a
-            demo. What follows -- goes to each node: see hypha serve --help.
+            Logs go to standard error, prefixed with the node's name. Once all nodes see each other, a line with
+            `ready:` and their URLs is printed to standard output. In a terminal, press keys to freeze or kill a node,
+            partition the cluster or start a demo. Arguments after -- are passed to every node; see hypha serve
+            --help.
             """,
         tail: " [-- flags of serve]",
         examples: [
-            ("cluster", "three nodes: ports 5000 to 5002, and 7946 to 7948 for themselves"),
-            ("cluster --nodes 5 --http-port 6000", "five, elsewhere"),
-            ("cluster --data data", "everything is kept: in data/node-1, data/node-2, …"),
-            ("cluster -- --log-level debug --decay 0.9", "the same settings for all"),
+            ("cluster", "three nodes, with HTTP ports 5000-5002 and gossip ports 7946-7948"),
+            ("cluster --nodes 5 --http-port 6000", "five nodes on other ports"),
+            ("cluster --data data", "store data in data/node-1, data/node-2, …"),
+            ("cluster -- --log-level debug --decay 0.9", "pass flags to every node"),
         ])
 
     package static var flags: [Flag<Self>] {
         [
-            .count("nodes", \.nodes, "How many nodes", 1...32),
+            .count("nodes", \.nodes, "The number of nodes", 1...32),
             .value(
-                "http-port", "PORT", \.httpPort, "First port for clients, then upwards", default: "5000",
+                "http-port", "PORT", \.httpPort, "The first node's HTTP port; the others follow", default: "5000",
                 Read.integer(1...65_535)),
             .value(
-                "gossip-port", "PORT", \.gossipPort, "First port for peers, then upwards", default: "7946",
+                "gossip-port", "PORT", \.gossipPort, "The first node's gossip port", default: "7946",
                 Read.integer(1...65_535)),
             .value(
-                "nats-port", "PORT", \.natsPort, "First port for clients of NATS", default: "4222, if free",
+                "nats-port", "PORT", \.natsPort, "The first node's NATS port", default: "4222, if free",
                 Read.integer(1...65_535)),
             .value(
-                "profile", "lan|fast", \.profile, "Times of failure detection", default: "fast",
+                "profile", "lan|fast", \.profile, "The timing of failure detection", default: "fast",
                 Read.choice([("lan", "lan"), ("fast", "fast")])),
             .value(
-                "data", "DIR", \.data, "Keep everything: node-1 in DIR/node-1, and so on", default: "in memory",
+                "data", "DIR", \.data, "Store data in DIR/node-1, DIR/node-2 and so on", default: "in memory",
                 Read.text),
         ]
     }
@@ -56,12 +57,12 @@ package struct ClusterCommand: Command {
     package func check() throws(UsageError) {
         let ports = [("http-port", httpPort), ("gossip-port", gossipPort), ("nats-port", natsPort)].filter { $0.1 > 0 }
         for (flag, port) in ports where port + nodes - 1 > 65_535 {
-            throw Self.refusal(
+            throw Self.usageError(
                 "--\(flag): \(nodes) nodes from port \(port) need ports above 65535; choose at most \(65_536 - nodes)")
         }
         for (at, (flag, port)) in ports.enumerated() {
             guard let other = ports[..<at].first(where: { abs($0.1 - port) < nodes }) else { continue }
-            throw Self.refusal(
+            throw Self.usageError(
                 "--\(other.0) \(other.1) and --\(flag) \(port) overlap for \(nodes) nodes; leave at least "
                     + "\(nodes) between them")
         }
@@ -99,9 +100,9 @@ package struct ClusterCommand: Command {
     }
 
     package func run() throws {
-        if let complaint = takenPorts(self) { throw Problem(complaint) }
+        if let problem = takenPorts(self) { throw Problem(problem) }
         var options = self
-        if natsPort == 0, mayHaveNATS(options) { options.natsPort = Self.natsPort }
+        if natsPort == 0, areDefaultNATSPortsFree(options) { options.natsPort = Self.natsPort }
         var cluster = try LocalCluster(options)
         throw ExitCode(cluster.run())
     }

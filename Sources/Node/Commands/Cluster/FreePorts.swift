@@ -16,14 +16,14 @@ func takenPorts(_ options: ClusterCommand, besides children: [ChildProcess] = []
 }
 
 private func takenPorts(ofNode index: Int, _ options: ClusterCommand) -> [(port: UInt16, users: String)] {
-    let firsts = [(options.httpPort, "clients"), (options.natsPort, "clients of NATS"), (options.gossipPort, "peers")]
+    let firsts = [(options.httpPort, "clients"), (options.natsPort, "NATS clients"), (options.gossipPort, "peers")]
     return firsts.filter { $0.0 > 0 }.map { (UInt16($0 + index), $1) }.filter { port, users in
         !isFree(port, kind: SOCK_STREAM) || users == "peers" && !isFree(port, kind: SOCK_DGRAM)
     }
 }
 
 /// Whether the default NATS ports are free and do not overlap the cluster's other ports.
-func mayHaveNATS(_ options: ClusterCommand) -> Bool {
+func areDefaultNATSPortsFree(_ options: ClusterCommand) -> Bool {
     var wanted = options
     wanted.natsPort = ClusterCommand.natsPort
     return (try? wanted.check()) != nil

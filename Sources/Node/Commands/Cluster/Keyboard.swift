@@ -10,11 +10,11 @@ package struct Keyboard {
     init() { isTerminal = tcgetattr(STDIN_FILENO, &before) == 0 }
 
     /// Whether this process may read the terminal now. A background process would be stopped.
-    var isOurs: Bool { isTerminal && tcgetpgrp(STDIN_FILENO) == getpgrp() }
+    var isInForeground: Bool { isTerminal && tcgetpgrp(STDIN_FILENO) == getpgrp() }
 
     /// Turns off line buffering and echo. Ctrl-C and Ctrl-Z still work.
     func open() {
-        guard isOurs else { return }
+        guard isInForeground else { return }
         var now = before
         now.c_lflag &= ~tcflag_t(ICANON | ECHO)
         tcsetattr(STDIN_FILENO, TCSANOW, &now)
@@ -22,18 +22,18 @@ package struct Keyboard {
 
     /// Restores the terminal's settings.
     func close() {
-        guard isOurs else { return }
+        guard isInForeground else { return }
         var before = before
         tcsetattr(STDIN_FILENO, TCSANOW, &before)
     }
 
     /// Prompts for a secret without echoing it. Throws `missing` if there is no terminal.
-    package static func secret(_ question: String, else missing: UsageError) throws(UsageError) -> String {
+    package static func secret(_ prompt: String, else missing: UsageError) throws(UsageError) -> String {
         var before = termios()
         guard tcgetattr(STDIN_FILENO, &before) == 0 else { throw missing }
         var silent = before
         silent.c_lflag &= ~tcflag_t(ECHO)
-        writeAll(Array(question.utf8), to: STDERR_FILENO)
+        writeAll(Array(prompt.utf8), to: STDERR_FILENO)
         tcsetattr(STDIN_FILENO, TCSAFLUSH, &silent)
         defer {
             tcsetattr(STDIN_FILENO, TCSAFLUSH, &before)
@@ -44,8 +44,8 @@ package struct Keyboard {
 
     /// The keys that were pressed. Cursor and function keys, which begin with an escape, are left out.
     func read() -> [UInt8] {
-        var room = [UInt8](repeating: 0, count: 64)
-        let count = room.withUnsafeMutableBytes { Glibc.read(STDIN_FILENO, $0.baseAddress, $0.count) }
-        return count > 0 && room[0] != 0x1b ? Array(room[..<count]) : []
+        var buffer = [UInt8](repeating: 0, count: 64)
+        let count = buffer.withUnsafeMutableBytes { Glibc.read(STDIN_FILENO, $0.baseAddress, $0.count) }
+        return count > 0 && buffer[0] != 0x1b ? Array(buffer[..<count]) : []
     }
 }

@@ -28,7 +28,7 @@ struct LocalCluster {
     /// When to poll the nodes for readiness again.
     private var nextCheck = Deadline(milliseconds: 0)
     private var frozen: Set<Int> = []
-    private var isParted = false
+    private var isPartitioned = false
     /// The node that was killed last, and when it starts again.
     private var restart: (index: Int, at: Deadline)?
     /// The node that the next `k` kills. It starts with the last, so that the first node's web page stays up longest.
@@ -68,10 +68,10 @@ struct LocalCluster {
         keyboard.open()
         defer { keyboard.close() }
         while true {
-            waitForSomething()
+            waitForInput()
             readSignals()
             forwardLines()
-            noticeEnds()
+            reapChildren()
             switch phase {
             case .starting:
                 if nextCheck.remainingMs == 0 { checkReadiness() }
@@ -88,9 +88,9 @@ struct LocalCluster {
         }
     }
 
-    private mutating func waitForSomething() {
+    private mutating func waitForInput() {
         // `poll` ignores a negative descriptor.
-        let descriptors = [signals, keyboard.isOurs ? STDIN_FILENO : -1] + children.map(\.output)
+        let descriptors = [signals, keyboard.isInForeground ? STDIN_FILENO : -1] + children.map(\.output)
         var entries = descriptors.map { pollfd(fd: $0, events: Int16(POLLIN), revents: 0) }
         let timeout =
             switch phase {
@@ -110,10 +110,10 @@ struct LocalCluster {
             // Back in the foreground: the shell has used the terminal meanwhile.
             case (SIGCONT, _): keyboard.open()
             case (_, .ending):
-                announce("ending the nodes at once")
+                announce("killing the nodes")
                 for child in children { child.signal(SIGKILL) }
             default:
-                announce("ending the nodes; once more ends them at once")
+                announce("stopping the nodes; press Ctrl-C again to kill them")
                 end(code: 0)
             }
         }
@@ -136,7 +136,7 @@ struct LocalCluster {
         }
     }
 
-    private mutating func noticeEnds() {
+    private mutating func reapChildren() {
         for index in children.indices where children[index].reap() {
             forwardLines()  // so that its last lines appear before the message about its exit
             frozen.remove(index)
@@ -144,15 +144,15 @@ struct LocalCluster {
             let end = child.end.map(\.description) ?? ""
             switch phase {
             case .starting:
-                announce("\(child.name) \(end) before the cluster was ready; its lines above say why")
-                if let complaint = takenPorts(options, besides: children) { announce(complaint) }
+                announce("\(child.name) \(end) before the cluster was ready; see its log above")
+                if let problem = takenPorts(options, besides: children) { announce(problem) }
                 self.end(code: 1)
             case .running where !nodes.contains(index): announce("the demo has ended; l starts it again")
             case .running:
                 let others = nodes.count { children[$0].isRunning }
-                announce("\(child.name) \(end); \(others) of \(options.nodes) nodes go on")
+                announce("\(child.name) \(end); \(others) of \(options.nodes) nodes are still running")
                 if restart?.index == index {
-                    announce("\(child.name) starts again in \(Self.restartMs / 1_000) s")
+                    announce("\(child.name) restarts in \(Self.restartMs / 1_000) s")
                 } else if others > 0 {
                     let command = options.arguments(index).filter { $0 != "--obey-stdin" }.joined(separator: " ")
                     announce("start it again with: \(programName) \(command)")
@@ -165,11 +165,11 @@ struct LocalCluster {
     private mutating func checkReadiness() {
         nextCheck = Deadline(milliseconds: Self.checkMs)
         let waiting = children.indices.compactMap { index in
-            unreadiness(index).map { "\(children[index].name) (\($0))" }
+            readinessProblem(index).map { "\(children[index].name) (\($0))" }
         }
         if waiting.isEmpty {
             phase = .running
-            sayReady()
+            printReady()
         } else if deadline.remainingMs == 0 {
             announce("not ready after \(Self.startMs / 1_000) s: \(waiting.joined(separator: ", "))")
             end(code: 1)
@@ -177,7 +177,7 @@ struct LocalCluster {
     }
 
     /// Why a node is not ready; nil if it is healthy and reaches all others.
-    private func unreadiness(_ index: Int) -> String? {
+    private func readinessProblem(_ index: Int) -> String? {
         let node = options.url(index)
         var client = Client.forUser([node], retryTimeout: .zero)
         client.requestTimeout = .milliseconds(500)
@@ -192,12 +192,12 @@ struct LocalCluster {
         }
     }
 
-    private func sayReady() {
+    private func printReady() {
         let urls = nodes.map { options.url($0).description }
         let node = { (index: Int) in urls[index] == "\(NodeURL.local)" ? "" : " --node \(urls[index])" }
-        let keys = keyboard.isOurs ? "\(keyHelp)\n" : ""
-        let nats = options.natsPort > 0 ? "\nclients of NATS: nats://127.0.0.1:\(options.natsPort)" : ""
-        say(
+        let keys = keyboard.isInForeground ? "\(keyHelp)\n" : ""
+        let nats = options.natsPort > 0 ? "\nNATS clients: nats://127.0.0.1:\(options.natsPort)" : ""
+        printOutput(
             """
             watch the cluster in a browser: \(urls[0])/
             ready: \(urls.joined(separator: " "))\(nats)
@@ -225,10 +225,10 @@ struct LocalCluster {
     // MARK: - Keys
 
     private var keyHelp: String {
-        var keys = ["keys: 1-\(min(9, options.nodes))  freeze a node, or wake it"]
-        if options.nodes > 1 { keys.append("      p    part the cluster in two, or heal it") }
-        keys.append("      k    kill a node; it starts again by itself")
-        keys.append("      l    let ten small agents work, or stop them")
+        var keys = ["keys: 1-\(min(9, options.nodes))  freeze or resume a node"]
+        if options.nodes > 1 { keys.append("      p    partition the cluster, or heal the partition") }
+        keys.append("      k    kill a node; it restarts automatically")
+        keys.append("      l    start or stop ten demo agents")
         return keys.joined(separator: "\n")
     }
 
@@ -236,10 +236,10 @@ struct LocalCluster {
         guard case .running = phase else { return }
         switch key {
         case UInt8(ascii: "1")...UInt8(ascii: "9"): freeze(Int(key - UInt8(ascii: "1")))
-        case UInt8(ascii: "p") where options.nodes > 1: part()
+        case UInt8(ascii: "p") where options.nodes > 1: togglePartition()
         case UInt8(ascii: "k"): killNext()
         case UInt8(ascii: "l"): toggleDemo()
-        default: say("\(keyHelp)\n")
+        default: printOutput("\(keyHelp)\n")
         }
     }
 
@@ -248,11 +248,11 @@ struct LocalCluster {
         guard nodes.contains(index), children[index].isRunning else { return }
         if frozen.remove(index) != nil {
             children[index].signal(SIGCONT)
-            announce("\(children[index].name) goes on")
+            announce("\(children[index].name) has resumed")
         } else {
             frozen.insert(index)
             children[index].signal(SIGSTOP)
-            announce("\(children[index].name) is frozen; \(index + 1) wakes it")
+            announce("\(children[index].name) is frozen; \(index + 1) resumes it")
         }
     }
 
@@ -262,19 +262,19 @@ struct LocalCluster {
         return index < middle ? 0..<middle : middle..<options.nodes
     }
 
-    private mutating func part() {
-        isParted.toggle()
+    private mutating func togglePartition() {
+        isPartitioned.toggle()
         for index in nodes { children[index].tell(cutOffOrder(index)) }
         let sides = [0, options.nodes - 1].map { side(of: $0).map(options.name).joined(separator: " ") }
         announce(
-            isParted
-                ? "parted: \(sides.joined(separator: " | ")); p heals the cluster"
-                : "the nodes reach each other again")
+            isPartitioned
+                ? "partitioned: \(sides.joined(separator: " | ")); p heals the cluster"
+                : "the partition is healed")
     }
 
     /// The line that gives a node its currently unreachable peers.
     private func cutOffOrder(_ index: Int) -> String {
-        let others = isParted ? nodes.filter { !side(of: index).contains($0) } : []
+        let others = isPartitioned ? nodes.filter { !side(of: index).contains($0) } : []
         return ([ClusterCommand.cutOffOrder] + others.map(options.gossipAddress)).joined(separator: " ")
     }
 

@@ -29,12 +29,12 @@ extension Command {
     }
 
     /// The error for a mistake in how this command was called.
-    package static func refusal(_ message: String) -> UsageError { UsageError(message, command: page.name) }
+    package static func usageError(_ message: String) -> UsageError { UsageError(message, command: page.name) }
 
     /// Parses an operand that names a node.
     static func node(_ text: String) throws(UsageError) -> NodeURL {
         do throws(BadValue) { return try NodeURL.read(text) } catch {
-            throw refusal("\(text) is no node: expected \(error.expected)")
+            throw usageError("\(text) is no node: expected \(error.expected)")
         }
     }
 

@@ -47,7 +47,7 @@ package struct HelpPage: Sendable {
     package static func overview(_ groups: [CommandGroup], version: String) -> String {
         let width = groups.flatMap(\.commands).map { $0.page.name.count }.max() ?? 0
         var lines = [
-            "hypha \(version): a peer for clusters of AI agents; no broker, every node takes every request", "",
+            "hypha \(version): a peer-to-peer node for clusters of AI agents", "",
             "usage: hypha <command> [flags]",
         ]
         for group in groups {

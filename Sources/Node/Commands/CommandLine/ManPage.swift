@@ -5,7 +5,7 @@ package enum ManPage {
             ".TH HYPHA 1 \"\" \"hypha \(version)\" \"User Commands\"", ".SH NAME",
             "hypha \\- a peer for clusters of AI agents", ".SH SYNOPSIS", ".B hypha", ".I command",
             "[\\fIflags\\fR]", ".SH DESCRIPTION",
-            "AI agents on several machines exchange events and messages, hold chats, share out tasks and keep a common context.",
+            "AI agents on several machines exchange events and messages, hold chats, distribute tasks and share context.",
             "Each machine runs one node, and an agent connects to any of them over HTTP, WebSocket or Server-Sent Events.",
             "There is no broker, no database server and no leader.", ".PP",
             "A node shows the cluster at its address in a browser, and its HTTP reference at",
@@ -32,7 +32,7 @@ package enum ManPage {
             lines += [".RE", ".fi"]
         }
         lines += [
-            ".SH EXIT STATUS", "0 for success, 1 for a failure, 2 for a mistake in how the program was called.",
+            ".SH EXIT STATUS", "0 for success, 1 for a failure, 2 for a usage error.",
             ".SH FILES", ".TP", ".I /etc/hypha/hypha.conf", "Settings of the service: the flags of",
             ".BR \"hypha serve\" ,", "without dashes, as \\fIkey = value\\fR.",
         ]

@@ -4,26 +4,27 @@ import CLISupport
 import Transport
 
 struct BridgeCommand: Command {
-    enum Ways: String, CaseIterable { case both, send, receive }
+    enum Direction: String, CaseIterable { case both, send, receive }
 
     var url = ""
     var nodes = [NodeURL.local]
     var topics: [String] = []
     var scopes: [String] = []
-    var ways = Ways.both
+    var direction = Direction.both
     var isFromStart = false
 
     static let page = HelpPage(
         name: "bridge", summary: "Share events with another cluster, until Ctrl-C.",
         detail: """
-            Each event comes once, also after an outage, and never back to where it is from. How far the bridge has come stands in
-            each cluster's shared context, so it may be started again anywhere, or run twice. The two clusters need different names
-            (hypha serve --cluster). HYPHA_TOKEN goes only to this cluster. HYPHA_BRIDGE_TOKEN is the token for the other one; by
-            default it is that of a hypha login at one of the nodes in URL.
+            Each event is forwarded once, even after an outage, and never back to the cluster that it came from. The
+            bridge stores its position in each cluster's shared context, so you can restart it anywhere or run two of
+            them. The clusters need different names (hypha serve --cluster). HYPHA_TOKEN is sent only to this cluster.
+            HYPHA_BRIDGE_TOKEN is the token for the other one, and defaults to that of a hypha login at one of its
+            nodes.
             """,
         examples: [
-            ("bridge https://10.1.0.5:5443 --topic 'jobs.>'", "jobs of both clusters, in both"),
-            ("bridge https://10.1.0.5:5443 --scope 'ui.>' --only receive", "theirs, here"),
+            ("bridge https://10.1.0.5:5443 --topic 'jobs.>'", "share job events in both directions"),
+            ("bridge https://10.1.0.5:5443 --scope 'ui.>' --only receive", "only import the other cluster's events"),
         ])
     static var operands: [Operand<Self>] { [Operand("URL,…", \.url, "Nodes of the other cluster")] }
     static var flags: [Flag<Self>] {
@@ -31,33 +32,33 @@ struct BridgeCommand: Command {
             .list("topic", "PATTERN,…", \.topics, "Bus events on these topics", variable: false, Read.text),
             .list("scope", "PATTERN,…", \.scopes, "SEMP events of these scopes", variable: false, Read.text),
             .value(
-                "only", "WAY", \.ways, "send: from here to there; receive: from there to here", default: "both",
-                variable: false, Read.choice(Ways.allCases.map { ($0.rawValue, $0) })),
-            .toggle("all", \.isFromStart, "At the first start, share what is kept, too", variable: false),
+                "only", "WAY", \.direction, "Only send to the other cluster, or only receive from it", default: "both",
+                variable: false, Read.choice(Direction.allCases.map { ($0.rawValue, $0) })),
+            .toggle("all", \.isFromStart, "On the first start, also forward stored events", variable: false),
             nodesFlag(\.nodes, "Nodes of this cluster, tried in this order"),
         ]
     }
 
     func check() throws(UsageError) {
         guard topics.isEmpty, scopes.isEmpty else { return }
-        throw Self.refusal("nothing is shared: name events with --topic or --scope, for example --topic 'jobs.>'")
+        throw Self.usageError("select the events to share with --topic or --scope, for example --topic 'jobs.>'")
     }
 
     func run() throws {
         let others = try url.split(separator: ",").map { try Self.node(String($0)) }
-        guard !others.isEmpty else { throw Self.refusal("the other cluster is missing: name one of its nodes") }
+        guard !others.isEmpty else { throw Self.usageError("the other cluster is missing: pass the URL of one of its nodes") }
         let tokens = chooseTokens(others: others)
         let here = try blockingWait { [nodes] in try await BridgeEnd(.forUser(nodes, token: tokens.here)) }
         let there = try blockingWait { try await BridgeEnd(.forUser(others, token: tokens.there)) }
         guard here.name != there.name else {
             throw Problem(
-                "both clusters are called \(here.name), so events could go round for ever; start the nodes of one of them with "
+                "both clusters are called \(here.name), so events could loop forever; start the nodes of one of them with "
                     + "--cluster and another name")
         }
         let stop = StopSignals()
         let filter = BridgeFilter(topics: topics, scopes: scopes)
-        for (way, source, target) in [(Ways.send, here, there), (.receive, there, here)]
-        where ways == .both || ways == way {
+        for (candidate, source, target) in [(Direction.send, here, there), (.receive, there, here)]
+        where direction == .both || direction == candidate {
             let lane = BridgeLane(from: source, to: target, filter, isFromStart: isFromStart)
             Task { try await lane.run() }
         }

@@ -11,30 +11,31 @@ struct LLMCommand: Command {
     var name = ""
 
     static let page = HelpPage(
-        name: "llm", summary: "Give agents one door to all models, which counts what they ask and keeps the keys.",
+        name: "llm", summary: "Run an OpenAI-compatible gateway that holds the providers' keys and records usage.",
         detail: """
-            Speaks OpenAI's API. A file says who has models: {"providers": {"openai": {"url": "https://api.openai.com/v1",
-            "key_env": "OPENAI_API_KEY"}}, "models": {"*": ["openai/*"]}}. Several models behind one name are
-            tried in their order. On other machines than its own, clients need a token of the cluster.
-            Where nodes require tokens, give the gateway one with the role gateway in HYPHA_TOKEN.
+            The configuration file lists providers and models:
+            {"providers": {"openai": {"url": "https://api.openai.com/v1", "key_env": "OPENAI_API_KEY"}},
+            "models": {"*": ["openai/*"]}}
+            If a name maps to several models, they are tried in order. Clients on other machines need a cluster token.
+            If the nodes require tokens, set HYPHA_TOKEN to one with the role gateway.
             """,
         examples: [
             ("llm", "with ./llm.json, at http://127.0.0.1:4000/v1"),
-            ("llm --config models.json --http 10.0.0.5:4000", "for other machines, too"),
+            ("llm --config models.json --http 10.0.0.5:4000", "reachable from other machines"),
         ])
     static var flags: [Flag<Self>] {
         [
             .value("config", "FILE", \.file, "Providers and models", default: "llm.json", Read.text),
-            .value("http", "HOST:PORT", \.address, "Where clients ask", default: "127.0.0.1:4000", Read.hostPort),
+            .value("http", "HOST:PORT", \.address, "The address to listen on", default: "127.0.0.1:4000", Read.hostPort),
             nodesFlag(\.nodes, "Nodes, tried in this order"),
-            .value("name", "NAME", \.name, "Its name as an agent", default: "the token's, or llm@HOST:PORT", Read.name),
+            .value("name", "NAME", \.name, "The gateway's agent name", default: "the token's, or llm@HOST:PORT", Read.name),
         ]
     }
 
     func run() throws {
         let text: String
         do { text = try Surroundings.current.readFile(file) } catch {
-            throw Problem("\(file): \(error); it says who has models, for example \(GatewayConfiguration.example)")
+            throw Problem("\(file): \(error); this file lists the providers and models, for example \(GatewayConfiguration.example)")
         }
         let configuration: GatewayConfiguration
         do throws(Problem) {

@@ -5,7 +5,7 @@ import JSON
 import Transport
 
 /// The settings that all client commands share.
-struct Access {
+struct ClientOptions {
     var node = NodeURL.local
     var json = false
     /// The agent that sends the requests (`Hypha-Agent`).
@@ -14,12 +14,12 @@ struct Access {
     /// Commands do not retry, so that the user learns of a problem at once.
     var client: Client { .forUser([node], agent: agent, retryTimeout: .zero) }
 
-    static func flags<Settings>(_ path: WritableKeyPath<Settings, Access>) -> [Flag<Settings>] {
+    static func flags<Settings>(_ path: WritableKeyPath<Settings, ClientOptions>) -> [Flag<Settings>] {
         [
             .value(
-                "node", "URL", path.appending(path: \.node), "The node to ask; any one will do",
+                "node", "URL", path.appending(path: \.node), "The URL of any node in the cluster",
                 default: "\(NodeURL.local)", NodeURL.read),
-            .toggle("json", path.appending(path: \.json), "Print JSON, one value on a line"),
+            .toggle("json", path.appending(path: \.json), "Print JSON, one value per line"),
         ]
     }
 }
@@ -29,32 +29,33 @@ struct ClockOption {
     var tokens: String?
 
     static let explanation = """
-        With --clock, the node answers once it has read as far as the clocks say, and the clock of its answer is printed
-        to standard error: `clock: TOKEN` (`behind: TOKEN`, `lost: TOKEN` for what it could not wait for). Start with
-        --clock '' and pass on what was printed to read your own writes at any node.
+        With --clock, the node responds only after it has replicated the writes that the tokens cover. The
+        response's token is printed to standard error as `clock: TOKEN`. The lines `behind: TOKEN` and `lost:
+        TOKEN` name writes that the node could not wait for. To read your own writes at any node, start with
+        --clock '' and pass each printed token to the next command.
         """
 
     static func flag<Settings>(_ path: WritableKeyPath<Settings, ClockOption>) -> Flag<Settings> {
         .value(
             "clock", "TOKEN,…", path.appending(path: \.tokens),
-            "What you have seen, from earlier answers; '' for nothing", variable: false
+            "Clock tokens from earlier responses; '' for none", variable: false
         ) { (text) throws(BadValue) in
             if text.isAlphanumeric(or: "-_, ") { return text }
-            throw BadValue(expected: "clocks as answers gave them, with commas between them")
+            throw BadValue(expected: "clock tokens from earlier responses, separated by commas")
         }
     }
 
     /// A client that waits for these tokens.
-    func client(_ access: Access) -> Client {
-        let client = access.client
+    func client(_ options: ClientOptions) -> Client {
+        let client = options.client
         if let tokens, !tokens.isEmpty { client.observe(clock: tokens) }
         return client
     }
 
     /// Sends a request with these tokens. The response's tokens go to standard error, so that standard output is the
     /// same with and without `--clock`.
-    func send(_ request: Client.Request, _ access: Access) async throws -> Client.Response {
-        let response = try await client(access).send(request)
+    func send(_ request: Client.Request, _ options: ClientOptions) async throws -> Client.Response {
+        let response = try await client(options).send(request)
         if tokens != nil {
             let lines = [("clock", response.clock), ("behind", response.clockBehind), ("lost", response.clockLost)]
             let text = lines.compactMap { name, token in token.map { "\(name): \(printable($0))\n" } }.joined()
