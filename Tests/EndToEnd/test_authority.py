@@ -139,7 +139,7 @@ def test_login_sends_no_token_over_a_network_without_tls(edge, tmp_path):  # noq
 def test_login_accepts_a_tenants_token(edge, tmp_path):  # noqa: F811
     edge.operate("tenant", "create", "acme")
     done = login(edge.url, tmp_path, edge.operate("token", "create", "ada", "--tenant", "acme").strip())
-    assert done.returncode == 0 and "you are ada" in done.stdout, done.stderr
+    assert done.returncode == 0 and "logged in as ada" in done.stdout, done.stderr
 
 
 def test_a_holder_of_the_key_cannot_sign_for_public_sites(machines, tmp_path):  # noqa: F811

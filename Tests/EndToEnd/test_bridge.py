@@ -83,7 +83,7 @@ def test_three_clusters_in_a_ring_share_each_event_once_also_after_an_outage(cel
     assert min(strengths) > 0.9, "nine rewards of 0.1 are in each cluster"
     assert all(len(node.get("/api/events/topic/private").json()) == 3 for node in (a[1], b[0], c[0]))
     for bridge in bridges:
-        assert "left out" not in bridge.stop()
+        assert "skipped an event" not in bridge.stop()
 
 
 def test_bridges_resume_after_a_network_outage(hosts, make_cluster):  # noqa: F811
@@ -124,7 +124,7 @@ def test_bridges_resume_after_a_network_outage(hosts, make_cluster):  # noqa: F8
     ids = [jobs(node) for node in nodes]
     assert all(len(one) == len(set(one)) == written and set(one) == set(ids[0]) for one in ids)
     for bridge in bridges:
-        assert "left out" not in bridge.stop()
+        assert "skipped an event" not in bridge.stop()
 
 
 def test_a_one_way_bridge_reports_refused_events(cells):
@@ -137,7 +137,7 @@ def test_a_one_way_bridge_reports_refused_events(cells):
     a[0].post("/api/events", {"topic": "jobs.build", "type": "new", "source": "ada"})
     poll(lambda: len(jobs(b[0])) == 3, 10, "the next one, too")
     assert len(jobs(a[0])) == 2
-    assert "a → b: an event is left out" in bridge.stop()
+    assert "a → b: skipped an event" in bridge.stop()
     same = subprocess.run([hypha_binary(), "bridge", a[0].url, "--topic", "x", "--node", a[1].url], capture_output=True, text=True, timeout=10, env=clean_environment())
     assert same.returncode == 1 and "both clusters are called a" in same.stderr
 
@@ -169,4 +169,4 @@ def test_a_bridge_uses_tls_and_its_own_grants(edge, make_cluster, tmp_path):  # 
     here[0].emit({"topic": "pay.in", "type": "ours", "source": "ada"})
     time.sleep(1)
     output = narrow.stop()
-    assert "left out" in output and "write topic pay.in" in output, output
+    assert "skipped an event" in output and "write topic pay.in" in output, output

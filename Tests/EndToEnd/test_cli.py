@@ -306,7 +306,7 @@ def test_the_lists_show_what_agents_do(one):
 def test_health_reports_through_its_exit_code(one):
     assert "n1 is ready" in succeeded(hypha("health", "--node", one.url))
     nobody = hypha("health", "--alive", "--node", f"127.0.0.1:{free_ports(1)}")
-    assert nobody.returncode == 1 and "no node answers" in nobody.stderr
+    assert nobody.returncode == 1 and "cannot connect to" in nobody.stderr
 
 
 def test_the_demo_generates_activity(one):

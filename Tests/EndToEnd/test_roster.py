@@ -109,7 +109,7 @@ def test_members_shows_the_credits_that_wait_at_an_absent_node(world):
     assert call(a, "GET", "/api/accounts/ada")["waiting"] == {call(away, "GET", "/health")["replica"]: 100}
     shown = hypha("members", "--node", a.url)
     assert re.search(r"^away +dead .* voter$", shown, re.M), shown
-    assert shown.endswith("100 credits of 1 account wait at away; if it is gone for good: hypha members remove away\n"), shown
+    assert shown.endswith("100 credits of 1 account are held by away; if it will not return, run: hypha members remove away\n"), shown
 
     world.heal()
     settle(world.nodes)
@@ -278,7 +278,7 @@ def test_a_backup_that_is_restored_under_another_name_waits_for_its_old_id(world
     transfer = {"to": "bob", "amount": 100}
     assert respond(copy, "POST", "/api/accounts/ada/transfers", transfer).status_code == 409
     assert roles(copy) == {"a": "voter", "copy": "pending"}
-    assert "100 credits of 1 account wait at a" in hypha("members", "--node", copy.url)
+    assert "100 credits of 1 account are held by a" in hypha("members", "--node", copy.url)
     hypha("members", "remove", "a", "--node", copy.url)
     poll(lambda: copy.post("/api/accounts/ada/transfers?ack=majority", transfer).ok, 20, "it has the share and the vote")
 

@@ -39,7 +39,7 @@ def log_in(edge, home, name: str = "ada") -> dict[str, str]:
     token = edge.operate("token", "create", name).strip()
     done = subprocess.run([hypha_binary(), "login", edge.url], env=environment(home, HYPHA_TOKEN=token),
                           capture_output=True, text=True, timeout=20)
-    assert done.returncode == 0 and f"you are {name}" in done.stdout, done.stderr
+    assert done.returncode == 0 and f"logged in as {name}" in done.stdout, done.stderr
     lines = subprocess.run([hypha_binary(), "env"], env=environment(home), capture_output=True, text=True).stdout
     return dict(line.removeprefix("export ").split("=", 1) for line in lines.splitlines())
 

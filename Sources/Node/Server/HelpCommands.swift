@@ -16,12 +16,12 @@ struct CompletionsCommand: Command {
 
     func check() throws(UsageError) {
         guard Completions.shells.contains(shell) else {
-            throw Self.refusal(
+            throw Self.usageError(
                 "unknown shell '\(shell)'; completions exist for \(Completions.shells.joined(separator: ", "))")
         }
     }
 
-    func run() throws { say(Completions.script(shell, for: Invocation.commands)) }
+    func run() throws { printOutput(Completions.script(shell, for: Invocation.commands)) }
 }
 
 struct ManCommand: Command {
@@ -29,6 +29,6 @@ struct ManCommand: Command {
         name: "man", summary: "Print the manual page.", examples: [("man > hypha.1", "then: man ./hypha.1")])
 
     func run() throws {
-        say(ManPage.text(Invocation.groups, version: Engine.version))
+        printOutput(ManPage.text(Invocation.groups, version: Engine.version))
     }
 }

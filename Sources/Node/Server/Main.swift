@@ -7,17 +7,17 @@ import Glibc
     static func main() {
         do {
             switch try Invocation.parse(Array(CommandLine.arguments.dropFirst()), .current) {
-            case .print(let text): say(text)
+            case .print(let text): printOutput(text)
             case .run(let command): try command.run()
             }
         } catch let code as ExitCode {
             exit(code.value)
         } catch let error as UsageError {
             let help = error.command.isEmpty ? "\(programName) --help" : "\(programName) \(error.command) --help"
-            complain("\(error.message)\nsee: \(help)")
+            printError("\(error.message)\nsee: \(help)")
             exit(2)
         } catch {
-            complain(describe(error))
+            printError(describe(error))
             exit(1)
         }
     }

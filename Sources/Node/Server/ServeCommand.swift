@@ -205,19 +205,19 @@ struct ServeCommand: Command, Equatable {
 
     func check() throws(UsageError) {
         if let twice = http.indices.first(where: { http[$0].port != 0 && http[..<$0].contains(http[$0]) }) {
-            throw Self.refusal("--http: \(http[twice]) is given twice")
+            throw Self.usageError("--http: \(http[twice]) is given twice")
         }
         if gossip.port != 0, http.contains(gossip) {
-            throw Self.refusal("--http and --gossip are both \(gossip); give each its own port")
+            throw Self.usageError("--http and --gossip are both \(gossip); give each its own port")
         }
         if tlsCertificate.isEmpty != tlsKey.isEmpty {
-            throw Self.refusal("--tls-cert and --tls-key must be given together")
+            throw Self.usageError("--tls-cert and --tls-key must be given together")
         }
         if lan, data.isEmpty {
-            throw Self.refusal("--lan keeps the cluster's key in the data directory; name one with --data")
+            throw Self.usageError("--lan keeps the cluster's key in the data directory; name one with --data")
         }
         if acceptsLoss, data.isEmpty {
-            throw Self.refusal("--accept-loss applies to a damaged data directory; name it with --data")
+            throw Self.usageError("--accept-loss applies to a damaged data directory; name it with --data")
         }
     }
 
@@ -225,7 +225,7 @@ struct ServeCommand: Command, Equatable {
     func checkClients(haveKey: Bool) throws(UsageError) {
         guard !haveKey, !isInsecure, tlsKey.isEmpty, let exposed = (http + nats).first(where: { !$0.isLoopback })
         else { return }
-        throw Self.refusal(
+        throw Self.usageError(
             "\(exposed) can be reached from other machines, so clients need TLS, and the node needs a cluster key to "
                 + "create a certificate. Start with --lan, or create a key (hypha key new) and name its file with "
                 + "--key-file, or provide a certificate (--tls-cert, --tls-key), or add --insecure on a trusted "
@@ -238,17 +238,18 @@ struct ServeCommand: Command, Equatable {
     /// Refuses a peer port that would let any host on the network join without a key.
     func checkPeers(haveKey: Bool) throws(UsageError) {
         if !haveKey, !isInsecure, !gossip.isLoopback {
-            throw Self.refusal(
+            throw Self.usageError(
                 "\(gossip) can be reached from other machines, and without a key any of them could join the cluster. "
                     + "Start with --lan, or create a key (hypha key new) and name its file with --key-file, or add "
                     + "--insecure on a trusted network")
         }
         guard discovers else { return }
         if !haveKey {
-            throw Self.refusal("--discover needs a cluster key; start with --lan, or create a key with `hypha key new`")
+            throw Self.usageError(
+                "--discover needs a cluster key; start with --lan, or create a key with `hypha key new`")
         }
         if gossip.host != "0.0.0.0" {
-            throw Self.refusal(
+            throw Self.usageError(
                 "--discover needs --gossip 0.0.0.0:\(gossip.port): other addresses do not receive multicast")
         }
     }
@@ -268,7 +269,7 @@ struct ServeCommand: Command, Equatable {
         var reader = try ArgumentReader(for: Self.self, arguments, environment: surroundings.environment)
         guard let config = reader.text(of: "config") else { return reader }
         let text: String
-        do { text = try surroundings.text(of: config.text) } catch { throw refusal("\(config.origin): \(error)") }
+        do { text = try surroundings.text(of: config.text) } catch { throw usageError("\(config.origin): \(error)") }
         try reader.read(file: text, path: config.text)
         return reader
     }
@@ -284,7 +285,7 @@ struct ServeCommand: Command, Equatable {
         let reader = try ArgumentReader(for: Self.self, cluster.serveArguments, environment: [:])
         for name in ["name", "http", "gossip", "advertise", "join", "profile", "data", "obey-stdin"]
         where reader.text(of: name) != nil {
-            throw ClusterCommand.refusal("--\(name) after '--' is set by hypha cluster for each node")
+            throw ClusterCommand.usageError("--\(name) after '--' is set by hypha cluster for each node")
         }
         let _: Self = try reader.settings()
     }

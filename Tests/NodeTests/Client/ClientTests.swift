@@ -1,187 +1,239 @@
+import CLISupport
 import Foundation
 import Glibc
-import JSON
+import Synchronization
 import Testing
 import Transport
 
-@testable import CLISupport
+@testable import HyphaClient
 
-/// A server for one connection on a free port. It reads a head and so many bytes of body, sends the pieces that
-/// `answer` returns for the request, and closes.
-private final class OneShotServer: Sendable {
+/// A server on a free port that serves one request per connection. `script` returns the pieces of the response, after
+/// which the server closes the connection.
+private final class ScriptedServer: Sendable {
     let node: NodeURL
-    private let request = Guarded([UInt8]())
+    private let received = Mutex<[String]>([])
 
-    init(bodyBytes: Int = 0, _ answer: @escaping @Sendable (_ request: String) -> [[UInt8]]) throws {
-        let listener = socket(AF_INET, Int32(SOCK_STREAM.rawValue), 0)
+    /// Stops listening after `connections`.
+    init(connections: Int = 1, _ script: @escaping @Sendable (_ request: String) -> [[UInt8]]) throws {
+        let listener = socket(AF_INET, Int32(SOCK_STREAM.rawValue | SOCK_CLOEXEC.rawValue), 0)
         var address = sockaddr_in()
         address.sin_family = sa_family_t(AF_INET)
         address.sin_addr.s_addr = UInt32(0x7f00_0001).bigEndian
         var size = socklen_t(MemoryLayout<sockaddr_in>.size)
-        let bound = withUnsafeMutablePointer(to: &address) { pointer in
+        let isBound = withUnsafeMutablePointer(to: &address) { pointer in
             pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) {
-                bind(listener, $0, size) == 0 && listen(listener, 1) == 0 && getsockname(listener, $0, &size) == 0
+                bind(listener, $0, size) == 0 && listen(listener, 8) == 0 && getsockname(listener, $0, &size) == 0
             }
         }
-        try #require(bound)
+        try #require(isBound)
         node = NodeURL(target: HostPort(host: "127.0.0.1", port: UInt16(bigEndian: address.sin_port)))
         Thread.detachNewThread { [self] in
-            let connection = accept(listener, nil, nil)
-            close(listener)
-            var received: [UInt8] = []
-            var chunk = [UInt8](repeating: 0, count: 4_096)
-            while true {
-                let text = String(decoding: received, as: UTF8.self)
-                if let end = text.range(of: "\r\n\r\n"), text[end.upperBound...].utf8.count >= bodyBytes { break }
-                let count = recv(connection, &chunk, chunk.count, 0)
-                if count <= 0 { break }
-                received += chunk[..<count]
+            for number in 1...connections {
+                let connection = accept(listener, nil, nil)
+                if number == connections { close(listener) }
+                serve(connection, script)
             }
-            request.withLock { $0 = received }
-            for piece in answer(String(decoding: received, as: UTF8.self)) {
-                _ = piece.withUnsafeBytes { send(connection, $0.baseAddress, $0.count, Int32(MSG_NOSIGNAL)) }
-            }
-            // Closed after the client: a socket that closes with unread bytes would drop the answer.
-            shutdown(connection, Int32(SHUT_WR))
-            while recv(connection, &chunk, chunk.count, 0) > 0 {}
-            close(connection)
         }
     }
 
-    /// The request of the client. Read it after the answer has come.
-    var text: String { String(decoding: request.withLock { $0 }, as: UTF8.self) }
+    var requests: [String] { received.withLock { $0 } }
+
+    private func serve(_ connection: Int32, _ script: (String) -> [[UInt8]]) {
+        var (request, chunk) = ("", [UInt8](repeating: 0, count: 4_096))
+        while !request.contains("\r\n\r\n") {
+            let count = recv(connection, &chunk, chunk.count, 0)
+            if count <= 0 { break }
+            request += String(decoding: chunk[..<count], as: UTF8.self)
+        }
+        received.withLock { $0.append(request) }
+        for piece in script(request) { send(connection, piece, piece.count, Int32(MSG_NOSIGNAL)) }
+        // Closing a socket with unread bytes would discard the response, so wait for the client to close.
+        shutdown(connection, Int32(SHUT_WR))
+        while recv(connection, &chunk, chunk.count, 0) > 0 {}
+        close(connection)
+    }
 }
 
-private func answer(_ head: String, _ body: String = "") -> [UInt8] {
+private func raw(_ head: String, _ body: String = "") -> [UInt8] {
     Array((head.replacing("\n", with: "\r\n") + "\r\n\r\n" + body).utf8)
 }
 
-/// The error that `body` ends with.
-private func failure(_ body: () throws -> Void) -> ClientError? {
-    do {
-        try body()
-        return nil
-    } catch {
-        return error as? ClientError
-    }
+private func response(_ status: Int, _ body: String = "{}", headers: String = "") -> [UInt8] {
+    raw("HTTP/1.1 \(status) Status\nConnection: close\nContent-Length: \(body.utf8.count)\(headers)", body)
 }
 
-@Suite("Clients of a node")
+private func header(_ name: String, in request: String) -> String? {
+    request.split(separator: "\r\n").first { $0.hasPrefix("\(name): ") }.map { String($0.dropFirst(name.count + 2)) }
+}
+
+/// A client that tries each server once. Its timeout allows for other tests that occupy the cooperative pool.
+private func makeClient(_ servers: ScriptedServer..., agent: String? = nil, token: String? = nil) -> Client {
+    var client = Client(nodes: servers.map(\.node), agent: agent, token: token)
+    (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(1_800))
+    return client
+}
+
+@Suite("The Swift client")
 struct ClientTests {
-    @Test("A request is well formed, and its response is read in any number of pieces")
-    func post() throws {
-        let whole = answer("HTTP/1.1 201 Created\nContent-Length: 9\nHypha-Tick: 17", #"{"id":1}"# + " trailing")
-        for cut in [1, 20, whole.count - 3] {
-            let server = try OneShotServer(bodyBytes: 3) { _ in [Array(whole[..<cut]), Array(whole[cut...])] }
-            let (value, reply) = try HTTPClient(server.node).json("POST", "/api/events?x=1", body: Array("{ }".utf8))
-            #expect(value["id"]?.double == 1 && reply.status == 201 && reply.tick == 17)
-            #expect(
-                server.text
-                    == "POST /api/events?x=1 HTTP/1.1\r\nHost: \(server.node.target)\r\nAccept: application/json\r\n"
-                    + "Connection: close\r\nContent-Type: application/json\r\nContent-Length: 3\r\n\r\n{ }")
-        }
+    @Test("A request is well formed, and its response may arrive in pieces", arguments: [1, 20, 70])
+    func post(cut: Int) async throws {
+        let whole = response(201, #"{"id":1}"#, headers: "\nHypha-Tick: 17")
+        let server = try ScriptedServer { _ in [Array(whole[..<cut]), Array(whole[cut...])] }
+        let client = makeClient(server, agent: "a b", token: "t\r\nX: y")
+        let result = try await client.send(.init(.post, "/api/events?x=1", body: [:]))
+        #expect(try result.json() == ["id": 1])
+        #expect(result.status == 201 && result.tick == 17)
+        let expected =
+            "POST /api/events?x=1 HTTP/1.1\r\nHost: \(server.node.target)\r\nAuthorization: Bearer tX: y\r\n"
+            + "Hypha-Agent: a%20b\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
+        #expect(server.requests == [expected])
     }
 
-    @Test("A response body ends by its length, by chunks or with the connection; an incomplete one is refused")
-    func answers() throws {
-        let rows: [([UInt8], status: Int, body: String)] = [
-            (answer("HTTP/1.1 200 OK\nContent-Length: 2", "{}"), 200, "{}"),
-            (answer("HTTP/1.1 200 OK\ncontent-LENGTH:2", "{}"), 200, "{}"),
-            (
-                answer("HTTP/1.1 200 OK\nTransfer-Encoding: chunked", "2;x=y\r\n{}\r\nA\r\n0123456789\r\n0\r\n\r\n"),
-                200, "{}0123456789"
-            ),
-            (answer("HTTP/1.0 404 Not Found\nServer: x", "gone"), 404, "gone"),
-            (answer("HTTP/1.1 204 No Content\nServer: x"), 204, ""),
+    @Test("A response body ends by its length, by chunks or with the connection")
+    func bodies() async throws {
+        let chunked = "HTTP/1.1 200 OK\nTransfer-Encoding: chunked"
+        let rows: [([UInt8], body: String)] = [
+            (raw("HTTP/1.1 200 OK\ncontent-LENGTH:2", "{} trailing"), "{}"),
+            (raw(chunked, "2;x=y\r\n{}\r\nA\r\n0123456789\r\n0\r\n\r\n"), "{}0123456789"),
+            (raw("HTTP/1.0 200 OK\nServer: x", "all"), "all"), (raw("HTTP/1.1 204 No Content\nServer: x"), ""),
+            (raw("HTTP/1.1 100 Continue") + response(200), "{}"),
         ]
-        for (bytes, status, body) in rows {
-            let parsed = try #require(try HTTPAnswer.parse(bytes, atEnd: true))
-            #expect(parsed.status == status && String(decoding: parsed.body, as: UTF8.self) == body)
-        }
-        let measured = rows[0].0
-        for end in 0..<measured.count {
-            #expect(try HTTPAnswer.parse(Array(measured[..<end]), atEnd: false) == nil)
-            #expect(throws: Problem.self) { try HTTPAnswer.parse(Array(measured[..<end]), atEnd: true) }
-        }
-        #expect(throws: Problem.self) {
-            try HTTPAnswer.parse(Array("SSH-2.0-OpenSSH_9.2\r\n\r\n".utf8), atEnd: false)
-        }
-        #expect(throws: Problem.self) {
-            try HTTPAnswer.parse(
-                answer("HTTP/1.1 200 OK\nTransfer-Encoding: chunked", "ffffffffffffffff\r\n"), atEnd: true)
+        for (bytes, body) in rows {
+            let client = makeClient(try ScriptedServer { _ in [bytes] })
+            #expect(try await client.send(.init(.get, "/")).body == Array(body.utf8))
         }
     }
 
-    @Test("The user sees the node's own error message")
-    func refused() throws {
-        let body = #"{"message":"scope\u0007empty"}"#
-        let server = try OneShotServer { _ in
-            [answer("HTTP/1.1 400 Bad Request\nContent-Length: \(body.utf8.count)", body)]
+    @Test("A truncated or malformed response is an error")
+    func invalidResponses() async throws {
+        let whole = response(200)
+        var rows = whole.indices.map { (Array(whole[..<$0]), ConnectionError.Kind.closed) }
+        rows.append((raw("SSH-2.0-OpenSSH_9.2"), .invalidResponse))
+        rows.append((raw("HTTP/1.1 200 OK\nTransfer-Encoding: chunked", "ffffffffffffffff\r\n"), .invalidResponse))
+        for (bytes, kind) in rows {
+            let client = makeClient(try ScriptedServer { _ in [bytes] })
+            let error = await #expect(throws: ConnectionError.self) { try await client.request(.get, "/") }
+            #expect(error?.kind == kind)
         }
-        let error = failure { _ = try HTTPClient(server.node).json("GET", "/") }
-        #expect(error == .refused(status: 400, message: "scope\u{7}empty"))
-        #expect(error?.description == "scope\\u{7}empty (HTTP 400)")
     }
 
-    @Test("A server that is not a node is reported as such; if none responds, the error says how to start a node")
-    func strangers() throws {
-        let strange = try OneShotServer { _ in [Array("220 smtp ready\r\n\r\n".utf8)] }
-        let node = strange.node
-        #expect(
-            failure { _ = try HTTPClient(node).json("GET", "/") } == .notANode(node, reason: "it does not speak HTTP"))
-        let silent = try OneShotServer { _ in [] }
-        let closed = silent.node
-        #expect(
-            failure { _ = try HTTPClient(closed).json("GET", "/") }
-                == .notANode(closed, reason: "it closed the connection"))
-        // Both servers have closed their listeners, so no program answers at these ports.
-        let error = failure { _ = try HTTPClient(node).json("GET", "/") }
-        #expect(error == .unreachable(node, reason: "connection refused"))
-        #expect(error?.description.contains("serve --http \(node.target)`, or name another with --node URL") == true)
+    @Test("An error response has the node's status, code, message and field, and is not retried")
+    func apiError() async throws {
+        let server = try ScriptedServer { _ in [response(400, #"{"code":"c","message":"a\u0007b","field":"f"}"#)] }
+        let client = makeClient(server, server)
+        let error = try await #require(throws: APIError.self) { try await client.request(.get, "/") }
+        #expect(error.status == 400 && error.code == "c" && error.field == "f")
+        #expect(describe(error) == "a\\u{7}b (HTTP 400)")
     }
 
-    @Test("A WebSocket connection returns texts, answers pings, joins fragments and reports how it was closed")
-    func webSocket() throws {
-        let server = try OneShotServer { request in
-            let key =
-                request.split(separator: "\r\n").first { $0.hasPrefix("Sec-WebSocket-Key: ") }?.dropFirst(19) ?? ""
-            let accept = String(decoding: WebSocketHandshake.acceptValue(for: Array(key.utf8)), as: UTF8.self)
-            let frames: [[UInt8]] = [
-                [0x81, 2, 0x68, 0x69], [0x89, 1, 0x21], [0x01, 1, 0x61], [0x80, 1, 0x62],
-                [0x81, 126, 0, 200] + [UInt8](repeating: 0x78, count: 200), [0x88, 5, 0x03, 0xe9] + Array("bye".utf8),
-            ]
-            let head =
-                "HTTP/1.1 101 Switching Protocols\nUpgrade: websocket\nConnection: Upgrade\nSec-WebSocket-Accept: \(accept)"
-            return [answer(head) + frames[0]] + frames.dropFirst()
+    @Test("If no node listens, the command line suggests starting one")
+    func unreachable() async throws {
+        let client = Client.forUser([try #require(NodeURL("localhost:1"))], retryTimeout: .zero)
+        let error = try await #require(throws: ConnectionError.self) { try await client.request(.post, "/") }
+        #expect(error.kind == .unreachable && describe(error).contains("serve --http localhost:1`"))
+    }
+
+    @Test("A POST that may have been executed is retried only with an idempotency key, which stays the same")
+    func retries() async throws {
+        let failing = try ScriptedServer(connections: 2) { _ in [] }
+        let healthy = try ScriptedServer { _ in [response(201)] }
+        await #expect(throws: ConnectionError.self) { try await makeClient(failing, healthy).request(.post, "/") }
+        #expect(healthy.requests.isEmpty)
+        try await makeClient(failing, healthy).request(.post, "/", retry: .withIdempotencyKey)
+        let key = try #require(header("Idempotency-Key", in: healthy.requests[0]))
+        #expect(header("Idempotency-Key", in: failing.requests[1]) == key)
+    }
+
+    @Test("After a 503, the client moves to the next node and sends it the clock of its last write")
+    func readYourWrites() async throws {
+        let first = try ScriptedServer(connections: 2) {
+            [$0.hasPrefix("PUT") ? response(200, headers: "\nHypha-Clock: write") : response(503)]
         }
-        var client = try WebSocketClient(to: server.node, path: "/ws?x=1")
-        #expect(server.text.hasPrefix("GET /ws?x=1 HTTP/1.1\r\n"))
-        #expect(try client.next(milliseconds: 10_000) == .text(Array("hi".utf8)))
-        #expect(try client.next(milliseconds: 10_000) == .text(Array("ab".utf8)))
-        #expect(try client.next(milliseconds: 10_000) == .text([UInt8](repeating: 0x78, count: 200)))
-        var ending: ClientError?
-        do throws(ClientError) { _ = try client.next(milliseconds: 10_000) } catch { ending = error }
-        #expect(ending == .brokenOff(server.node, reason: "bye, close code 1001"))
+        let second = try ScriptedServer(connections: 2) { _ in [response(200, headers: "\nHypha-Clock: read")] }
+        let client = makeClient(first, second)
+        for method in [Client.Request.Method.put, .get, .get] { try await client.request(method, "/") }
+        #expect(second.requests.map { header("Hypha-Clock", in: $0) } == ["write", "read"])
     }
 
-    @Test("A server without a node's WebSocket endpoint is refused")
-    func noWebSocket() throws {
-        let server = try OneShotServer { _ in [answer("HTTP/1.1 404 Not Found\nContent-Length: 0")] }
-        let error = failure { _ = try WebSocketClient(to: server.node, path: "/ws") }
-        #expect(error == .notANode(server.node, reason: "the server answered 404 instead of 101"))
+    @Test("A list follows its Link headers, also past an empty page")
+    func paging() async throws {
+        let pages = ["/a": ("[1,2]", "/b"), "/b": ("[]", "/c"), "/c": ("[3]", "")]
+        let server = try ScriptedServer(connections: 3) { request in
+            let (items, next) = pages[String(request.split(separator: " ")[1])] ?? ("", "")
+            return [response(200, items, headers: next.isEmpty ? "" : "\nLink: <\(next)>; rel=\"next\"")]
+        }
+        var items: [JSONValue] = []
+        for try await item in makeClient(server).list("/a") { items.append(item) }
+        #expect(items == [1, 2, 3])
     }
 
-    @Test("The backoff doubles from one second to thirty, and resets after a success")
+    @Test("Cancellation and a timeout each end the wait for a silent server")
+    func silence() async throws {
+        let (arrivals, arrival) = AsyncStream<Void>.makeStream()
+        let finished = Semaphore()
+        defer { finished.signal() }
+        let server = try ScriptedServer(connections: 2) { _ in
+            arrival.yield()
+            finished.wait()
+            finished.signal()
+            return []
+        }
+        let request = Task { try await makeClient(server).request(.get, "/") }
+        for await _ in arrivals { break }
+        request.cancel()
+        await #expect(throws: CancellationError.self) { try await request.value }
+
+        var impatient = makeClient(server)
+        impatient.requestTimeout = .milliseconds(50)
+        let error = await #expect(throws: ConnectionError.self) { try await impatient.request(.get, "/") }
+        #expect(error?.kind == .timedOut)
+    }
+
+    @Test("A WebSocket joins fragments, skips pings and reports how it was closed")
+    func webSocket() async throws {
+        let server = try ScriptedServer { request in
+            let key = Array((header("Sec-WebSocket-Key", in: request) ?? "").utf8)
+            let accept = String(decoding: WebSocketHandshake.acceptValue(for: key), as: UTF8.self)
+            let head = raw("HTTP/1.1 101 Switching Protocols\nSec-WebSocket-Accept: \(accept)")
+            let long: [UInt8] = [0x81, 126, 0, 200, 0x34] + [UInt8](repeating: 0x20, count: 199)
+            let close: [UInt8] = [0x88, 5, 0x03, 0xe9] + Array("bye".utf8)
+            return [head + [0x81, 1, 0x31], [0x89, 1, 0x21], [0x01, 1, 0x32], [0x80, 1, 0x33], long, close]
+        }
+        let socket = await WebSocket(upgrading: try await makeClient(server).upgrade("/ws", at: server.node))
+        for expected in [1, 23, 4] { #expect(try await socket.receive() == JSONValue(expected)) }
+        await #expect(throws: ConnectionError(.closed, server.node, "bye, close code 1001")) {
+            try await socket.receive()
+        }
+    }
+
+    @Test("Subscribing fails at a server without a WebSocket endpoint")
+    func noWebSocket() async throws {
+        let client = makeClient(try ScriptedServer { _ in [response(404, "")] })
+        let error = await #expect(throws: APIError.self) { try await client.subscribe(to: [.topic(">")]) }
+        #expect(error?.status == 404)
+    }
+
+    @Test("A subscription reports gaps, and ignores messages that are not its events")
+    func subscriptionMessages() {
+        #expect(Subscription.Element(["type": "resumed", "recovered": false, "gaps": [1]]) == .gap(ranges: [1]))
+        #expect(Subscription.Element(["type": "resumed", "recovered": true, "gaps": []]) == nil)
+        #expect(Subscription.Element(["type": "event", "data": [:]]) == nil)
+        #expect(Subscription.Element(["type": "later"]) == nil)
+    }
+
+    @Test("The backoff doubles from 100 ms to 5 s, with jitter")
     func backoff() {
         var backoff = Backoff()
-        #expect((0..<8).map { _ in backoff.next() } == [1, 2, 4, 8, 16, 30, 30, 30])
-        backoff.reset()
-        #expect(backoff.next() == 1)
+        for limit in [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000] {
+            let delay = backoff.next()
+            #expect(delay >= .milliseconds(limit / 2) && delay <= .milliseconds(limit))
+        }
     }
 
-    @Test("Queries hold the given parameters, escaped")
-    func queries() {
-        #expect(query([("scope", "a b/ü&c"), ("pattern", nil), ("at", "5")]) == "?scope=a%20b%2F%C3%BC%26c&at=5")
-        #expect(query([("scope", nil)]) == "")
+    @Test("Paths percent-encode interpolated values and query parameters")
+    func paths() {
+        let path: Client.Path = "/a/\("b/c")"
+        #expect(path.query(["s": "a b/ü&c", "p": nil, "at": "5"]).description == "/a/b%2Fc?s=a%20b%2F%C3%BC%26c&at=5")
+        #expect(path.query(["p": nil]).description == "/a/b%2Fc")
     }
 }

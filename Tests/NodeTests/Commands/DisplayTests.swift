@@ -4,6 +4,7 @@ import JSON
 import Testing
 
 @testable import Commands
+@testable import HyphaClient
 
 private func json(_ text: String) throws -> JSONValue { try JSONValue(Array(text.utf8)) }
 
@@ -65,22 +66,10 @@ struct DisplayTests {
         #expect(long.count < 220 && long.contains("x…") && !long.contains("\n"))
     }
 
-    @Test("watch subscribes to topics and scopes, prints only events, and ends when the node refuses the subscription")
-    func watch() throws {
-        #expect(
-            String(decoding: subscription(topic: nil, scope: "ui.>"), as: UTF8.self)
-                == #"{"type":"subscribe","filters":[{"scope":"ui.>"}]}"#)
-        #expect(
-            String(decoding: subscription(topic: nil, scope: nil), as: UTF8.self)
-                == #"{"type":"subscribe","filters":[{"topic":">"},{"scope":">"}]}"#)
-        let frame = Array(#"{"type":"event","data":{"id":"1", "α":0.50}}"#.utf8)
-        #expect(try watchLine(frame, json: false)?.hasSuffix("1\n") == true)
-        #expect(try watchLine(frame, json: true) == "{\"id\":\"1\",\"α\":0.50}\n")
-        #expect(try watchLine(Array(#"{"type":"later"}"#.utf8), json: true) == nil)
-        #expect(try watchLine(Array("{".utf8), json: true) == nil)
-        #expect(throws: ClientError.rejected("bad scope")) {
-            try watchLine(Array(#"{"type":"error","message":"bad scope"}"#.utf8), json: true)
-        }
+    @Test("watch subscribes to the given patterns, or to all topics and scopes")
+    func watch() {
+        #expect(WatchCommand(scope: "ui.>").filters.map { $0.json } == [["scope": "ui.>"]])
+        #expect(WatchCommand().filters.map { $0.json } == [["topic": ">"], ["scope": ">"]])
     }
 
     @Test("Decimals are shortened and padded, and halves are rounded away from zero")
@@ -122,7 +111,7 @@ struct DisplayTests {
 
     @Test("A benchmark's request is well formed, and its variable parts keep its length constant")
     func template() throws {
-        var template = EventTemplate(run: 0xab, host: "h:1")
+        var template = EventTemplate(run: 0xab, nodes: [.local])
         let length = template.bytes.count
         template.fill(publisher: 3, sequence: 1_234_567, nanoseconds: 42)
         #expect(template.bytes.count == length)

@@ -166,10 +166,10 @@ struct InvocationTests {
                 .contains("JSON (the text ends inside an object or array at byte 1)") == true)
         #expect(refusal(start + "--value x")?.message == "--value: expected a number, for example 0.5, not 'x'")
         #expect(refusal(start + "--id 12")?.message.contains("expected a UUID") == true)
-        #expect(refusal(start + "--topic t")?.message.hasPrefix("--topic and --scope cannot go together") == true)
-        #expect(refusal(start + "--data 1")?.message.hasPrefix("--scope and --data cannot go together") == true)
+        #expect(refusal(start + "--topic t")?.message.hasPrefix("--topic and --scope cannot be used together") == true)
+        #expect(refusal(start + "--data 1")?.message.hasPrefix("--scope and --data cannot be used together") == true)
         #expect(refusal("emit --topic t --type x --agent a --value 1")?.message.contains("--value cannot") == true)
-        #expect(refusal("events --scope a --id b")?.message == "--scope and --id cannot go together; choose one")
+        #expect(refusal("events --scope a --id b")?.message == "--scope and --id cannot be used together; choose one")
     }
 
     @Test(
@@ -241,13 +241,13 @@ struct InvocationTests {
         #expect(context.namespace == "plans" && context.key == "goal" && context.value == .number("3"))
         let rows = [
             ("context plans --set 3", "--set needs a namespace and a key"),
-            ("context plans goal --set 3 --delete", "--set and --delete cannot go together; choose one"),
+            ("context plans goal --set 3 --delete", "--set and --delete cannot be used together; choose one"),
             ("messages", "AGENT is missing; usage: hypha messages AGENT"),
             ("completions tcsh", "unknown shell 'tcsh'; completions exist for bash, zsh, fish"),
         ]
         for (line, message) in rows { #expect(refusal(line)?.message == message) }
         #expect(refusal("context plans goal --set {")?.message.hasPrefix("--set: expected JSON, for example 3") == true)
-        #expect(refusal("messages bob --send hi")?.message.hasPrefix("--send and --from go together") == true)
+        #expect(refusal("messages bob --send hi")?.message.hasPrefix("--send and --from must be used together") == true)
         #expect(refusal("chats --say hi")?.message.hasPrefix("--say needs a chat and --agent") == true)
     }
 

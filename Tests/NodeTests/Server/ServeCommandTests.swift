@@ -193,7 +193,7 @@ struct ServeCommandTests {
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
         (["--name"], [:], "", "--name needs a value: --name NAME"),
         (["--name", "--http", "x"], [:], "", "--name needs a value: --name NAME"),
-        (["--name", "a b"], [:], "", "--name: expected a name of 1 to 64 bytes without blanks, not 'a b'"),
+        (["--name", "a b"], [:], "", "--name: expected a name of 1 to 64 bytes without spaces, not 'a b'"),
         (
             ["--http", "5000"], [:], "",
             "--http: expected HOST:PORT, for example 127.0.0.1:5000 or [::1]:5000, not '5000'"

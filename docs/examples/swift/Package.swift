@@ -13,6 +13,7 @@ let package = Package(
                 .product(name: "CRDT", package: "hypha"),
                 .product(name: "Gossip", package: "hypha"),
                 .product(name: "Transport", package: "hypha"),
-            ])
+            ]),
+        .executableTarget(name: "agent", dependencies: [.product(name: "HyphaClient", package: "hypha")]),
     ]
 )

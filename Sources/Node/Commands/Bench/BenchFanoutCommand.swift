@@ -12,7 +12,8 @@ struct BenchFanoutCommand: Command {
     var rate: Double?
 
     static let page = HelpPage(
-        name: "bench fanout", summary: "Measure delivery to WebSocket subscribers, and verify that each event arrives once.",
+        name: "bench fanout",
+        summary: "Measure delivery to WebSocket subscribers, and verify that each event arrives once.",
         detail: """
             Without --rate, events are published as fast as the window allows. With --rate, they follow a fixed
             schedule, and latency is measured from the scheduled time. The events stay in the cluster's memory, so use

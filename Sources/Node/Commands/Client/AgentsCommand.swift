@@ -12,7 +12,8 @@ struct AgentsCommand: AsyncCommand {
     static let page = HelpPage(
         name: "agents", summary: "List the registered agents, or show one.",
         examples: [
-            ("agents --capability translation", "list the agents that can translate"), ("agents ada", "show ada's manifest"),
+            ("agents --capability translation", "list the agents that can translate"),
+            ("agents ada", "show ada's manifest"),
         ])
     static var operands: [Operand<Self>] { [Operand("AGENT", \.agent, "Show this agent", isOptional: true)] }
     static var flags: [Flag<Self>] {

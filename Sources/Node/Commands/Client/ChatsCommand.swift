@@ -25,7 +25,8 @@ struct ChatsCommand: AsyncCommand {
 
     func check() throws(UsageError) {
         if words != nil, chat.isEmpty || options.agent == nil {
-            throw Self.usageError("--say needs a chat and --agent, for example hypha chats plans --agent ada --say hello")
+            throw Self.usageError(
+                "--say needs a chat and --agent, for example hypha chats plans --agent ada --say hello")
         }
     }
 

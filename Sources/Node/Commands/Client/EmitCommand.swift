@@ -42,7 +42,9 @@ struct EmitCommand: AsyncCommand {
         [
             .value("type", "TYPE", \.type, "The event's type; required", variable: false, Read.text),
             .value("topic", "TOPIC", \.topic, "The topic, for example jobs.build", variable: false, Read.text),
-            .value("scope", "SCOPE", \.scope, "The scope of a SEMP event, for example ui.login", variable: false, Read.text),
+            .value(
+                "scope", "SCOPE", \.scope, "The scope of a SEMP event, for example ui.login", variable: false, Read.text
+            ),
             .value("agent", "ID", \.agent, "The agent that sends it; required", Read.text),
             .value(
                 "trace", "ID", \.trace, "Its correlation_id, or with --scope its trace_id (a new one by default)",

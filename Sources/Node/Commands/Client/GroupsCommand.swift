@@ -8,7 +8,9 @@ struct GroupsCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "groups", summary: "List queue groups with their backlog, or show one.",
-        examples: [("groups", "list all groups and their consumers"), ("groups builders", "show one group and its options")])
+        examples: [
+            ("groups", "list all groups and their consumers"), ("groups builders", "show one group and its options"),
+        ])
     static var operands: [Operand<Self>] { [Operand("GROUP", \.group, "Show this queue group", isOptional: true)] }
     static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
 

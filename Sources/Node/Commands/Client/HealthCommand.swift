@@ -15,7 +15,10 @@ struct HealthCommand: AsyncCommand {
             """,
         examples: [("health", "readiness probe"), ("health --alive", "liveness probe")])
     static var flags: [Flag<Self>] {
-        [.toggle("alive", \.checksLivenessOnly, "Succeed if the node responds, even if it is not ready", variable: false)] + ClientOptions.flags(\.options)
+        [
+            .toggle(
+                "alive", \.checksLivenessOnly, "Succeed if the node responds, even if it is not ready", variable: false)
+        ] + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {

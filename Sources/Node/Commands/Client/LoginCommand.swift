@@ -21,7 +21,8 @@ struct LoginCommand: AsyncCommand {
     static var flags: [Flag<Self>] {
         [
             .toggle(
-                "system-ca", \.usesSystemAuthorities, "Use the system's authorities to verify a node that has --tls-cert",
+                "system-ca", \.usesSystemAuthorities,
+                "Use the system's authorities to verify a node that has --tls-cert",
                 variable: false)
         ]
     }
@@ -35,7 +36,8 @@ struct LoginCommand: AsyncCommand {
         let token =
             given.isEmpty
             ? try Keyboard.secret(
-                "token: ", else: Self.usageError("the token is missing: set HYPHA_TOKEN, or run this command in a terminal"))
+                "token: ",
+                else: Self.usageError("the token is missing: set HYPHA_TOKEN, or run this command in a terminal"))
             : given
         var trust = Login.trust
         var authority: String?

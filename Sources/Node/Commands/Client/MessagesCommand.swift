@@ -14,7 +14,8 @@ struct MessagesCommand: AsyncCommand {
         name: "messages", summary: "Show the messages in an agent's mailbox, or send it one.",
         detail: "Showing messages does not remove them from the mailbox.",
         examples: [
-            ("messages bob", "show bob's mailbox"), ("messages bob --all", "show all messages that bob sent or received"),
+            ("messages bob", "show bob's mailbox"),
+            ("messages bob --all", "show all messages that bob sent or received"),
             ("messages bob --from ada --send 'how far?'", "send a message from ada to bob"),
         ])
     static var operands: [Operand<Self>] { [Operand("AGENT", \.agent, "The owner of the mailbox")] }
@@ -29,7 +30,8 @@ struct MessagesCommand: AsyncCommand {
 
     func check() throws(UsageError) {
         if (words == nil) != (sender == nil) {
-            throw Self.usageError("--send and --from must be used together: hypha messages bob --from ada --send 'how far?'")
+            throw Self.usageError(
+                "--send and --from must be used together: hypha messages bob --from ada --send 'how far?'")
         }
     }
 

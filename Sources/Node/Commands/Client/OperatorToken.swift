@@ -27,7 +27,8 @@ package struct KeySource {
             .value(
                 "data", "DIR", path.appending(path: \.data), "Read the cluster key from this local data directory",
                 Read.text),
-            .value("key-file", "FILE", path.appending(path: \.keyFile), "Read the cluster key from this file", Read.text),
+            .value(
+                "key-file", "FILE", path.appending(path: \.keyFile), "Read the cluster key from this file", Read.text),
         ]
     }
 
@@ -38,7 +39,9 @@ package struct KeySource {
         let path = keyFile.isEmpty ? data.isEmpty ? "" : "\(data)/keys" : keyFile
         guard !path.isEmpty else { return nil }
         let words = try surroundings.text(of: path).split { $0.isWhitespace }
-        guard let key = words.first(where: { $0.hasPrefix("hyk1_") }) else { throw Problem("\(path) contains no cluster key") }
+        guard let key = words.first(where: { $0.hasPrefix("hyk1_") }) else {
+            throw Problem("\(path) contains no cluster key")
+        }
         return String(key)
     }
 

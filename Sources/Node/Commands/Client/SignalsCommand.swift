@@ -23,7 +23,8 @@ struct SignalsCommand: AsyncCommand {
             .value("scope", "SCOPE", \.scope, "Only this scope", variable: false, Read.text),
             .value("pattern", "NAME", \.pattern, "Only this pattern", variable: false, Read.text),
             .value(
-                "min-strength", "NUMBER", \.minimumStrength, "Only signals with at least this strength", variable: false,
+                "min-strength", "NUMBER", \.minimumStrength, "Only signals with at least this strength",
+                variable: false,
                 Read.decimal("a number from 0 to 1") { (0...1).contains($0) }),
             .value(
                 "at", "MS", \.at, "Evaluate at this time, in milliseconds since 1970", default: "now", variable: false,

@@ -41,7 +41,8 @@ struct TasksCommand: AsyncCommand {
         try await options.list(
             path, "task", limit: limit,
             [
-                "TASK": "id", "STATUS": "status", "FROM": "created_by", "ASSIGNED TO": "assigned_to", "UPDATED": "updated_at",
+                "TASK": "id", "STATUS": "status", "FROM": "created_by", "ASSIGNED TO": "assigned_to",
+                "UPDATED": "updated_at",
                 "DESCRIPTION": "description",
             ])
     }

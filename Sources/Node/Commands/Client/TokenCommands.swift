@@ -53,8 +53,11 @@ struct TokenCreateCommand: AsyncCommand {
     static var flags: [Flag<Self>] {
         [
             .list(
-                "role", "ROLE,…", \.roles, "agent, reader, gateway, operator or a custom role", variable: false, Read.text),
-            .list("can", "GRANT,…", \.grants, "Additional grants, such as 'write topic jobs.>'", variable: false, Read.text),
+                "role", "ROLE,…", \.roles, "agent, reader, gateway, operator or a custom role", variable: false,
+                Read.text),
+            .list(
+                "can", "GRANT,…", \.grants, "Additional grants, such as 'write topic jobs.>'", variable: false,
+                Read.text),
             .value(
                 "for", "DURATION", \.lifetimeMs, "How long the token is valid", default: "no expiry", variable: false,
                 Read.duration(1_000...10 * 365 * 86_400_000)),
@@ -98,7 +101,9 @@ struct TokenRevokeCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "token revoke", summary: "Revoke a token, and end its streams and pending requests at every node.",
-        examples: [("token revoke 3f9a01c2d4e5", "the id is shown by `hypha token list`, and follows hyt_ in the token")])
+        examples: [
+            ("token revoke 3f9a01c2d4e5", "the id is shown by `hypha token list`, and follows hyt_ in the token")
+        ])
     static var operands: [Operand<Self>] { [Operand("ID", \.id, "The token's id")] }
     static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
@@ -191,7 +196,8 @@ struct CanCommand: AsyncCommand {
         let path = Client.Path("/api/access/check").query(["subject": name, "grant": grant])
         let response = try await settings.client().request(.get, path)
         let isAllowed = response["allowed"]?.plain == "true"
-        printOutput(settings.options.json ? line(response) : isAllowed ? "yes\n" : "no: \(name) lacks the grant `\(grant)`\n")
+        printOutput(
+            settings.options.json ? line(response) : isAllowed ? "yes\n" : "no: \(name) lacks the grant `\(grant)`\n")
         guard isAllowed else { throw ExitCode.failure }
     }
 }

@@ -27,7 +27,9 @@ struct WorkflowCommand: AsyncCommand {
     }
 
     func check() throws(UsageError) {
-        if name.isEmpty, !file.isEmpty || input != nil || deletes { throw Self.usageError("--set, --run and --delete need a workflow name") }
+        if name.isEmpty, !file.isEmpty || input != nil || deletes {
+            throw Self.usageError("--set, --run and --delete need a workflow name")
+        }
     }
 
     func execute() async throws {
@@ -91,7 +93,8 @@ struct ExecutionCommand: AsyncCommand {
     static let page = HelpPage(
         name: "execution", summary: "List workflow executions, newest first, or show, control or approve one.",
         examples: [
-            ("execution --status running", "list running executions"), ("execution 6f3a…", "show its steps on a timeline"),
+            ("execution --status running", "list running executions"),
+            ("execution 6f3a…", "show its steps on a timeline"),
             ("execution 6f3a… --approve agree --agent ann", "approve the step agree"),
         ])
     static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Show this execution", isOptional: true)] }

@@ -46,7 +46,9 @@ struct BridgeCommand: Command {
 
     func run() throws {
         let others = try url.split(separator: ",").map { try Self.node(String($0)) }
-        guard !others.isEmpty else { throw Self.usageError("the other cluster is missing: pass the URL of one of its nodes") }
+        guard !others.isEmpty else {
+            throw Self.usageError("the other cluster is missing: pass the URL of one of its nodes")
+        }
         let tokens = chooseTokens(others: others)
         let here = try blockingWait { [nodes] in try await BridgeEnd(.forUser(nodes, token: tokens.here)) }
         let there = try blockingWait { try await BridgeEnd(.forUser(others, token: tokens.there)) }

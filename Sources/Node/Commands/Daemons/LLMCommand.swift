@@ -26,16 +26,20 @@ struct LLMCommand: Command {
     static var flags: [Flag<Self>] {
         [
             .value("config", "FILE", \.file, "Providers and models", default: "llm.json", Read.text),
-            .value("http", "HOST:PORT", \.address, "The address to listen on", default: "127.0.0.1:4000", Read.hostPort),
+            .value(
+                "http", "HOST:PORT", \.address, "The address to listen on", default: "127.0.0.1:4000", Read.hostPort),
             nodesFlag(\.nodes, "Nodes, tried in this order"),
-            .value("name", "NAME", \.name, "The gateway's agent name", default: "the token's, or llm@HOST:PORT", Read.name),
+            .value(
+                "name", "NAME", \.name, "The gateway's agent name", default: "the token's, or llm@HOST:PORT", Read.name),
         ]
     }
 
     func run() throws {
         let text: String
         do { text = try Surroundings.current.readFile(file) } catch {
-            throw Problem("\(file): \(error); this file lists the providers and models, for example \(GatewayConfiguration.example)")
+            throw Problem(
+                "\(file): \(error); this file lists the providers and models, for example \(GatewayConfiguration.example)"
+            )
         }
         let configuration: GatewayConfiguration
         do throws(Problem) {

@@ -51,7 +51,7 @@ struct BenchMergeCommand: Command {
             result.merges.append(ended &- filled)
             result.missing = max(result.missing, documents + entries - reader.appliedEntries())
         }
-        say(result.output)
+        printOutput(result.output)
         guard result.missing == 0 else { throw ExitCode.failure }
     }
 

@@ -9,6 +9,6 @@ struct KeyNewCommand: Command {
         examples: [("key new > cluster.key", "then on each machine: hypha serve --key-file cluster.key …")])
 
     func run() throws {
-        say(ClusterKey(random: SystemCipher.randomBytes(36), createdMs: 0).text + "\n")
+        printOutput(ClusterKey(random: SystemCipher.randomBytes(36), createdMs: 0).text + "\n")
     }
 }

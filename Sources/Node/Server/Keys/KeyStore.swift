@@ -43,19 +43,19 @@ struct KeyStore {
             } else {
                 given = try Keyboard.secret(
                     "cluster key: ",
-                    else: ServeCommand.refusal(
+                    else: ServeCommand.usageError(
                         "the cluster key is missing: provide it in HYPHA_KEY or --key-file; `hypha key show` prints it "
                             + "on a machine of the cluster"))
             }
         }
         if let given {
             guard let key = ClusterKey(given, createdMs: isNew ? WallClock.milliseconds() : 0) else {
-                throw ServeCommand.refusal(
+                throw ServeCommand.usageError(
                     "invalid cluster key: a key starts with hyk1_ and has 53 characters; `hypha key show` prints it on "
                         + "a machine of the cluster")
             }
             guard ring[key.id]?.isDropped != true else {
-                throw ServeCommand.refusal("the key \(key.id) was dropped; `hypha key show` prints the current one")
+                throw ServeCommand.usageError("the key \(key.id) was dropped; `hypha key show` prints the current one")
             }
             if ring[key.id] == nil {
                 // A key is given manually when the old ones are retired. Keeping one of them would let this node admit

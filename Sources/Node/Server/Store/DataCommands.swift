@@ -17,7 +17,7 @@ struct DataCheckCommand: Command {
 
     func run() throws {
         let (report, _) = try DataReport.read(directory)
-        say(checkText(report, directory: directory))
+        printOutput(checkText(report, directory: directory))
         guard report.isWhole else { throw ExitCode.failure }
     }
 }
@@ -35,7 +35,7 @@ struct DataShowCommand: Command {
 
     func run() throws {
         let (report, purpose) = try DataReport.read(directory)
-        say(json ? line(showJSON(report, purpose)) : showText(report, purpose))
+        printOutput(json ? line(showJSON(report, purpose)) : showText(report, purpose))
     }
 }
 
@@ -60,7 +60,7 @@ struct DataBackupCommand: Command {
 
     func run() throws {
         let report = try DirectoryCopy.make(of: directory, at: target, as: .backup, acceptsLoss: false)
-        say(
+        printOutput(
             """
             backed up \(directory) to \(target): \(report.size)
             to restore it: \(programName) data restore \(shellQuoted(target)) NEWDIR
@@ -96,8 +96,8 @@ struct DataRestoreCommand: Command {
 
     func run() throws {
         let report = try DirectoryCopy.make(of: source, at: directory, as: .renew, acceptsLoss: acceptsLoss)
-        for damage in report.allDamage { complain("damaged: \(damage)") }
-        say(
+        for damage in report.allDamage { printError("damaged: \(damage)") }
+        printOutput(
             """
             restored \(source) to \(directory): \(report.size)
             a node started on it takes a new id: \(programName) serve --data \(shellQuoted(directory))
