@@ -416,3 +416,11 @@ def test_the_audit_log_shows_changes_and_their_authors(guarded):
     poll(lambda: {"key.created", "tenant.created"} <= {event["type"] for event in guarded[2].get("/api/events/topic/hypha.audit").json()},
          10, "the other nodes report it too")
     assert fetch(guarded[0], "GET", "/api/events/topic/hypha.audit", guarded.token("curt"))[1] == "[]"
+
+
+def test_benchmarks_send_the_token_of_the_saved_login(guarded, tmp_path):
+    node, home = guarded[0], {"XDG_CONFIG_HOME": str(tmp_path)}
+    bench = ("bench", "post", "--node", node.url, "--seconds", "0.5", "--warmup", "0", "--connections", "1")
+    assert "401" in hypha(*bench, **home).stdout
+    succeeded(hypha("login", node.url, HYPHA_TOKEN=node.session.headers["Authorization"].split()[1], **home))
+    succeeded(hypha(*bench, **home))

@@ -1,6 +1,7 @@
 """The example agent, built on `HyphaClient`, against three real nodes."""
 
 import re
+import subprocess
 
 import pytest
 
@@ -95,3 +96,12 @@ def test_cancelling_tasks_frees_the_worker(cluster, agent):
         agent.wait_for_output(f"started {task}")
         assert cluster[0].request("DELETE", f"/api/tasks/{task}").ok
     assert finished(cluster[0], post_task(cluster[0], 2))["result"] == {"words": 2}
+
+
+def test_the_tour_uses_the_remaining_methods(examples, cluster):  # noqa: F811
+    cluster[0].end()
+    done = subprocess.run([examples / "tour", *(node.url for node in cluster)], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == [
+        'signals: ["passkeys"]', 'message: "How far are you?"', 'chat: "We ship on Friday."', "error: 400 unknown_field colour",
+        "delivery attempt: 2", 'task: {"page":7} in attempt 1']

@@ -66,7 +66,7 @@ def test_unmodified_clients_need_one_token(edge, tmp_path):
     assert strange.returncode == 60
     wrong = subprocess.run([hypha_binary(), "login", edge.url], capture_output=True, text=True,
                            env=environment(tmp_path, HYPHA_TOKEN=variables["HYPHA_TOKEN"].split(".")[0] + "." + "0" * 22))
-    assert wrong.returncode == 1 and "no node of the cluster that made this token" in wrong.stderr
+    assert wrong.returncode == 1 and "not a node of the cluster that issued this token" in wrong.stderr
 
 
 NATS = """

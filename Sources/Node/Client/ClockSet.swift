@@ -9,7 +9,7 @@ struct ClockSet {
         let token: String
     }
 
-    /// Half of what a node accepts. Beyond it, the oldest tokens are dropped.
+    /// Half of a node's limit for the header. Beyond it, the oldest tokens are dropped.
     private static let maximumBytes = 4 << 10
 
     private(set) var entries: [Entry] = []

@@ -70,8 +70,8 @@ extension Client {
         public let node: NodeURL
         public let status: Int
         public let body: [UInt8]
-        /// The header `Hypha-Clock`. Pass it to ``Client/observe(clock:)`` in another process to read there what this
-        /// request wrote.
+        /// The header `Hypha-Clock`. Pass it to ``Client/observe(clock:)`` in another process, so that it sees this
+        /// request's writes.
         public let clock: String?
         package let clockBehind: String?
         package let clockLost: String?

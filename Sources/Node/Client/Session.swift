@@ -11,16 +11,24 @@ package actor Session {
 
     private let client: Client
     private let path: String
+    private let prepare: @Sendable () async throws -> Void
     private let opening: Opening
     private var socket: WebSocket?
+    /// Whether the node has accepted the opening message of this connection.
+    private var isConfirmed = false
     private var backoff = Backoff()
     package private(set) var cursor: String?
 
-    /// - Parameter agent: The agent that the cluster shows as present while the session is connected.
-    package init(_ client: Client, agent: String?, cursor: String? = nil, opening: @escaping Opening) {
+    /// - Parameters:
+    ///   - agent: The agent that the cluster shows as present while the session is connected.
+    ///   - prepare: Runs before each connection attempt.
+    package init(
+        _ client: Client, agent: String?, prepare: @escaping @Sendable () async throws -> Void = {},
+        opening: @escaping Opening
+    ) {
         self.client = client
         self.path = agent.map { "/ws?agent=\($0.percentEncoded)" } ?? "/ws"
-        self.cursor = cursor
+        self.prepare = prepare
         self.opening = opening
     }
 
@@ -82,17 +90,24 @@ package actor Session {
     package func send(_ message: JSONValue) async { try? await socket?.send(message) }
 
     private func connect(to node: NodeURL) async throws -> WebSocket {
+        try await prepare()
         let socket = await WebSocket(upgrading: try await client.upgrade(path, at: node))
-        self.socket = socket
+        (self.socket, isConfirmed) = (socket, false)
         try await socket.send(try await opening(node, cursor))
         return socket
     }
 
     private func inspect(_ message: JSONValue, from socket: WebSocket) throws {
         if let cursor = message["cursor"]?.string { self.cursor = cursor }
-        if message["type"] == "error" { throw APIError(message) }
-        if message["type"] == "drain" {
-            throw ConnectionError(.closed, socket.connection.node, "the node is shutting down")
+        switch message["type"]?.string {
+        case "subscribed", "working": isConfirmed = true
+        case "drain": throw ConnectionError(.closed, socket.connection.node, "the node is shutting down")
+        case "error":
+            // The rejection of a later message does not end the session.
+            let error = APIError(message)
+            guard isConfirmed, !Client.isRetryable(error, isIdempotent: true) else { throw error }
+            client.onError(error)
+        default: break
         }
     }
 }

@@ -53,8 +53,9 @@ final class GatewayWorker: Sendable {
         var backoff = Backoff()
         while true {
             do {
-                try await worker.run(connectingWith: local) { [local, name] _ in
+                try await worker.run(connectingWith: local) { [local, name] in
                     try await local.request(.put, "/api/agents/\(name)", body: manifest)
+                } onConnect: { _ in
                     lastError.clear()
                 } onMessage: { [self] message in
                     message["type"] == "embed" ? await onNewThread { self.embed(message) } : nil

@@ -95,8 +95,9 @@ final class AgentRunner: Sendable {
                 var backoff = Backoff()
                 while true {
                     do {
-                        try await worker.run { [self] node in
+                        try await worker.run { [self] in
                             try await introduce()
+                        } onConnect: { [self] node in
                             log("takes tasks at \(node)")
                         }
                     } catch let error as APIError {

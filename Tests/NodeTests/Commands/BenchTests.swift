@@ -122,7 +122,7 @@ struct BenchTests {
         #expect(
             result.output.hasPrefix(
                 "merge: 2,000 entries of 3 writers on 10 documents, 7 frames\n  entries/s     500,000  1,000,000\n"))
-        #expect(result.output.contains("  best          1000 ns an entry\n"))
+        #expect(result.output.contains("  best          1000 ns per entry\n"))
         settings.json = true
         result = MergeResult(settings: settings, frames: 7, fills: [1_000], merges: [4_000_000], missing: 3)
         #expect(

@@ -2,6 +2,7 @@ import CLISupport
 @testable import Engine
 import Foundation
 import JSON
+import HyphaClient
 import Testing
 
 @testable import Server
@@ -125,7 +126,7 @@ struct InvocationTests {
         ]
         for (line, environment, expected) in rows {
             let members = try? read(MembersCommand.self, line, environment)
-            #expect(members?.access.node.description == expected, "\(line)")
+            #expect(members?.options.node.description == expected, "\(line)")
         }
     }
 

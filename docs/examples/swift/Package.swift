@@ -15,5 +15,6 @@ let package = Package(
                 .product(name: "Transport", package: "hypha"),
             ]),
         .executableTarget(name: "agent", dependencies: [.product(name: "HyphaClient", package: "hypha")]),
+        .executableTarget(name: "tour", dependencies: [.product(name: "HyphaClient", package: "hypha")]),
     ]
 )

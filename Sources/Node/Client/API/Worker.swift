@@ -32,28 +32,30 @@ public actor Worker {
 
     /// Registers the agent and works until the calling task is cancelled.
     ///
-    /// Cancellation also cancels the running handlers and waits for them. Their tasks go to other workers, without
-    /// counting as failed attempts.
+    /// Cancellation also cancels the running handlers and waits until their outcomes are reported. Unfinished tasks
+    /// go to other workers, without counting as failed attempts.
     ///
     /// - Throws: `CancellationError`, or an ``APIError`` if the cluster rejects the agent.
     public func run(capabilities: [String] = []) async throws {
-        try await run(onConnect: { [client] _ in try await client.register(capabilities: capabilities) })
+        try await run(register: { [client] in try await client.register(capabilities: capabilities) })
     }
 
     /// Like ``run(capabilities:)``, with hooks for the daemons.
     ///
     /// - Parameters:
     ///   - connector: The client for the WebSocket, if it must stay at particular nodes.
-    ///   - onConnect: Registers the agent. It is called for each connection, since a restarted cluster may have
-    ///     forgotten the agent.
+    ///   - register: Registers the agent. It runs before each connection, because a restarted cluster may have
+    ///     forgotten the agent, and because a node recognizes a gateway by its manifest when it connects.
+    ///   - onConnect: Called for each new connection.
     ///   - onMessage: Handles the messages that are not about tasks, and may return a reply.
     package func run(
         connectingWith connector: Client? = nil,
-        onConnect: @escaping @Sendable (NodeURL) async throws -> Void,
+        register: @escaping @Sendable () async throws -> Void,
+        onConnect: @escaping @Sendable (NodeURL) -> Void = { _ in },
         onMessage: @Sendable (JSONValue) async -> JSONValue? = { _ in nil }
     ) async throws {
-        let session = Session(connector ?? client, agent: client.agentID) { node, _ in
-            try await onConnect(node)
+        let session = Session(connector ?? client, agent: client.agentID, prepare: register) { node, _ in
+            onConnect(node)
             return await self.capacityMessage
         }
         self.session = session
@@ -82,7 +84,7 @@ public actor Worker {
     /// Whether no task is running or being reported.
     public var isIdle: Bool { running.isEmpty }
 
-    private var capacityMessage: JSONValue { ["type": "work", "max": JSONValue(concurrency)] }
+    private var capacityMessage: JSONValue { ["type": "work", "max": JSONValue(concurrency), "ref": 1] }
 
     private func stop(_ session: Session) async {
         self.session = nil

@@ -50,7 +50,7 @@ struct TenantRemoveCommand: AsyncCommand {
     static let page = HelpPage(
         name: "tenant remove", summary: "Remove a tenant from all nodes.",
         detail:
-            "Its tokens become invalid. Its files remain under `tenants` in the data directories. A new tenant with its name starts empty.",
+            "Its tokens become invalid. Its files remain under `tenants` in the data directories, but are never reused.",
         examples: [("tenant remove acme", "remove the tenant acme")])
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "The tenant's name")] }
     static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings, includesTenant: false) }

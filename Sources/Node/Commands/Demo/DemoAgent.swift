@@ -37,7 +37,7 @@ struct DemoAgent {
         try await withThrowingTaskGroup(of: Void.self) { group in
             group.addTask { for try await order in orders { try await ignoringRejection { try await serve(order) } } }
             group.addTask {
-                try await Worker(client: client) { _ in try await work() }.run { _ in try await register() }
+                try await Worker(client: client) { _ in try await work() }.run(register: register)
             }
             group.addTask {
                 while true {
