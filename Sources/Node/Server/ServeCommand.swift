@@ -139,7 +139,7 @@ struct ServeCommand: Command, Equatable {
             .count("cluster-size", \.clusterSize, "Minimum cluster size for computing majorities", 1...16_384),
             .count("mesh-limit", \.meshLimit, "Largest cluster that is linked as a full mesh", 1...1_024),
             .value(
-                "decay", "FACTOR", \.decay, "Signal decay factor per minute; the same on all nodes", default: "0.95",
+                "decay", "FACTOR", \.decay, "Signal decay factor per minute; same on all nodes", default: "0.95",
                 Read.decimal("a number above 0 and at most 0.995") { $0 > 0 && $0 <= 0.995 }),
             .value(
                 "max-skew", "DURATION", \.maxSkewMs, "Maximum tolerated clock skew of a peer", default: "2s",

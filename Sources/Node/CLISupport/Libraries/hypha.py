@@ -306,7 +306,7 @@ class Task:
             except (Refused, OSError, http.client.HTTPException):
                 pass  # It may be over, which the result will tell.
 
-    def printOutput(self, text):
+    def say(self, text):
         """Tells whoever has posted the task how far it is."""
         self._tell("output", text=text)
 
@@ -429,22 +429,22 @@ def serve(path):
     out, sys.stdout = sys.stdout, sys.stderr
     lock = threading.Lock()
 
-    def printOutput(message):
+    def say(message):
         with lock:
             out.write(json.dumps({"jsonrpc": "2.0", **message}) + "\n")
             out.flush()
 
     agent, method, about = load(path)
     capabilities = getattr(agent, "CAPABILITIES", None) or getattr(agent, "capabilities", None) or []
-    printOutput({"method": "ready", "params": {"capabilities": [str(one) for one in capabilities],
+    say({"method": "ready", "params": {"capabilities": [str(one) for one in capabilities],
                                        "description": about.strip().split("\n")[0]}})
 
     def do(request):
         try:
-            printOutput({"id": request["id"], "result": perform(method, request["params"])})
+            say({"id": request["id"], "result": perform(method, request["params"])})
         except Exception as error:
             print(f"{type(error).__name__}: {error}", file=sys.stderr)
-            printOutput({"id": request["id"], "error": {"code": -32000, "message": f"{type(error).__name__}: {error}"}})
+            say({"id": request["id"], "error": {"code": -32000, "message": f"{type(error).__name__}: {error}"}})
 
     for line in sys.stdin:
         request = json.loads(line)
