@@ -1,56 +1,68 @@
-/// `simulate`: plays stories and random weather against the production node core, from a seed.
+/// A deterministic simulator for Hypha clusters, in the style of FoundationDB (Zhou et al., SIGMOD 2021, section 4).
+///
+/// The production `NodeCore` has no sockets, clock or randomness of its own, so many nodes can run on one thread
+/// against a virtual network, clock and disk. One seed determines a whole run, and every failure can be reproduced.
+///
+/// `Harness` contains the virtual environment, the simulated clients and the fault injection. `Checkers` contains the
+/// invariants and the workloads, and `Scenarios` the runs. `Mutants` tests the checkers by planting bugs in the node.
+/// `Cost` is a separate, lighter simulation that measures the gossip layer. See docs/internals/simulator.md.
 @main
 enum Command {
     static let usage = """
-        simulate: whole clusters of Hypha in one process, on a virtual network, decided by one seed
+        simulate: deterministic simulation of Hypha clusters on a virtual network, clock and disk
 
-          simulate list                               the stories and what they promise
-          simulate run <story> [--seed N] [--trace]   plays one story; --trace prints every input and effect
-              --keep PLAN     plays this weather in place of the seed's; as printed for a failure
-          simulate sweep [--seeds N] [--from M]       the seeds that failed once, each story, then N seeds of weather
-          simulate <seed>                             repeats one seed of a sweep
-          simulate hash <story> [--seed N]            prints the hash of the trace, and nothing else
-          simulate flips [--count N] [--from M]       single bits flipped in data directories, each followed by a start
-          simulate cost [--write FILE]                what 3 to 300 peers cost; simulate cost --help
-          simulate mutants [NAME…] [--seeds N]        breaks the node on purpose in each way that is kept, builds it,
-                                                      and shows which promise of a sweep notices (about a minute each)
+          simulate list                                  list the scenarios and their invariants
+          simulate run <scenario> [--seed N] [--trace]   run one scenario; --trace prints every input and effect
+              --plan PLAN       use this fault schedule, as printed for a failure, instead of generating one
+          simulate sweep [--seeds N] [--from M]          run the pinned seeds, the scenarios, and N random runs
+              --jobs N          number of parallel runs (default: the number of processors)
+              --scenario NAME   run only this scenario, with N seeds
+              --first           stop at the first violation, and print machine-readable output
+          simulate <seed>                                repeat one random run
+          simulate hash <scenario> [--seed N]            print only the trace hash
+          simulate flips [--count N] [--from M]          flip single bits in data directories and start nodes on them
+          simulate cost [--write FILE]                   measure traffic and detection times; see simulate cost --help
+          simulate mutants [NAME…] [--seeds N]           build the node with each deliberate bug, and report which
+                                                         invariant detects it (about a minute each)
 
-        A sweep takes --jobs N as well: so many runs side by side (as many as processors, unless told); --story S: N
-        seeds of that story and nothing else; and --first: it stops at the first broken promise, in words for machines.
-        A run and a sweep take --report FILE.html: a page that draws the run, or the first that failed; and --no-shrink:
-        a failing run is printed as it came, not made smaller first.
-        Exit status: 0 when every promise held, 1 when one was broken, 2 when the command was not understood.
+        Options of run and sweep:
+          --report FILE.html    write a timeline of the run, or of the first failing run
+          --no-shrink           print a failing run without minimizing it first
+
+        Exit status: 0 if all invariants held, 1 if one was violated, 2 for invalid usage.
         """
 
     static func main() async {
         var arguments = Arguments(Terminal.arguments)
-        do throws(Misunderstood) {
+        do throws(UsageError) {
             switch arguments.word() {
             case nil, "help"?, "--help"?, "-h"?: print(usage)
             case "list"?: list()
             case "run"?:
-                let story = try arguments.story()
+                let scenario = try arguments.scenario()
                 let seed = try arguments.number("--seed") ?? 1
-                let keep = try arguments.plan("--keep")
-                if keep != nil, story.init().plan == nil { throw Misunderstood("\(story.name) has no weather to keep") }
-                let manner = try Manner(&arguments)
+                let keep = try arguments.plan("--plan")
+                if keep != nil, scenario.init().plan == nil {
+                    throw UsageError("\(scenario.name) is scripted and does not accept --plan")
+                }
+                let runOptions = try RunOptions(&arguments)
                 try arguments.end()
-                finish(play(story, seed, keep, manner))
+                finish(play(scenario, seed, keep, runOptions))
             case "hash"?:
-                let story = try arguments.story()
+                let scenario = try arguments.scenario()
                 let seed = try arguments.number("--seed") ?? 1
                 try arguments.end()
-                print(String(Outcome.of(story, seed: seed).hash, radix: 16))
+                print(String(Outcome.of(scenario, seed: seed).hash, radix: 16))
             case "sweep"?:
                 var sweep = Sweep(
-                    story: try arguments.named("--story"),
+                    scenario: try arguments.named("--scenario"),
                     count: try arguments.number("--seeds") ?? 100, from: try arguments.number("--from") ?? 1,
                     jobs: Int(try arguments.number("--jobs") ?? UInt64(Terminal.processors)))
                 sweep.shrinks = !arguments.flag("--no-shrink")
                 sweep.page = try arguments.text("--report")
                 let isFirst = arguments.flag("--first")
                 try arguments.end()
-                finish(isFirst ? try await sweep.untilBroken() : await sweep.run())
+                finish(isFirst ? try await sweep.runUntilViolation() : await sweep.run())
             case "flips"?:
                 let flips = Flips(
                     count: Int(try arguments.number("--count") ?? 10_000), from: try arguments.number("--from") ?? 1)
@@ -64,52 +76,54 @@ enum Command {
                 let jobs = Int(try arguments.number("--jobs") ?? UInt64(Terminal.processors))
                 var names: [String] = []
                 while let name = arguments.word() { names.append(name) }
-                finish(try hunt(Hunt(names: names, seeds: seeds, jobs: jobs)))
+                finish(try runMutants(MutationRun(names: names, seeds: seeds, jobs: jobs)))
             case let word?:
-                guard let seed = UInt64(word) else { throw Misunderstood("there is no command \"\(word)\"") }
-                let manner = try Manner(&arguments)
+                guard let seed = UInt64(word) else { throw UsageError("unknown command \"\(word)\"") }
+                let runOptions = try RunOptions(&arguments)
                 try arguments.end()
-                finish(play(Storm.self, seed, nil, manner))
+                finish(play(RandomRun.self, seed, nil, runOptions))
             }
         } catch {
-            Terminal.complain("simulate: \(error.text); see simulate --help")
+            Terminal.printError("simulate: \(error.text); see simulate --help")
             Terminal.exit(2)
         }
     }
 
-    private static func hunt(_ hunt: Hunt) throws(Misunderstood) -> Bool {
-        do throws(Mutant.Problem) { return try hunt.run() } catch { throw Misunderstood(error.text) }
+    private static func runMutants(_ runMutants: MutationRun) throws(UsageError) -> Bool {
+        do throws(Mutant.Problem) { return try runMutants.run() } catch { throw UsageError(error.text) }
     }
 
     private static func finish(_ passed: Bool) { if !passed { Terminal.exit(1) } }
 
     private static func list() {
-        for story in Scenarios.all {
-            print(story.name + String(repeating: " ", count: 22 - story.name.utf8.count) + story.promise)
+        for scenario in Scenarios.all {
+            print(scenario.name + String(repeating: " ", count: 26 - scenario.name.utf8.count) + scenario.invariant)
         }
     }
 
-    /// How a run is shown.
-    private struct Manner {
+    /// The command-line options that control the output of a single run.
+    private struct RunOptions {
         let detail: Trace.Detail
         let shrinks: Bool
         let page: String?
 
-        init(_ arguments: inout Arguments) throws(Misunderstood) {
+        init(_ arguments: inout Arguments) throws(UsageError) {
             detail = arguments.flag("--trace") ? .everything : .none
             shrinks = !arguments.flag("--no-shrink")
             page = try arguments.text("--report")
         }
     }
 
-    private static func play(_ story: any Scenario.Type, _ seed: UInt64, _ keep: Plan?, _ manner: Manner) -> Bool {
-        let outcome = Outcome.of(story, seed: seed, keep: keep, detail: manner.detail)
+    private static func play(_ scenario: any Scenario.Type, _ seed: UInt64, _ keep: Plan?, _ runOptions: RunOptions)
+        -> Bool
+    {
+        let outcome = Outcome.of(scenario, seed: seed, keep: keep, detail: runOptions.detail)
         if outcome.violation != nil {
-            print(Report.failure(Explanation(outcome, shrinks: manner.shrinks)))
+            print(Report.failure(Explanation(outcome, shrinks: runOptions.shrinks)))
         } else {
             print(Report.success(outcome))
         }
-        if let page = manner.page { Report.write(outcome, to: page) }
+        if let page = runOptions.page { Report.write(outcome, to: page) }
         return outcome.violation == nil
     }
 }

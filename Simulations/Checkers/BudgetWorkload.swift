@@ -35,7 +35,7 @@ final class BudgetWorkload: Workload {
         if let budget = random.pick(budgets.suffix(2)), !random.oneIn(30) { return reserve(budget, at: node) }
         let budget = Budget(
             agent: "spender-\(budgets.count)", isDaily: random.oneIn(3),
-            earlierSetBacks: cluster.setBackDisks - cluster.tally[.clones])
+            earlierSetBacks: cluster.setBackDisks - cluster.statistics[.clones])
         budgets.append(budget)
         let body = #"{"value":{"tokens":\#(Self.limit),"per":"\#(budget.isDaily ? "day" : "total")"}}"#
         cluster.send(.put("/api/context/budgets/\(budget.agent)"), body, by: node.operatorClaim, to: node)
@@ -58,14 +58,14 @@ final class BudgetWorkload: Workload {
     /// The current period; nil if clocks may disagree about the day.
     private func period(of budget: Budget) -> UInt64? {
         guard budget.isDaily else { return 0 }
-        guard cluster.tally[.farClocks] == 0 else { return nil }
+        guard cluster.statistics[.farClocks] == 0 else { return nil }
         let days = [cluster.wallMs - 60_000, cluster.wallMs + 60_000].map { $0 / 86_400_000 }
         return days[0] == days[1] ? days[0] : nil
     }
 
     func check() throws(Violation) {
         for node in cluster.running {
-            let list = try cluster.answer(.get("/api/budgets"), at: node.index).1.array ?? []
+            let list = try cluster.response(.get("/api/budgets"), at: node.index).1.array ?? []
             for budget in budgets {
                 let spent = budget.allowed.filter { $0.period == period(of: budget) && cluster.survives($0.source) }
                     .reduce(0) { $0 + $1.amount }

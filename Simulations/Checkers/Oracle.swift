@@ -1,7 +1,7 @@
-/// One broker in one process that has all the events: the seed's formulas, folded in the order of the stamps.
+/// A reference model of signals: a single broker that applies all events in stamp order.
 ///
-/// Written apart from `CRDT.Signal` on purpose: it reads the stored events as JSON and knows docs/reference/signals.md,
-/// and nothing else.
+/// It deliberately shares no code with `CRDT.Signal`. It reads the stored events as JSON and implements the formulas in
+/// docs/reference/signals.md.
 struct Oracle {
     struct Key: Hashable, Comparable, Sendable {
         let scope: String
@@ -9,10 +9,10 @@ struct Oracle {
         static func < (a: Key, b: Key) -> Bool { (a.scope, a.pattern) < (b.scope, b.pattern) }
     }
 
-    /// One signal as it should read.
+    /// The expected state of a signal.
     struct Reading: Equatable, Sendable {
         var strength: Double
-        /// Milliseconds of the stamp of the last operation that touched it.
+        /// The time of the last operation on the signal.
         var updatedMs: UInt64
     }
 
@@ -26,7 +26,7 @@ struct Oracle {
 
     private var operations: [Key: [Operation]] = [:]
 
-    /// An oracle that knows these events, as a node lists them.
+    /// Creates an oracle from a node's event list.
     init(_ events: [JSON]) throws(Violation) {
         for event in events {
             guard let stamp = event["stamp"]?.text, let ms = UInt64(stamp.prefix(12), radix: 16),
@@ -43,7 +43,7 @@ struct Oracle {
         for key in operations.keys { operations[key]!.sort { $0.stamp < $1.stamp } }
     }
 
-    /// Every signal there is at `at` (milliseconds since the Unix epoch): what was stamped later has not happened.
+    /// The signals at time `at`, in milliseconds since the Unix epoch. Operations with later stamps are ignored.
     func readings(at: UInt64, decay: Double) -> [Key: Reading] {
         var readings: [Key: Reading] = [:]
         for (key, operations) in operations {
@@ -74,11 +74,11 @@ struct Oracle {
         return readings
     }
 
-    /// Compares what a node answered to `GET /api/signals?at=` with what it should have; the first difference.
-    func difference(from answer: [JSON], at: UInt64, decay: Double) -> String? {
+    /// Compares a response of `GET /api/signals?at=` with the model, and describes the first difference.
+    func difference(from response: [JSON], at: UInt64, decay: Double) -> String? {
         let expected = readings(at: at, decay: decay)
         var seen: Set<Key> = []
-        for signal in answer {
+        for signal in response {
             guard let scope = signal["scope"]?.text, let pattern = signal["pattern"]?.text,
                 let strength = signal["strength"]?.number
             else { return "a signal lacks a field: \(signal)" }

@@ -7,11 +7,12 @@ import Mailboxes
 import NodeCore
 import Tasks
 
-/// Checks that healthy nodes make progress while other nodes are slow, full, paused or away.
+/// Checks that healthy nodes make progress while other nodes are slow, full, paused or down.
 ///
-/// During the fault schedule, each healthy node must acknowledge a local write within `writeLimitUs`. Faults follow each
-/// other too quickly there for a coordinator to be replaced. So `check` harms a coordinator after the run, and keeps it
-/// harmed until all other nodes have claimed its task, got its turn and taken from its mailbox.
+/// During the fault schedule, each healthy node must acknowledge a local write within `writeLimitUs`. Those faults
+/// follow each other too quickly for a coordinator to be replaced. So `check` injects one more fault into a coordinator
+/// after the run, and keeps it active until all other nodes have claimed its task, obtained its turn and taken from its
+/// mailbox.
 final class ProgressWorkload: Workload {
     private static let name = "progress"
     private static let writeLimitUs: UInt64 = 12_000_000
@@ -19,7 +20,7 @@ final class ProgressWorkload: Workload {
 
     private unowned let cluster: Cluster
     private var random: Dice
-    /// For each healthy node: its life, and the time of its last acknowledged write or since which it is healthy.
+    /// For each healthy node: its `life`, and the time of its last acknowledged write or of its return to health.
     private var progress: [Int: (life: Int, at: UInt64)] = [:]
     private var lastRefusal: [Int: JSON] = [:]
 
@@ -47,7 +48,8 @@ final class ProgressWorkload: Workload {
     private func isHealthy(_ node: Node) -> Bool {
         guard node.state == .up, !node.isPaused else { return false }
         guard let disk = node.disk else { return true }
-        return disk.capacity == nil && max(disk.slowUntil, disk.stuckUntil) < cluster.now && !node.harm.wasEver
+        return disk.capacity == nil && max(disk.slowUntil, disk.stuckUntil) < cluster.now
+            && !node.diskDamage.wasEverDamaged
     }
 
     func check() throws(Violation) {
@@ -62,15 +64,16 @@ final class ProgressWorkload: Workload {
         if let fault = random.pick(faults) { try replaceCoordinator(victim, after: fault) }
     }
 
-    /// Makes a node the coordinator of a task, a chat and a mailbox, harms it, and uses all three at every other node.
+    /// Makes a node the coordinator of a task, a chat and a mailbox, injects a fault into it, and uses all three at
+    /// every other node.
     func replaceCoordinator(_ victim: Node, after fault: Fault) throws(Violation) {
         let take = Request.post("/api/bus/mailbox/\(Self.name)/take?max=1")
         cluster.createTaskAndChat(Self.name, isStrict: false, slotMs: 86_400_000, at: victim) { _ in }
         cluster.send(take, to: victim)
         try cluster.run(milliseconds: 1_000)
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 30_000 + cluster.clockSpreadMs)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 30_000 + cluster.clockSpreadMs)
 
-        cluster.strike(fault)
+        cluster.inject(fault)
         let body = #"{"agent_id":"\#(Self.name)"}"#
         let requests = [
             (Request.post("/api/tasks/\(Self.name)/claim"), body),
@@ -86,11 +89,11 @@ final class ProgressWorkload: Workload {
     /// Repeats a request until it succeeds.
     private func succeeds(_ request: Request, _ body: String, at node: Node, during fault: Fault) throws(Violation) {
         var last: Response?
-        try cluster.eventually("healthy nodes replace a harmed coordinator", withinMs: Self.coordinatorLimitMs) {
+        try cluster.eventually("healthy nodes replace a faulty coordinator", withinMs: Self.coordinatorLimitMs) {
             (cluster) throws(Violation) in
             cluster.send(request, body, to: node) { last = $0 }
             try cluster.run(milliseconds: last == nil ? 50 : 1_000)
-            return last?.isSuccess == true ? nil : "\(fault.story); node \(node.index): \(last?.json ?? .null)"
+            return last?.isSuccess == true ? nil : "\(fault.summary); node \(node.index): \(last?.json ?? .null)"
         }
     }
 }

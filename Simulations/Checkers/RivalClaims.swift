@@ -21,11 +21,12 @@ final class RivalClaims {
 
     /// Whether a fault may have destroyed a stored claim, split the voters, or moved a clock.
     private var isExcused: Bool {
-        let (tally, nodes) = (cluster.tally, cluster.nodes)
+        let (statistics, nodes) = (cluster.statistics, cluster.nodes)
         let hasLostState =
-            tally[.crashes] + tally[.powerLosses] > 0 || cluster.startedImages || nodes.contains { $0.harm.wasEver }
-            || tally[.leaves] > 0 && nodes.contains { $0.disk == nil }
-        return hasLostState || cluster.hadWrongClocks || tally[.jumps] + tally[.farClocks] > 0
+            statistics[.crashes] + statistics[.powerLosses] > 0 || cluster.startedImages
+            || nodes.contains { $0.diskDamage.wasEverDamaged }
+            || statistics[.leaves] > 0 && nodes.contains { $0.disk == nil }
+        return hasLostState || cluster.hadWrongClocks || statistics[.jumps] + statistics[.farClocks] > 0
             || !cluster.options.statesSize && cluster.hadLateWrites
     }
 

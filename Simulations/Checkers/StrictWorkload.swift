@@ -19,7 +19,7 @@ final class StrictWorkload: Workload {
     private var cut: (cuts: [Cut], since: UInt64) = ([], 0)
     /// The grants for the task and for the turn, with the times of their requests.
     private var grants: [String: [(node: Int, sentAt: UInt64)]] = [:]
-    /// For each machine: the history in which it could reach a member of the original cluster.
+    /// For each machine: the `Node.history` in which it could reach a member of the original cluster.
     private var acquainted: [Int: Int] = [:]
     private var turnTokens: Set<Double> = []
     /// Whether a turn was requested after the last grant that the agent has seen.
@@ -80,7 +80,7 @@ final class StrictWorkload: Workload {
         let earlier = grants[subject, default: []].filter { $0.sentAt >= cut.since }
         grants[subject] = earlier + [(node, sentAt)]
         let side = side(of: node)
-        guard let other = earlier.first(where: { !side.contains($0.node) }), cluster.tally[.clones] == 0,
+        guard let other = earlier.first(where: { !side.contains($0.node) }), cluster.statistics[.clones] == 0,
             !isSecondCluster(side), !isSecondCluster(self.side(of: other.node))
         else { return }
         throw Violation(
@@ -95,8 +95,8 @@ final class StrictWorkload: Workload {
 
     private func isAcquainted(_ index: Int) -> Bool { cluster.nodes[index].isRunning && remembers(index) }
 
-    /// Whether these nodes have all started without memory and have met only each other. Without `--cluster-size`, they
-    /// cannot tell that from the founding of a cluster.
+    /// Whether these nodes have all started without state and have met only each other. Without `--cluster-size`, they
+    /// cannot distinguish that from the founding of a cluster.
     private func isSecondCluster(_ side: Set<Int>) -> Bool {
         !cluster.options.statesSize && !side.contains(where: isAcquainted)
             && (side.count > 1 || side == [0] && !cluster.options.knowsAll)

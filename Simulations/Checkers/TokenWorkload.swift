@@ -15,7 +15,7 @@ final class TokenWorkload: Workload {
         let id: String
         let expiresMs: UInt64?
         var created: Acknowledgement?
-        /// The fewest rights that any request has asked for, whether or not it was acknowledged.
+        /// The fewest rights that any request has set, whether or not it was acknowledged.
         var requested = Rights.full
         /// A node has written the role without knowing of its creation.
         var hasConcurrentRole = false
@@ -73,8 +73,8 @@ final class TokenWorkload: Workload {
     private func reduce(_ token: Token, to rights: Rights, _ request: Request, _ body: String = "", at node: Node) {
         token.requested = min(token.requested, rights)
         cluster.send(request, body, by: node.operatorClaim, to: node) { response in
-            // With 201 the node did not know the role. That write, and those that follow only it, are concurrent with the
-            // creation and may lose. They count once a node that knows the token has shown them.
+            // With 201 the node did not know the role. That write, and those that follow only it, are concurrent with
+            // the creation and may lose. They count once a node that knows the token has shown them.
             if response.status == 201 { token.hasConcurrentRole = true }
             if response.isSuccess, rights == .revoked || !token.hasConcurrentRole {
                 token.reductions.append((rights, response.source))
@@ -92,7 +92,7 @@ final class TokenWorkload: Workload {
         }
     }
 
-    /// The rights that a response to the probe shows; nil if the token is unknown or expired, or the node is unavailable.
+    /// The rights according to a probe's response; nil if the token is unknown or expired, or the node is unavailable.
     private static func rights(_ status: Int, _ json: JSON) -> Rights? {
         if status == 200 { return json["allowed"] == .bool(true) ? .full : .restricted }
         return status == 401 && json["message"]?.text?.hasSuffix("was revoked") == true ? .revoked : nil
@@ -119,11 +119,11 @@ final class TokenWorkload: Workload {
             let mustWork = token.requested != .revoked && token.created.map { cluster.survives($0) } == true
             for node in cluster.running {
                 let forged = Claim(nil, .token(token.id, digest: Self.digest.dropLast() + [8]))
-                guard try cluster.answer(Self.probe, by: forged, at: node.index).0 == 401 else {
+                guard try cluster.response(Self.probe, by: forged, at: node.index).0 == 401 else {
                     throw Violation("a token with a wrong secret is refused", "token \(token.id) at node \(node.index)")
                 }
                 let sentMs = cluster.wallMs
-                let (status, json) = try cluster.answer(Self.probe, by: token.claim, at: node.index)
+                let (status, json) = try cluster.response(Self.probe, by: token.claim, at: node.index)
                 let rights = Self.rights(status, json)
                 if let rights { try verify(token, has: rights, atMost: limit, sentMs: sentMs, at: node) }
                 let mayBeExpired = token.expiresMs ?? .max < cluster.wallMs + cluster.clockSpreadMs

@@ -85,7 +85,7 @@ final class VoteWorkload: Workload {
     func settle() throws(Violation) {
         try cluster.eventually("every vote closes", withinMs: 2 * Self.longestMs + cluster.clockSpreadMs) {
             (cluster) throws(Violation) in
-            let list = try cluster.answer(.get("/api/votes?limit=100"), at: 0).1
+            let list = try cluster.response(.get("/api/votes?limit=100"), at: 0).1
             guard let open = list.array?.first(where: { $0["status"] == .string("open") }) else { return nil }
             try cluster.run(milliseconds: 1_000)
             return "\(open)"
@@ -95,7 +95,7 @@ final class VoteWorkload: Workload {
     func check() throws(Violation) {
         for vote in votes {
             let request = Request.get("/api/votes/\(vote.id)")
-            let (status, json) = try cluster.answer(request, at: 0)
+            let (status, json) = try cluster.response(request, at: 0)
             try cluster.everywhere("all nodes show the same result of a vote", request) { ($0, $1) == (status, json) }
             if status == 404, vote.isBackdated ? cluster.hasSkippedABackdatedWeek : cluster.hasSkippedAWeek { continue }
             if status == 200 { try Self.checkCounts(vote, json) }
@@ -107,7 +107,7 @@ final class VoteWorkload: Workload {
             for result in vote.results
             where cluster.survives(result.source) && Self.agents(result.json["voted"]).count > voted.count {
                 throw Violation(
-                    "of two results of a vote, that with more ballots counts", "\(result.json), then \(json)")
+                    "of two results of a vote, the one with more ballots wins", "\(result.json), then \(json)")
             }
         }
     }

@@ -4,13 +4,14 @@ import JSON
 import NodeCore
 import Workflows
 
-/// Starts executions of a random workflow, and does their steps as an agent that changes its node with every request.
+/// Starts executions of a random workflow, and performs their steps as an agent that uses a random node for each
+/// request.
 ///
-/// Every acknowledged execution must complete with the results of `SumWorkflow`. A node that has shown one as completed
-/// must not change it or hand out its steps again, unless it has lost its state.
+/// Every acknowledged execution must complete with the results of `SumWorkflow`. A node that has reported an execution
+/// as completed must not change it or hand out its steps again, unless it has lost its state.
 ///
-/// The last executions only wait for an approval, for a few seconds. An acknowledged approval must complete its execution,
-/// whichever nodes have timed it out.
+/// The last executions only wait a few seconds for an approval. An acknowledged approval must complete its execution,
+/// even if other nodes have timed it out.
 final class WorkflowWorkload: Workload {
     private unowned let cluster: Cluster
     private var random: Dice
@@ -20,8 +21,8 @@ final class WorkflowWorkload: Workload {
     /// The executions that each history of a node has shown as completed.
     private var completed: [[Int]: Set<String>] = [:]
     private var held: [SumWorkflow.Work] = []
-    private static let sums = Crowd.executions.prefix(5)
-    private static let approvals = Array(Crowd.executions.dropFirst(sums.count))
+    private static let sums = ClientPool.executions.prefix(5)
+    private static let approvals = Array(ClientPool.executions.dropFirst(sums.count))
     private var asked = 0
     private var unanswered: [String] = []
     /// See `Cluster.backdatesWrites`.
@@ -36,13 +37,13 @@ final class WorkflowWorkload: Workload {
     func step() {
         askOrApprove()
         if started < Self.sums.count, random.oneIn(16), let node = cluster.anyNode(&random) {
-            let id = Crowd.executions[started]
+            let id = ClientPool.executions[started]
             started += 1
             execute(id, at: node)
             if random.oneIn(3), let other = cluster.anyNode(&random) { execute(id, at: other) }
         }
         work()
-        guard let id = random.pick(Crowd.executions.prefix(started)), let node = cluster.anyNode(&random) else {
+        guard let id = random.pick(ClientPool.executions.prefix(started)), let node = cluster.anyNode(&random) else {
             return
         }
         let wasCompleted = completed[[node.index, node.history]]?.contains(id) ?? false
@@ -105,7 +106,7 @@ final class WorkflowWorkload: Workload {
         let running = Request.get("/api/executions?status=running&limit=1")
         try cluster.eventually("each execution ends", withinMs: 100_000 + cluster.clockSpreadMs) {
             (cluster) throws(Violation) in
-            let list = try cluster.answer(running, at: 0).1
+            let list = try cluster.response(running, at: 0).1
             guard list != .array([]) else { return nil }
             work()
             // A deadline from a wrong clock may be far away.

@@ -1,11 +1,9 @@
-/// `simulate cost`: what a cluster of each size costs, as a table.
+/// `simulate cost`: measures traffic and failure detection for several cluster sizes, and prints the tables.
 struct CostCommand: Sendable {
-    /// The parts of the table.
     enum Part: String, CaseIterable, Sendable {
         case idle, deaths, loss, heal, repair, spread
     }
 
-    /// One row of one part.
     enum Row: Sendable {
         case idle(CostMeasure.Idle)
         case deaths(CostMeasure.Deaths)
@@ -16,23 +14,23 @@ struct CostCommand: Sendable {
     }
 
     static let usage = """
-        simulate cost: what a cluster costs, on a simulated LAN
+        simulate cost: measure the traffic and the failure detection of clusters on a simulated LAN
 
           simulate cost [--peers 3,10,30,100,300] [--parts idle,deaths,loss,heal,repair,spread] [--write FILE]
-          simulate cost --soak                      100 peers, 24 hours, 1 % loss: is anybody called dead?
+          simulate cost --soak                      100 peers, 24 hours, 1 % loss; fails on a false death
 
           simulate cost --parts spread --peers 10000
-                                                    how entries spread in a very large cluster: for the night
+                                                    dissemination in a very large cluster (slow)
 
-          --seed N     decides everything (1)
-          --kills N    for each size (200); a quarter of that above 100 peers
-          --hours N    simulated at 100 peers for each rate of loss (24); larger sizes get as many peer-hours,
-                       smaller ones at most 24 hours
-          --jobs N     so many measurements side by side (as many as processors)
+          --seed N     the random seed (default: 1)
+          --kills N    kills for each size (default: 200); a quarter of that above 100 peers
+          --hours N    simulated hours for each loss rate at 100 peers (default: 24); other sizes get
+                       the same peer-hours, within 1 to 24 hours
+          --jobs N     number of parallel measurements (default: the number of processors)
         """
 
     static let lossRates = [0.0, 0.01, 0.05, 0.1]
-    /// Missing entries, and entries in the log.
+    /// The cases of the repair table: the number of missing entries, and the size of the log.
     static let repairs = [
         (1, 10_000), (100, 10_000), (1, 1_000_000), (100, 1_000_000), (10_000, 1_000_000),
     ]
@@ -40,7 +38,7 @@ struct CostCommand: Sendable {
     static let factsPerSide = 10_000
 
     var peers = [3, 10, 30, 100, 300]
-    /// The sizes for the part about large clusters.
+    /// The cluster sizes for the table of large clusters.
     var manyPeers = [100, 300, 1_000]
     var parts = Set(Part.allCases)
     var seed: UInt64 = 1
@@ -52,12 +50,12 @@ struct CostCommand: Sendable {
 
     init() {}
 
-    init(_ arguments: inout Arguments) throws(Misunderstood) {
+    init(_ arguments: inout Arguments) throws(UsageError) {
         if let list = try arguments.text("--peers") {
             peers = []
             for word in list.split(separator: ",") {
                 guard let count = Int(word), (2...10_000).contains(count) else {
-                    throw Misunderstood("--peers needs numbers from 2 to 10000 with commas between them")
+                    throw UsageError("--peers needs numbers from 2 to 10000 with commas between them")
                 }
                 peers.append(count)
             }
@@ -67,7 +65,7 @@ struct CostCommand: Sendable {
             parts = []
             for word in list.split(separator: ",") {
                 guard let part = Part(rawValue: String(word)) else {
-                    throw Misunderstood("there is no part \"\(word)\" of the cost table")
+                    throw UsageError("there is no part \"\(word)\" of the cost table")
                 }
                 parts.insert(part)
             }
@@ -81,16 +79,16 @@ struct CostCommand: Sendable {
         try arguments.end()
     }
 
-    /// Simulated hours for a size: as many peer-hours for each, within bounds.
+    /// The simulated hours for a cluster size. All sizes get the same peer-hours, limited to between 1 and 24 hours.
     func hours(for size: Int) -> Double { min(24, max(1, Double(hours) * 100 / Double(size))) }
 
-    /// Cuts for a size: five, fewer where one alone is minutes of work.
+    /// The number of partitions to measure: five, or fewer for large clusters, where each takes minutes.
     static func cuts(for size: Int) -> Int { max(1, min(5, 500 / size)) }
 
-    /// Kills for a size: as many as asked for, a quarter of that above 100 peers.
+    /// The number of kills to measure: `kills`, or a quarter of that above 100 peers.
     func kills(for size: Int) -> Int { size > 100 ? max(1, kills / 4) : kills }
 
-    /// Measures, prints, and writes the page if asked; false when a promise did not hold.
+    /// Measures, and prints or writes the page. Returns false if the write fails or the soak test has a false death.
     func run() async -> Bool {
         if isSoak { return soak() }
         let rows = await measure()
@@ -100,7 +98,7 @@ struct CostCommand: Sendable {
             return true
         }
         guard Terminal.write(page, to: path) else {
-            Terminal.complain("simulate: \(path) cannot be written")
+            Terminal.printError("simulate: \(path) cannot be written")
             return false
         }
         print("wrote \(path)")
@@ -110,8 +108,9 @@ struct CostCommand: Sendable {
     private func soak() -> Bool {
         let row = CostMeasure.loss(100, rate: 0.01, hours: Double(min(hours, 24)), seed: seed)
         print(
-            "100 peers, \(row.simulatedMs / 3_600_000) simulated hours at 1 % loss: \(row.falseDeaths) living peers called dead, "
-                + "\(row.suspicions) suspected, \(row.refutations) refutations; \(row.datagrams) datagrams, \(row.inputs) inputs"
+            "100 peers, \(row.simulatedMs / 3_600_000) simulated hours at 1 % loss: \(row.falseDeaths) false "
+                + "deaths, \(row.suspicions) suspected, \(row.refutations) refutations; \(row.datagrams) datagrams, "
+                + "\(row.inputs) inputs"
         )
         return row.falseDeaths == 0
     }
@@ -131,7 +130,7 @@ struct CostCommand: Sendable {
             while let (place, row) = await group.next() {
                 start()
                 rows[place] = row
-                Terminal.complain("\(rows.count { $0 != nil }) of \(plan.count) measured")
+                Terminal.printError("\(rows.count { $0 != nil }) of \(plan.count) measured")
             }
         }
         return rows.compactMap { $0 }

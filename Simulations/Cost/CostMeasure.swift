@@ -1,9 +1,9 @@
-/// The measurements: each builds its own world from the seed and returns one row.
+/// The measurements. Each builds its own `CostWorld` from the seed and returns one table row.
 enum CostMeasure {
-    /// What a settled cluster sends although nothing happens.
+    /// The traffic of an idle cluster.
     struct Idle: Sendable {
         var peers = 0
-        /// Links of all peers together, each counted at both ends.
+        /// The total number of links, each counted at both ends.
         var links = 0
         var seconds = 0
         var datagrams = 0
@@ -13,19 +13,19 @@ enum CostMeasure {
         var falseDeaths = 0
     }
 
-    /// How long a death stays unknown, in milliseconds of simulated time.
+    /// The time to detect a dead peer, in milliseconds of simulated time.
     struct Deaths: Sendable {
         var peers = 0
-        /// From the kill until the first survivor, and until the last, believes it; sorted.
+        /// The sorted times from a kill until the first survivor, and until the last, has declared the peer dead.
         var firstMs: [UInt64] = []
         var lastMs: [UInt64] = []
-        /// Kills that not everybody knew of after two minutes.
+        /// The kills that some survivor had not detected after two minutes.
         var unnoticed = 0
         var falseDeaths = 0
         var simulatedMs: UInt64 = 0
     }
 
-    /// What loss does to a cluster in which nobody dies.
+    /// False suspicions and false deaths under packet loss, in a cluster where no peer dies.
     struct Loss: Sendable {
         var peers = 0
         var lossRate = 0.0
@@ -38,55 +38,56 @@ enum CostMeasure {
         var inputs = 0
     }
 
-    /// A cut in halves, with writes on both sides.
+    /// Recovery from a partition into halves, with writes on both sides.
     struct Heal: Sendable {
         var peers = 0
         var entries = 0
         var writers = 0
         var factBytes = 0
-        /// From the end of each cut until all have the same, and until all trust all; sorted. One that did not happen
-        /// within ten minutes counts as ten minutes.
+        /// The sorted times from each heal until the logs have converged, and until all peers see each other as alive.
+        /// Each wait is capped at ten minutes.
         var convergedMs: [UInt64] = []
         var unanimousMs: [UInt64] = []
-        /// Frames written between the end of the cut and convergence.
+        /// The bytes of all frames between the heal and convergence.
         var frameBytes = 0
-        /// Bytes of the entries that had to travel: each side's to each peer of the other.
+        /// The minimum bytes to transfer: the entries of each side, once for each peer of the other side.
         var wantedBytes = 0
     }
 
-    /// One of three peers missed the last entries.
+    /// The repair of one of three peers, which has missed the last entries.
     struct Repair: Sendable {
         var missing = 0
         var entries = 0
         var convergedMs: UInt64?
-        /// The missing entries themselves.
+        /// The size of the missing entries.
         var ownBytes = 0
-        /// Frames that carried entries, and all frames.
+        /// The bytes of the frames that carried entries, and of all frames.
         var factFrameBytes = 0
         var frameBytes = 0
     }
 
-    /// How entries spread, and what happens when many peers die at once.
+    /// The dissemination of entries in a large cluster, and its recovery when many peers die at once.
     struct Spread: Sendable {
         var peers = 0
         var links = 0.0
-        /// Bytes that each peer sends per second while nothing happens: datagrams and frames.
+        /// The bytes per second that an idle peer sends in datagrams and frames.
         var idleBytes = 0.0
-        /// For each entry and peer: links that it took, and milliseconds; sorted.
+        /// The sorted hop counts and delays, with one value for each entry and receiver.
         var hops: [UInt64] = []
         var delaysMs: [UInt64] = []
-        /// How often each peer got an entry, on average.
+        /// The mean number of times that a peer received each entry.
         var copies = 0.0
-        /// Entries that somebody lacked in the end.
+        /// The number of entry deliveries that never happened.
         var missing = 0
-        /// From the death of 30 % of the peers until all that was written reached all others within two seconds. A packet may be lost
-        /// three times.
+        /// The time from the death of 30 % of the peers until every new entry again reaches all survivors within two
+        /// seconds. That limit allows for three losses of a packet.
         var healedMs: UInt64?
     }
 
     // MARK: Worlds
 
-    /// A cluster in which everybody trusts everybody, every link is up, and the news of that is old.
+    /// Creates a cluster in which all peers see each other as alive and all links are up, and lets it idle for
+    /// `restMs`.
     static func settled(
         _ size: Int, seed: UInt64, settings: CostPeer.Settings = .init(), restMs: UInt64 = 60_000
     ) -> CostWorld {
@@ -154,7 +155,7 @@ enum CostMeasure {
             datagrams: meter.datagrams, inputs: meter.inputs)
     }
 
-    /// Several cuts, each in a world of its own; bytes are those of all of them.
+    /// Measures several partitions, each in a separate world. The byte counts are totals.
     static func heal(_ size: Int, entries: Int, cuts: Int, seed: UInt64) -> Heal {
         var row = Heal(peers: size, entries: entries)
         for cut in 0..<cuts { heal(size, entries: entries, seed: seed + UInt64(cut), into: &row) }
@@ -207,7 +208,8 @@ enum CostMeasure {
         write(entries - missing)
         _ = world.run(limitMs: 60_000) { $0.isConverged && $0.peers[2].entries == entries - missing }
         world.cut(off: [2])
-        // Long enough for both sides to give up the links: what follows is repaired and not merely late.
+        // Wait until both sides have closed their links, so that the next entries need a repair instead of being
+        // delayed.
         world.run(milliseconds: 60_000)
         let end = world.peers[0].entries
         write(missing)
@@ -220,27 +222,29 @@ enum CostMeasure {
         if world.run(limitMs: 600_000, stepMs: 10, until: { $0.peers[2].entries == entries && $0.isConverged }) {
             row.convergedMs = (world.now - healedAt) / 1_000
         }
-        // What is said once everything is here belongs to the price.
+        // Include the messages that follow the completed repair.
         world.run(milliseconds: 5_000)
         row.factFrameBytes = world.meter.factFrameBytes
         row.frameBytes = world.meter.frameBytes
         return row
     }
 
-    /// Up to so many peers join one by one. Each has a directory of its own then, and their memory grows with the square.
-    static let mostJoining = 1_000
+    /// The largest cluster whose peers join one by one. Each then has its own member directory, so memory grows
+    /// quadratically.
+    static let maxJoining = 1_000
 
-    /// One of ten peers that write, and that survive: their trees have formed when the others die, and have to mend.
+    /// Chooses one of ten writers that survive `loseMany`. Their broadcast trees exist before the deaths and must be
+    /// repaired.
     private static func writer(of number: Int, among size: Int) -> Int {
         number % 10 * (size / 100) * 10 + 3 + number % 10 % 7
     }
 
-    /// 1 % of all packets are lost from the second measurement on.
+    /// Measures idle traffic without loss, and then dissemination and recovery with 1 % packet loss.
     static func spread(_ size: Int, seed: UInt64) -> Spread {
         var settings = CostPeer.Settings()
         settings.logBytes = 1 << 20
         let world = CostWorld(size: size, seed: seed, settings: settings, hasBeliefs: false)
-        if size > mostJoining {
+        if size > maxJoining {
             world.startAcquainted()
         } else {
             for index in 0..<size {
@@ -259,7 +263,7 @@ enum CostMeasure {
         row.idleBytes = Double(world.meter.datagramBytes + world.meter.frameBytes) / Double(idleSeconds * size)
 
         world.network.lossRate = 0.01
-        world.ways = CostWays()
+        world.ways = CostPaths()
         let before = world.peers.map(\.received)
         for number in 0..<200 {
             follow(world, writer: writer(of: number, among: size), number)
@@ -282,12 +286,13 @@ enum CostMeasure {
         return row
     }
 
-    /// Ends three of ten peers at once, while the others go on writing. Returns how long they feel it.
+    /// Kills 30 % of the peers while the writers continue. Returns the time of the last late entry after the deaths, or
+    /// nil if some entry never reached all survivors.
     private static func loseMany(_ world: CostWorld) -> UInt64? {
         let size = world.peers.count
         let deathAt = world.now
         for index in 0..<size where index % 10 < 3 { world.kill(index) }
-        world.ways = CostWays()
+        world.ways = CostPaths()
         for number in 0..<600 {
             follow(world, writer: writer(of: number, among: size), number)
             world.run(milliseconds: 100)
@@ -298,10 +303,10 @@ enum CostMeasure {
                 peer.isRunning && (way.hops[peer.index] == nil || way.delays[peer.index] > 2_000_000)
             }
         }
-        let isWhole = world.ways!.ways.values.allSatisfy { way in
+        let isComplete = world.ways!.ways.values.allSatisfy { way in
             world.peers.allSatisfy { !$0.isRunning || way.hops[$0.index] != nil }
         }
-        return isWhole ? ((late.map(\.written).max() ?? deathAt) - deathAt) / 1_000 : nil
+        return isComplete ? ((late.map(\.written).max() ?? deathAt) - deathAt) / 1_000 : nil
     }
 
     private static func follow(_ world: CostWorld, writer: Int, _ number: Int) {
@@ -310,7 +315,7 @@ enum CostMeasure {
         world.ways?.follow(peer.name(peer.entries - 1), at: writer, of: world.peers.count, now: world.now)
     }
 
-    /// About a hundred bytes, no two alike.
+    /// A 100-byte body that contains `number`.
     private static func body(_ number: Int) -> [UInt8] {
         var bytes = [UInt8](repeating: UInt8(ascii: "."), count: 100)
         var rest = number

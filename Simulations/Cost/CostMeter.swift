@@ -1,29 +1,28 @@
-/// What went over the wires of a light world, and what its peers believed, since it was last set to zero.
+/// The traffic and membership counters of a `CostWorld` since their last reset.
 struct CostMeter {
-    /// Datagrams sent and their payload, without headers.
+    /// The number of datagrams sent, and their payload bytes.
     var datagrams = 0
     var datagramBytes = 0
-    /// Datagrams the weather took.
+    /// The number of dropped datagrams.
     var lost = 0
-    /// Frames written to links, and their bytes with the four of their length.
+    /// The number of frames written to links, and their bytes including the 4-byte length prefix.
     var frames = 0
     var frameBytes = 0
-    /// Frames with entries of logs among them, and their bytes.
+    /// The same counts for only the frames that carry log entries.
     var factFrames = 0
     var factFrameBytes = 0
-    /// Links opened.
     var links = 0
-    /// Inputs that production code was given.
+    /// The number of inputs given to the gossip layer.
     var inputs = 0
-    /// Beliefs that somebody who lives is dead: one for each peer that came to believe it.
+    /// The number of times that a peer has declared a running member dead.
     var falseBeliefs = 0
-    /// Lives that somebody called dead although they went on: one for each (member, incarnation).
+    /// The incarnations that some peer has declared dead while they were running.
     var falseDeaths: Set<Claim> = []
-    /// Lives that somebody suspected: one for each (member, incarnation).
+    /// The incarnations that some peer has suspected.
     var suspicions: Set<Claim> = []
-    /// The same of members that did live.
+    /// The suspected incarnations that were running.
     var falseSuspicions: Set<Claim> = []
-    /// Accusations that a member contradicted: one for each incarnation it took on.
+    /// The incarnations that members have started in order to refute an accusation.
     var refutations: Set<Claim> = []
 
     /// One incarnation of one member.

@@ -1,12 +1,12 @@
-/// The page of the cost table, in Markdown: made of the rows alone, so that the same seed writes the same page.
+/// Renders docs/internals/cost.md. The page depends only on the measured rows, so the same seed gives the same page.
 struct CostPage {
     let rows: [CostCommand.Row]
     let command: CostCommand
 
-    /// What IPv4 and UDP add to a datagram, and IPv4 and TCP with time stamps to a segment, in bytes.
+    /// The header sizes in bytes: IPv4 and UDP for a datagram, and IPv4 and TCP with timestamps for a segment.
     private static let datagramHeader = 28
     private static let segmentHeader = 52
-    /// How long a link is silent before the shell's kernel asks (`LinkSettings.keepAliveSeconds`), in seconds.
+    /// The idle time before a TCP keep-alive probe, in seconds (`LinkSettings.keepAliveSeconds`).
     private static let keepIdle = 1_800.0
 
     var text: String {
@@ -28,17 +28,16 @@ struct CostPage {
 
     private var head: String {
         """
-        # What a cluster costs
+        # Cluster traffic and failure detection times
 
-        The simulator has measured how much clusters of 3 to 1,000 nodes send and how fast they notice a failure. This command
-        writes this page, in half an hour on two cores:
+        These tables show how much a cluster sends, how fast it detects a failure, and how fast it recovers. The command
+        `swift run -c release simulate cost\(command.hours == 24 ? "" : " --hours \(command.hours)") --write docs/internals/cost.md`
+        generates this page, in half an hour on two cores.
 
-            swift run -c release simulate cost\(command.hours == 24 ? "" : " --hours \(command.hours)") --write docs/internals/cost.md
-
-        `simulate cost --soak` simulates 24 hours. Every node runs the production code (`Gossip.Cluster`, LAN profile) on a
-        virtual network: 0.3 to 0.4 ms between machines, one card of 1 Gbit/s each, seed \(command.seed). Links deliver messages whole
-        and in order, at least 200 ms later if a segment is lost. Slow start, processor time and the kernel's own segments are
-        not simulated.
+        Every simulated node runs the production gossip layer (`Gossip.Cluster`) with the LAN profile. The virtual network has
+        a latency of 0.3 to 0.4 ms and one 1 Gbit/s interface per machine, and the seed is \(command.seed). Links deliver whole
+        messages in order, and a lost segment delays them by at least 200 ms. TCP slow start, CPU time and the kernel's own
+        segments are not simulated.
 
         """
     }
@@ -60,19 +59,19 @@ struct CostPage {
         return """
             ## Idle
 
-            What each node sends per second while nothing happens, over \(rows[0].seconds) s. The keep-alive of the kernel is computed and not
-            simulated: each end of an idle link asks every \(fixed(Self.keepIdle / 60, 0)) min and answers as often, with \(Self.segmentHeader) bytes a segment.
+            The traffic per node and second of an idle cluster, measured over \(rows[0].seconds) s. TCP keep-alive is calculated, not
+            simulated: each end of an idle link sends one probe and one reply every \(fixed(Self.keepIdle / 60, 0)) min, of \(Self.segmentHeader) bytes each.
 
-            \(line(["peers", "datagrams/s", "bytes/s", "with IP and UDP headers", "link bytes/s", "keep-alive segments/s", "their bytes/s", "false deaths"]))
+            \(line(["peers", "datagrams/s", "bytes/s", "with IP and UDP headers", "link bytes/s", "keep-alive segments/s", "keep-alive bytes/s", "false deaths"]))
             \(rule(8))
             \(lines.joined(separator: "\n"))
 
-            - **The number of datagrams does not grow with the cluster.** Each node probes one other per second and answers one
-              probe per second on average.
-            - **Their size does not grow either.** They carry hashes of the member table and of the version vector, not the table
-              or the vector, and news about members only while there is some.
-            - **Links are silent** unless somebody writes an entry.
-            - **The kernel's keep-alive grows with the number of links**, but 99 links cost less than a twentieth of the probes.
+            - **The number of datagrams does not grow with the cluster.** On average, each node sends one probe and one ack
+              per second.
+            - **Their size does not grow either.** They carry only hashes of the member table and of the version vector, plus
+              any recent membership changes.
+            - **Links are silent** until a node writes an entry.
+            - **TCP keep-alive grows with the number of links**, but 99 links cost less than a twentieth of the probe traffic.
 
             """
     }
@@ -91,10 +90,11 @@ struct CostPage {
         return """
             ## Large clusters
 
-            Ten nodes write 200 entries of 100 bytes in 20 s, with 1 % loss. Then three of ten nodes die at once, while the same ten
-            go on writing ten entries a second. Up to 1,000 peers join one by one; more begin as members who know each other, without links.
+            Ten nodes write 200 entries of 100 bytes in 20 s, with 1 % packet loss. Then 30 % of all nodes die at once, while
+            the writers continue at ten entries a second. The last column is the time until new entries again reach all nodes
+            within 2 s. Up to 1,000 peers join one by one; larger clusters start with all members known and no links.
 
-            \(line(["peers", "links per node", "idle bytes/s", "hops, median", "hops, p99", "most hops", "ms, median", "ms, p99", "copies per node", "missing", "s until all is read within 2 s after the deaths"]))
+            \(line(["peers", "links per node", "idle bytes/s", "hops, median", "hops, p99", "most hops", "ms, median", "ms, p99", "copies per node", "missing", "recovery, s"]))
             \(rule(11))
             \(lines.joined(separator: "\n"))
 
@@ -112,20 +112,21 @@ struct CostPage {
             ])
         }
         return """
-            ## A death
+            ## Failure detection
 
-            Seconds from the loss of a machine until the first survivor and until every survivor has found it dead. One node dies
-            at a time and comes back empty when all know.
+            The seconds from the loss of a machine until the first survivor, and until every survivor, has declared it dead.
+            One node is killed at a time, and it restarts without state once all survivors have detected its death.
 
-            \(line(["peers", "kills", "first, median", "all, median", "all, p99", "all, longest", "unnoticed in 120 s", "false deaths"]))
+            \(line(["peers", "kills", "first, median", "all, median", "all, p99", "all, longest", "undetected in 120 s", "false deaths"]))
             \(rule(8))
             \(lines.joined(separator: "\n"))
 
-            - **The time grows with the logarithm of the size.** It takes up to 1 s until a probe meets the dead node, 1 s until
-              the probe has failed, and then a suspicion of 4 s × max(1, log₁₀ n) if three others confirm it: 8 s with 100 nodes.
-            - **The longest times are chance.** About one node per second probes the dead one. If fewer than three confirm the
-              suspicion in time, it lasts up to twice as long.
-            - **News reaches all survivors quickly.** Each node that knows tells three others every 200 ms.
+            - **The detection time grows with the logarithm of the cluster size.** The first probe of the dead node takes up
+              to 1 s to be sent and 1 s to fail. The suspicion then lasts 4 s × max(1, log₁₀ n) if three other nodes confirm
+              it, which is 8 s for 100 nodes.
+            - **The longest times come from the random probe order.** About one node per second probes the dead one. If fewer
+              than three confirm the suspicion in time, it lasts up to twice as long.
+            - **The news spreads quickly.** Each informed node gossips to three others every 200 ms.
 
             """
     }
@@ -143,18 +144,18 @@ struct CostPage {
             ])
         }
         return """
-            ## Loss
+            ## Packet loss
 
-            No node dies, but the network loses the given share of datagrams and of the segments of links, which come later then.
-            A false death is a living node that another one has found dead.
+            No node dies, but the network drops the given fraction of datagrams and TCP segments. Lost segments are
+            retransmitted. A false death occurs when a running node is declared dead.
 
             \(line(["peers", "loss", "hours", "false deaths", "per day", "suspicions per day", "refutations per day", "datagrams/s per peer"]))
             \(rule(8))
             \(lines.joined(separator: "\n"))
 
-            - **Suspicions grow with the size and steeply with the loss.** For one of them, a probe or its answer is lost, three
-              other nodes get no answer, and neither does the link. In a cluster of three there is only one other node to ask.
-            - **A false death needs more.** The suspicion, or every contradiction, has to be lost until the suspicion ends.
+            - **Suspicions increase with the cluster size, and steeply with the loss rate.** A suspicion requires that a direct
+              probe, three indirect probes and a probe over the link all fail. A cluster of three has only one indirect probe.
+            - **A false death requires further losses.** The suspicion or all of its refutations must be lost until it times out.
 
             """
     }
@@ -173,20 +174,20 @@ struct CostPage {
         return """
             ## A partition of 60 s
 
-            The network splits the cluster in halves for 60 s, and up to ten nodes of each half write \(rows[0].entries) entries of 100 bytes.
-            The table shows the seconds from the end of the cut until every node has all entries, and until every node sees all
-            others alive, and how many bytes were sent for each byte that was needed.
+            The cluster is split into halves for 60 s, and up to ten nodes in each half write \(rows[0].entries) entries of 100 bytes.
+            The table shows the seconds from the heal until every node has all entries, and until every node sees all others
+            as alive. The last column is the ratio of the bytes sent to the bytes of the missing entries.
 
             \(line(["peers", "writers", "cuts", "converged, median", "longest", "all alive, longest", "bytes per entry", "sent / needed"]))
             \(rule(8))
             \(lines.joined(separator: "\n"))
 
-            - **Larger clusters find each other sooner.** Each node contacts up to 32 dead ones every 2 s, and the first answer is
-              news for all.
-            - **The transfer takes as long as the entries take on one card.** Each node asks one other for everything it lacks.
-            - **The overhead grows with the size.** Each new link carries the table of members both ways.
-            - **Entries grow with the number of writers.** An entry names how far its author had read each log that has changed
-              since the author's last one, in about ten bytes for each.
+            - **Larger clusters reconnect sooner.** Each node contacts up to 32 dead members every 2 s, and gossip spreads the
+              first response to all nodes.
+            - **The transfer is limited by one network interface.** Each node requests all of its missing entries from one peer.
+            - **The overhead grows with the cluster size.** Each new link carries the member table in both directions.
+            - **Entries grow with the number of writers.** An entry records its writer's read position in each log that has
+              changed since the writer's previous entry, in about ten bytes per log.
 
             """
     }
@@ -204,15 +205,16 @@ struct CostPage {
         return """
             ## Repair
 
-            Of three nodes, two write, and the third is cut off for a minute and misses the last k of n entries. The table shows
-            the bytes on all links until 5 s after it has them.
+            Two of three nodes write. The third is partitioned for a minute and misses the last k of n entries. The table shows
+            the bytes on all links from the heal until 5 s after the third node has caught up.
 
-            \(line(["k", "n", "seconds", "the entries themselves", "their framing", "everything else", "bytes per missing entry"]))
+            \(line(["k", "n", "seconds", "entry bytes", "framing bytes", "other bytes", "bytes per missing entry"]))
             \(rule(7))
             \(lines.joined(separator: "\n"))
 
-            - **A repair costs what is missing, not what is there.** Framing takes a few bytes for each entry. Everything else (two
-              handshakes, two tables of members, a request and its confirmation) grows with the number of logs and members.
+            - **The cost of a repair depends on the missing entries, not on the size of the log.** Framing adds a few bytes per
+              entry. The rest (two handshakes, two member tables, a request and its confirmation) grows with the number of logs
+              and members.
 
             """
     }
@@ -224,13 +226,13 @@ struct CostPage {
 
     private func seconds(_ milliseconds: UInt64) -> String { fixed(Double(milliseconds) / 1_000, 2) }
 
-    /// The value that so large a share of the sorted values does not exceed.
+    /// The quantile `share` of sorted values, by the nearest-rank method.
     private func share(_ share: Double, _ sorted: [UInt64]) -> UInt64 {
         guard !sorted.isEmpty else { return 0 }
         return sorted[max(0, min(sorted.count - 1, Int((share * Double(sorted.count)).rounded(.up)) - 1))]
     }
 
-    /// A number with so many decimals.
+    /// Formats a number with a fixed number of decimals.
     private func fixed(_ value: Double, _ decimals: Int) -> String {
         var scale = 1.0
         for _ in 0..<decimals { scale *= 10 }

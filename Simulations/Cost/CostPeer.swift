@@ -2,29 +2,27 @@ import CRDT
 import Engine
 import Gossip
 
-/// One machine of the light world and the production value that runs on it. Everything the cost simulation knows of
-/// that value's interface is in this file.
+/// One machine of the cost simulation, running the production `Gossip.Cluster`.
 final class CostPeer {
-    /// What a light world is told about its peers.
     struct Settings: Sendable {
         var profile = Profile.lan
-        /// The bound on the logs of each peer, in bytes.
+        /// The size limit of each peer's logs.
         var logBytes = 1 << 30
-        /// Everybody looks for the first so many peers.
+        /// The number of peers, counted from the first, that serve as seeds.
         var seeds = 3
     }
 
     let index: Int
     let address: Address
-    /// The gossip layer, while the process runs.
+    /// The gossip layer; nil while the process is not running.
     private var cluster: Gossip.Cluster?
-    /// Counts the starts and ends on this machine; what belongs to an earlier one is void.
+    /// Increases at every start and stop, which invalidates the scheduled events of the earlier process.
     private(set) var life: Int32 = 0
-    /// The id of the present or last life.
+    /// The id of the current or last process.
     private(set) var replica = ReplicaID(0)
-    /// How far the log was absorbed, as the node core does after each input.
+    /// The log position up to which entries were observed. The node core does the same after each input.
     private var absorbed = 0
-    /// When the process wants to be woken, and when a wake-up is due in the agenda, in the world's time.
+    /// The wake-up time that the process has requested, and the time of the wake-up that is in the event queue.
     var wakeAt: UInt64?
     var scheduledAt: UInt64?
 
@@ -36,19 +34,18 @@ final class CostPeer {
     /// Machine 0 is 10.0.0.1.
     static func address(of index: Int) -> Address { Address(ipv4: 0x0a00_0001 + UInt32(index), port: 7946) }
 
-    /// Which machine has an address, whether or not there is one.
+    /// The inverse of `address(of:)`. The result may be out of range.
     static func index(of address: Address) -> Int { Int(address.ipv4 ?? 0) - 0x0a00_0001 }
 
-    /// Whether the process runs.
     private(set) var isRunning = false
 
-    /// The monotonic clock at a moment of the world: it starts a second before the world.
+    /// Converts simulated time to the monotonic clock, which is one second ahead.
     private static func instant(_ now: UInt64) -> Instant { Instant(microseconds: now + 1_000_000) }
 
-    /// The moment of the world at which the monotonic clock shows `instant`.
+    /// Converts a reading of the monotonic clock to simulated time.
     static func world(_ instant: Instant) -> UInt64 { instant.microseconds - min(instant.microseconds, 1_000_000) }
 
-    /// Starts a process with nothing in memory.
+    /// Starts a process with a new id and no state.
     func start(_ settings: Settings, wallMs: UInt64, now: UInt64, dice: inout Dice) {
         life += 1
         replica = ReplicaID(dice.next() | 1)
@@ -75,16 +72,16 @@ final class CostPeer {
         directory.add(cluster!.membership.me, cookie: cluster!.membership.cookie)
     }
 
-    /// Takes all members of a directory for alive.
+    /// Makes this peer consider all members of a directory alive.
     func assume(_ directory: MemberDirectory, now: UInt64) { cluster!.assume(directory, now: Self.instant(now)) }
 
-    /// The process is gone, and everything in its memory.
+    /// Ends the process and discards its state.
     func kill() {
         life += 1
         (cluster, isRunning) = (nil, false)
     }
 
-    /// Hands in one input, and absorbs what it brought to the log.
+    /// Handles one input, and observes the stamps of the entries that it added to the log.
     func handle(
         _ input: Gossip.Cluster.Input, _ bytes: [UInt8], now: UInt64, into effects: inout [Gossip.Cluster.Effect],
         _ out: inout [UInt8]
@@ -98,10 +95,10 @@ final class CostPeer {
         }
     }
 
-    /// Lends the gossip layer. Reading it through the optional would copy it.
+    /// Gives in-place access to the gossip layer. Reading it through the optional would copy it.
     private func with<R>(_ body: (inout Gossip.Cluster) -> R) -> R { body(&cluster!) }
 
-    /// Writes one entry of its own.
+    /// Appends one entry to the peer's own log.
     func write(_ body: [UInt8], now: UInt64, into effects: inout [Gossip.Cluster.Effect], _ out: inout [UInt8]) {
         let stamp = cluster!.nextStamp(now: Self.instant(now))
         _ = cluster!.write(
@@ -109,9 +106,8 @@ final class CostPeer {
         absorbed = cluster!.log.end
     }
 
-    /// How many entries are in its log.
     var entries: Int { isRunning ? absorbed : 0 }
-    /// The entry at a position: its log and its number.
+    /// The log and the sequence number of the entry at a position.
     func name(_ position: Int) -> VersionVector.Entry {
         with { cluster in
             let record = cluster.log.record(at: position)
@@ -119,30 +115,30 @@ final class CostPeer {
         }
     }
 
-    /// How many members it believes to be there, itself included.
+    /// The number of members that this peer considers present, including itself.
     var knownCount: Int { cluster!.membership.presentCount }
-    /// Entries that have come, and how many of them came again.
+    /// The number of entries received, and the number of duplicates among them.
     var received: (all: Int, again: Int) {
         let counters = cluster!.replication.counters
         return (counters.applied + counters.duplicates, counters.duplicates)
     }
-    /// Equal at two peers that have read the same.
+    /// A hash that is equal at two peers that have read the same entries.
     var digest: UInt64 { cluster!.log.digest }
-    /// Everybody it knows, itself included.
+    /// All known members, including this peer.
     var members: [Member] { cluster!.membership.members }
-    /// Bytes of the entries at positions in its log.
+    /// The total size of the entries at these log positions.
     func factBytes(_ positions: Range<Int>) -> Int {
         positions.reduce(0) { $0 + Int(cluster!.log.record(at: $1).length) }
     }
-    /// Probes begun, probes failed, suspicions begun or joined, and refutations, since the start of the process.
+    /// The failure detector's counters since the start of the process.
     var counts: (probes: Int, failed: Int, suspicions: Int, refutations: Int) {
         let counters = cluster!.membership.counters
         return (counters.probes, counters.probesFailed, counters.suspicions, counters.refutations)
     }
-    /// Whether it has the links that it should have in a cluster of so many peers.
+    /// Whether the peer has all links of a full mesh of `size` peers, or at least two neighbours in a partial mesh.
     func isLinked(among size: Int) -> Bool {
         cluster!.mesh.isFull ? links == size - 1 : cluster!.neighbourCount > 1
     }
-    /// Up links.
+    /// The number of open links.
     var links: Int { cluster!.mesh.linkedPeers.count }
 }

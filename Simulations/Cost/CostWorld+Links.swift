@@ -1,34 +1,34 @@
 import Gossip
 
-/// One end of a TCP connection. Ends 2k and 2k + 1 belong together; the number of an end is its `LinkID`.
+/// One end of a TCP connection. Ends 2k and 2k + 1 form a pair, and the index of an end is its `LinkID`.
 struct CostLinkEnd {
     let peer: Int32
     var life: Int32
-    /// When the dial began, in microseconds.
+    /// The simulated time at which the connection attempt began.
     let began: UInt64
     var isOpen = false
     var wasOpen = false
-    /// When the network has taken everything written so far, and when the last of it arrives.
+    /// The time at which all written bytes have been transmitted, and the time at which the last frame arrives.
     var freeAt: UInt64 = 0
     var lastArrival: UInt64 = 0
-    /// Frames that could not get through, oldest first, and their bytes.
+    /// The frames that a partition or a dead peer holds back, oldest first, and their total size.
     var held: [Int32] = []
     var heldBytes = 0
     var drainIsDue = false
     var owesDrain = false
-    /// Counts the waits for a confirmation; nil while none is missing for long.
+    /// The token of the running TCP_USER_TIMEOUT timer; nil if none is running.
     var waiting: Int32?
     var waits: Int32 = 0
 }
 
-/// Links: whole frames, in order, each once; late when segments are lost, stuck while the way is cut or the other
-/// machine is gone, and given up by the sender's kernel after five seconds without a confirmation, as the shell asks.
+/// A model of TCP. Frames arrive whole, in order and at most once. Lost segments delay them, and a partition or a dead
+/// machine holds them back. The sender's kernel closes a connection after five seconds without an acknowledgement.
 extension CostWorld {
-    /// The shell's TCP_USER_TIMEOUT, its limit for dials, and its keep-alive of 30 min + 3 × 5 s, in microseconds.
+    /// The server's TCP_USER_TIMEOUT, its connect timeout, and its keep-alive time of 30 min + 3 × 5 s.
     private static let userTimeoutUs: UInt64 = 5_000_000
     private static let dialTimeoutUs: UInt64 = 2_000_000
     private static let keepAliveUs: UInt64 = 1_815_000_000
-    /// What a socket takes while the network takes nothing, and below what the shell calls it drained, in bytes.
+    /// The bytes that a stalled socket accepts, and the level at which the server reports a link as drained.
     private static let socketBuffer = 256 << 10
     private static let drainMark: UInt64 = 64 << 10
     /// Payload of one segment on an Ethernet.
@@ -44,8 +44,8 @@ extension CostWorld {
         return peers[Int(ends[place].peer)].life == ends[place].life
     }
 
-    /// How much later so many bytes come because segments were lost and sent again: the sender's timeout begins at the
-    /// least that Linux uses, 200 ms, and doubles.
+    /// The extra delay of `bytes` through lost segments. The retransmission timeout starts at Linux's minimum of 200 ms
+    /// and doubles.
     private func retransmissionDelay(_ bytes: Int) -> UInt64 {
         guard network.lossRate > 0 else { return 0 }
         var worst: UInt64 = 0
@@ -64,25 +64,25 @@ extension CostWorld {
 
     func dial(from peer: CostPeer, to address: Address) {
         let to = CostPeer.index(of: address)
-        precondition(peers.indices.contains(to), "a peer dialled \(address), where nobody ever was")
+        precondition(peers.indices.contains(to), "a peer dialled \(address), which is not a simulated machine")
         let end = Int32(ends.count)
         ends.append(CostLinkEnd(peer: Int32(peer.index), life: peer.life, began: now))
         ends.append(CostLinkEnd(peer: Int32(to), life: -1, began: now))
-        agenda.add(.knock(end: end), at: now + delay() + retransmissionDelay(1))
+        eventQueue.add(.connectionAttempt(end: end), at: now + delay() + retransmissionDelay(1))
     }
 
-    func knock(_ end: Int32) {
+    func connectionAttempt(_ end: Int32) {
         let place = Int(end)
         guard lives(end) else { return }
         guard isReached(end) else {
-            return agenda.add(.refused(end: end), at: max(now, ends[place].began + Self.dialTimeoutUs))
+            return eventQueue.add(.refused(end: end), at: max(now, ends[place].began + Self.dialTimeoutUs))
         }
         ends[place ^ 1].life = peers[Int(ends[place ^ 1].peer)].life
         let back = now + delay()
         ends[place].lastArrival = back + delay()
         ends[place ^ 1].lastArrival = back
-        agenda.add(.opened(end: end), at: back)
-        agenda.add(.opened(end: end ^ 1), at: ends[place].lastArrival)
+        eventQueue.add(.opened(end: end), at: back)
+        eventQueue.add(.opened(end: end ^ 1), at: ends[place].lastArrival)
     }
 
     func refused(_ end: Int32) {
@@ -109,7 +109,7 @@ extension CostWorld {
         let size = range.count + 4
         meter.frames += 1
         meter.frameBytes += size
-        // The type of a frame stands behind its checksum.
+        // The frame type follows the 4-byte checksum.
         if bytes[range.lowerBound + 4] == Frame.FrameType.entries.rawValue {
             meter.factFrames += 1
             meter.factFrameBytes += size
@@ -120,7 +120,7 @@ extension CostWorld {
         ends[place].freeAt = cardFreeAt[machine]
         ends[place].lastArrival = max(ends[place].lastArrival, ends[place].freeAt + late)
         ends[place].owesDrain = true
-        agenda.add(.arrival(end: Int32(place), bytes: pool.put(bytes, range)), at: ends[place].lastArrival)
+        eventQueue.add(.arrival(end: Int32(place), bytes: pool.put(bytes, range)), at: ends[place].lastArrival)
         scheduleDrain(place)
     }
 
@@ -129,9 +129,9 @@ extension CostWorld {
             ends[place].heldBytes <= Self.socketBuffer
         else { return }
         ends[place].drainIsDue = true
-        // The loop writes at the end of its turn.
+        // The event loop writes at the end of its iteration.
         let allowance = Self.drainMark * 1_000 / network.bytesPerMs
-        agenda.add(
+        eventQueue.add(
             .drained(end: Int32(place)), at: max(now + 20, ends[place].freeAt - min(ends[place].freeAt, allowance)))
     }
 
@@ -149,7 +149,7 @@ extension CostWorld {
     func arrival(_ end: Int32, _ bytes: Int32) {
         let place = Int(end)
         guard ends[place].held.isEmpty, isReached(end) else {
-            // Nobody sends again what a machine that is gone had sent, or what a kernel has given up.
+            // There is no retransmission from a dead machine or on a closed connection.
             guard lives(end), ends[place].isOpen else { return pool.drop(bytes) }
             ends[place].heldBytes += pool.count(bytes)
             ends[place].held.append(bytes)
@@ -162,7 +162,7 @@ extension CostWorld {
         let other = Int(end) ^ 1
         guard lives(Int32(other)), ends[other].isOpen else {
             pool.drop(bytes)
-            return agenda.add(.closed(end: end), at: now + delay())
+            return eventQueue.add(.closed(end: end), at: now + delay())
         }
         let frame = pool.take(bytes)
         let receiver = peers[Int(ends[other].peer)]
@@ -176,13 +176,13 @@ extension CostWorld {
         guard ends[place].waiting == nil else { return }
         ends[place].waits += 1
         ends[place].waiting = ends[place].waits
-        agenda.add(.patience(end: Int32(place), token: ends[place].waits), at: now + Self.userTimeoutUs)
+        eventQueue.add(.timeoutLimit(end: Int32(place), token: ends[place].waits), at: now + Self.userTimeoutUs)
     }
 
-    /// The cut changed: every kernel that waits for a confirmation tries again within its retransmission timeout.
+    /// Schedules a retransmission on every stalled connection. Called whenever the partition changes.
     func retransmitAll() {
         for place in ends.indices where !ends[place].held.isEmpty {
-            agenda.add(.retransmit(end: Int32(place)), at: now + 20_000 + roll(below: 1_200_000))
+            eventQueue.add(.retransmit(end: Int32(place)), at: now + 20_000 + roll(below: 1_200_000))
         }
     }
 
@@ -202,7 +202,7 @@ extension CostWorld {
     func giveUp(_ end: Int32, _ token: Int32) {
         guard ends[Int(end)].waiting == token, lives(end), ends[Int(end)].isOpen else { return }
         shut(Int(end))
-        agenda.add(.closed(end: end ^ 1), at: now + Self.keepAliveUs)
+        eventQueue.add(.closed(end: end ^ 1), at: now + Self.keepAliveUs)
         feed(peers[Int(ends[Int(end)].peer)], .linkClosed(LinkID(UInt64(end))), [])
     }
 
@@ -214,13 +214,13 @@ extension CostWorld {
         ends[place].heldBytes = 0
     }
 
-    /// The process closes its end. What it wrote before and what is not stuck still arrives.
+    /// Closes one end. Frames that were already written still arrive, unless they are held back.
     func hangUp(_ place: Int, flush: Bool) {
         guard ends[place].isOpen else { return }
-        let told = flush ? max(ends[place].lastArrival, now + delay()) : now + delay()
+        let reported = flush ? max(ends[place].lastArrival, now + delay()) : now + delay()
         shut(place)
-        agenda.add(.closed(end: Int32(place ^ 1)), at: told)
-        agenda.add(.buried(end: Int32(place)), at: now)
+        eventQueue.add(.closed(end: Int32(place ^ 1)), at: reported)
+        eventQueue.add(.buried(end: Int32(place)), at: now)
     }
 
     func buried(_ end: Int32) {
@@ -231,9 +231,9 @@ extension CostWorld {
     func closed(_ end: Int32) {
         let place = Int(end)
         guard lives(end), ends[place].isOpen else { return }
-        // The last word does not pass a cut; the kernel's keep-alive notices in the end.
+        // A close notification cannot cross a partition, so try again later.
         if side[Int(ends[place].peer)] != side[Int(ends[place ^ 1].peer)] {
-            return agenda.add(.closed(end: end), at: now + Self.userTimeoutUs)
+            return eventQueue.add(.closed(end: end), at: now + Self.userTimeoutUs)
         }
         shut(place)
         feed(peers[Int(ends[place].peer)], .linkClosed(LinkID(UInt64(place))), [])

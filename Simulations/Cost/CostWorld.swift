@@ -1,19 +1,19 @@
 import CRDT
 import Gossip
 
-/// Hundreds of peers on one virtual LAN, decided by one seed and light enough for days: datagrams that are late or lost,
-/// links that are late but whole, machines that die without a word, and nothing that checks. It only counts.
+/// A lightweight deterministic simulation of the gossip layer alone, fast enough for thousands of peers or for days of
+/// simulated time.
 ///
-/// The simulator of the stories (`Cluster`) is cruel and thorough for up to 64 nodes; this one is fast.
+/// It models a LAN with latency, packet loss, partitions and machines that fail silently. It checks no invariants and
+/// only counts. `Cluster` is the thorough counterpart, which runs up to 64 complete nodes.
 final class CostWorld {
-    /// The weather and the wires.
     struct Network: Sendable {
-        /// The least time from machine to machine, in microseconds; up to `jitterUs` is added at random.
+        /// The minimum one-way latency. A random value of up to `jitterUs` is added.
         var latencyUs: UInt64 = 300
         var jitterUs: UInt64 = 100
-        /// Share of datagrams that vanish; a segment of a stream that does is sent again and late.
+        /// The fraction of lost packets. A lost TCP segment is retransmitted after a delay.
         var lossRate = 0.0
-        /// What one machine sends over all its links, in bytes per millisecond: 125,000 is 1 Gbit/s.
+        /// The bandwidth that all links of a machine share. 125,000 bytes per millisecond are 1 Gbit/s.
         var bytesPerMs: UInt64 = 125_000
     }
 
@@ -21,36 +21,36 @@ final class CostWorld {
     var network: Network {
         didSet { lossLimit = UInt64(network.lossRate * 0x1p53) }
     }
-    /// Microseconds since the world began.
+    /// Microseconds since the start of the run.
     private(set) var now: UInt64 = 0
     let peers: [CostPeer]
     var meter = CostMeter()
-    /// The way of some entries through the world; nil if nobody follows them.
-    var ways: CostWays?
-    /// Whether somebody asks what peers believe of each other. Looking it up takes long in large worlds.
+    /// Traces selected entries; nil if tracing is off.
+    var ways: CostPaths?
+    /// Whether to track the peers' membership views, which is slow in large clusters.
     private let hasBeliefs: Bool
-    /// Folds everything that was handed to a peer: two runs with the same hash went the same way.
+    /// A hash of the time, receiver and size of every input, for tests of determinism.
     private(set) var hash: UInt64 = 0
-    /// Peers on different sides do not hear each other.
+    /// The partition side of each peer. Peers on different sides cannot communicate.
     private(set) var side: [UInt8]
 
-    var agenda = CostAgenda()
+    var eventQueue = CostEventQueue()
     var pool = BytePool()
     var ends: ContiguousArray<CostLinkEnd> = []
-    /// When each machine's card has sent everything that its links were given so far.
+    /// For each machine: the time at which its network card has sent all queued bytes.
     var cardFreeAt: [UInt64]
     private var dice: Dice
     private var lossLimit: UInt64
     private var starts: Dice
-    private let dawnMs: UInt64
+    private let startMs: UInt64
     private var indices: [ReplicaID: Int] = [:]
-    /// What each peer believes of each machine's present or last life: rows are the believers. 255: never heard of it.
+    /// A matrix of member states. Row i is the view of peer i of each machine's latest process; 255 means unknown.
     private var beliefs: [UInt8]
     private var effects: [Gossip.Cluster.Effect] = []
     private var out: [UInt8] = []
 
-    /// Whether the peer at work may have changed its mind about somebody.
-    private var believesAnew = false
+    /// Whether the current input may have changed the peer's membership view.
+    private var viewMayHaveChanged = false
 
     private static let unknown: UInt8 = 255
 
@@ -68,24 +68,24 @@ final class CostWorld {
         beliefs = [UInt8](repeating: Self.unknown, count: hasBeliefs ? size * size : 0)
         dice = Dice(seed: (seed, 0x636f_7374, 1, 0))
         starts = Dice(seed: (seed, 0x636f_7374, 2, 0))
-        dawnMs = 1_767_225_600_000 + starts.below(600_000)
+        startMs = 1_767_225_600_000 + starts.below(600_000)
     }
 
     // MARK: Time
 
-    /// Lets the world go on for so long.
+    /// Advances time by this duration.
     func run(milliseconds: UInt64) { run(until: now + milliseconds * 1_000) }
 
     private func run(until end: UInt64) {
-        while let next = agenda.nextTime, next <= end {
-            let (time, due) = agenda.removeFirst()
+        while let next = eventQueue.nextTime, next <= end {
+            let (time, due) = eventQueue.removeFirst()
             now = time
             happen(due)
         }
         now = end
     }
 
-    /// Lets the world go on until `condition` holds, looked at every `stepMs`; false if it did not within `limitMs`.
+    /// Advances time in steps of `stepMs` until `condition` holds. Returns false if it does not within `limitMs`.
     func run(limitMs: UInt64, stepMs: UInt64 = 100, until condition: (CostWorld) -> Bool) -> Bool {
         let end = now + limitMs * 1_000
         while !condition(self) {
@@ -95,19 +95,19 @@ final class CostWorld {
         return true
     }
 
-    private func happen(_ due: CostDue) {
+    private func happen(_ due: CostEvent) {
         switch due {
         case .wake(let index, let life): wake(peers[Int(index)], life)
         case .datagram(let from, let to, let place):
             let bytes = pool.take(place)
             feed(peers[Int(to)], .datagram(from: peers[Int(from)].address), bytes)
             pool.release(place, bytes)
-        case .knock(let end): knock(end)
+        case .connectionAttempt(let end): connectionAttempt(end)
         case .opened(let end): opened(end)
         case .refused(let end): refused(end)
         case .arrival(let end, let place): arrival(end, place)
         case .drained(let end): drained(end)
-        case .patience(let end, let token): giveUp(end, token)
+        case .timeoutLimit(let end, let token): giveUp(end, token)
         case .retransmit(let end): retransmit(end)
         case .closed(let end): closed(end)
         case .buried(let end): buried(end)
@@ -126,12 +126,12 @@ final class CostWorld {
     private func schedule(_ peer: CostPeer) {
         guard let wakeAt = peer.wakeAt, wakeAt < peer.scheduledAt ?? .max else { return }
         peer.scheduledAt = wakeAt
-        agenda.add(.wake(peer: Int32(peer.index), life: peer.life), at: wakeAt)
+        eventQueue.add(.wake(peer: Int32(peer.index), life: peer.life), at: wakeAt)
     }
 
-    // MARK: The door
+    // MARK: Inputs and effects
 
-    /// Hands an input to a peer that runs, and carries out what it answers with.
+    /// Gives a running peer an input and carries out the resulting effects.
     func feed(_ peer: CostPeer, _ input: Gossip.Cluster.Input, _ bytes: [UInt8]) {
         guard peer.isRunning else { return }
         meter.inputs += 1
@@ -146,14 +146,14 @@ final class CostWorld {
     }
 
     private func perform(_ peer: CostPeer, _ act: (inout [Gossip.Cluster.Effect], inout [UInt8]) -> Void) {
-        // Moved out and back with their memory, so that nothing touches them twice at once.
+        // Swap the buffers out and back, which reuses their memory without overlapping accesses.
         var (list, bytes): ([Gossip.Cluster.Effect], [UInt8]) = ([], [])
         swap(&list, &effects)
         swap(&bytes, &out)
         act(&list, &bytes)
-        believesAnew = false
+        viewMayHaveChanged = false
         for effect in list { carryOut(effect, bytes, peer) }
-        if believesAnew { for member in peer.members { believe(peer, member) } }
+        if viewMayHaveChanged { for member in peer.members { believe(peer, member) } }
         list.removeAll(keepingCapacity: true)
         bytes.removeAll(keepingCapacity: true)
         swap(&list, &effects)
@@ -169,10 +169,11 @@ final class CostWorld {
         case .wake(let instant):
             peer.wakeAt = max(now + 1, CostPeer.world(instant))
             schedule(peer)
-        // Every change of a belief is worth a line; the beliefs themselves are looked up, since no effect names them.
-        case .log: believesAnew = hasBeliefs
-        case .forked, .cloned: preconditionFailure("peer \(peer.index) has a clone, which a light world never makes")
-        // Documents and their snapshots belong to the node core; here are none.
+        // No effect reports membership changes, but each one is logged. So a log line triggers a rescan.
+        case .log: viewMayHaveChanged = hasBeliefs
+        case .forked, .cloned:
+            preconditionFailure("peer \(peer.index) reports a clone, which the cost simulation never creates")
+        // Documents and snapshots belong to the node core, which does not run here.
         case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .snapshotArrived, .gaveUp, .linkLost, .compare,
             .resumed,
             .linked, .unlinked, .notice, .frame, .keys, .seek, .left:
@@ -188,25 +189,24 @@ final class CostWorld {
         let to = CostPeer.index(of: address)
         guard peers.indices.contains(to), side[to] == side[peer.index], !isLost() else { return meter.lost += 1 }
         let place = pool.put(bytes, range)
-        agenda.add(.datagram(from: Int32(peer.index), to: Int32(to), bytes: place), at: now + delay())
+        eventQueue.add(.datagram(from: Int32(peer.index), to: Int32(to), bytes: place), at: now + delay())
     }
 
-    /// How long one packet takes, in microseconds.
+    /// A random one-way latency, in microseconds.
     func delay() -> UInt64 { network.latencyUs + dice.below(network.jitterUs + 1) }
 
-    /// Whether the weather takes this packet.
+    /// Decides at random whether a packet is lost.
     func isLost() -> Bool { lossLimit > 0 && dice.next() >> 11 < lossLimit }
 
-    /// A number below `bound`.
     func roll(below bound: UInt64) -> UInt64 { dice.below(bound) }
 
     // MARK: Machines
 
-    /// Starts a peer that does not run, with an empty memory and a new id.
+    /// Starts a stopped peer with a new id and no state.
     func start(_ index: Int) {
         let peer = peers[index]
         precondition(!peer.isRunning, "peer \(index) runs already")
-        peer.start(settings, wallMs: dawnMs + now / 1_000, now: now, dice: &starts)
+        peer.start(settings, wallMs: startMs + now / 1_000, now: now, dice: &starts)
         indices[peer.replica] = index
         defer { feed(peer, .tick, []) }
         guard hasBeliefs else { return }
@@ -215,11 +215,11 @@ final class CostWorld {
         beliefs[index * peers.count + index] = MemberState.alive.rawValue
     }
 
-    /// Starts all peers as a cluster that has formed already: they share one directory of members, and have no links yet.
+    /// Starts all peers as an existing cluster: they share one member directory, and have no links yet.
     func startAcquainted() {
         var directory = MemberDirectory()
         for peer in peers {
-            peer.start(settings, wallMs: dawnMs + now / 1_000, now: now, dice: &starts)
+            peer.start(settings, wallMs: startMs + now / 1_000, now: now, dice: &starts)
             peer.list(in: &directory)
         }
         for peer in peers {
@@ -228,20 +228,19 @@ final class CostWorld {
         }
     }
 
-    /// The machine is gone without a word: no reset reaches anybody.
+    /// Stops a machine silently, without resetting its connections.
     func kill(_ index: Int) {
         guard peers[index].isRunning else { return }
         peers[index].kill()
     }
 
-    /// Puts these peers on the other side: neither side hears the other from now on.
+    /// Partitions these peers from all others.
     func cut(off others: some Sequence<Int>) {
         for index in side.indices { side[index] = 0 }
         for index in others { side[index] = 1 }
         retransmitAll()
     }
 
-    /// Everybody hears everybody again.
     func heal() { cut(off: []) }
 
     // MARK: Beliefs
@@ -269,12 +268,12 @@ final class CostWorld {
         }
     }
 
-    /// What one peer believes of the machine `subject`; nil if it never heard of its present or last life.
+    /// The state of machine `subject` in the view of peer `believer`; nil if its latest process is unknown there.
     func belief(of believer: Int, about subject: Int) -> MemberState? {
         MemberState(rawValue: beliefs[believer * peers.count + subject])
     }
 
-    /// Whether every running peer believes every running peer to be alive.
+    /// Whether all running peers see each other as alive.
     var isUnanimous: Bool {
         peers.allSatisfy { believer in
             !believer.isRunning
@@ -285,7 +284,7 @@ final class CostWorld {
         }
     }
 
-    /// Whether every running peer believes the machine `subject` to be dead, or never heard of it.
+    /// Whether every running peer has declared machine `subject` dead or does not know it.
     func isKnownDead(_ subject: Int) -> Bool {
         peers.allSatisfy { believer in
             let belief = beliefs[believer.index * peers.count + subject]
@@ -293,12 +292,12 @@ final class CostWorld {
         }
     }
 
-    /// Whether some running peer believes the machine `subject` to be dead.
+    /// Whether some running peer has declared machine `subject` dead.
     func isBelievedDead(_ subject: Int) -> Bool {
         peers.contains { $0.isRunning && belief(of: $0.index, about: subject) == .dead }
     }
 
-    /// Whether all running peers have read the same.
+    /// Whether all running peers have read the same entries.
     var isConverged: Bool {
         var digest: UInt64?
         for peer in peers where peer.isRunning {
@@ -308,7 +307,7 @@ final class CostWorld {
         return true
     }
 
-    /// Whether every running peer knows so many others, and what the others know.
+    /// Whether every running peer counts as many present members as there are running peers.
     var isAcquainted: Bool {
         let running = peers.filter(\.isRunning)
         return running.allSatisfy { $0.knownCount == running.count }

@@ -2,26 +2,28 @@ import CRDT
 import Engine
 import Gossip
 
-/// A client that listens with a cursor, loses its node and goes on at another. What it was shown it remembers for life.
+/// A subscriber that resumes with a cursor when it moves to another node. It records every event that it receives
+/// during the run, across all of its connections.
 ///
-/// Between it and its node lies what the transport promises: what is sent to it alone comes before what is owed of its
-/// channel, a change of the channel puts what is owed into its place, and what it takes too slowly is cut off.
+/// Its two queues model the transport. Direct messages (`own`) are delivered before broadcasts (`ring`). When the
+/// client changes its channel, the pending broadcasts move to the end of the direct queue. If the pending broadcasts
+/// exceed `budget`, they are dropped and the node is notified of an overrun.
 final class Client {
-    /// One message on its way to it.
+    /// A message in transit to the client.
     struct Frame {
         let message: Message
         let bytes: Int
-        /// What a broadcast is told by when the client takes it; nil for what was sent to it alone.
+        /// The position of a broadcast in its channel; nil for a direct message.
         let mark: UInt64?
     }
 
-    /// Entries of one log that it was told to have missed.
+    /// A range of log entries that a node has reported as missed.
     struct Gap: Equatable, Sendable {
         let replica: UInt64
-        /// How many of the lower bits of the log's id are not named.
+        /// The number of low bits of the log id that the report omits.
         let unnamedBits: UInt64
         let from: UInt64
-        /// The highest number there is for a log that nobody knows any more.
+        /// The last missed sequence number, or `UInt64.max` if the node no longer knows the log.
         let to: UInt64
 
         func covers(_ name: EntryName) -> Bool {
@@ -29,68 +31,66 @@ final class Client {
         }
     }
 
-    /// An event that it was shown.
+    /// An event that the client has received.
     struct Shown {
         let name: EntryName
         let stamp: UInt64
-        /// On which of its connections.
+        /// The number of the connection that delivered it.
         let connection: Int
     }
 
     let number: Int
     var dice: Dice
     let interests: [Interest]
-    /// How many bytes may be owed to it of its channel; nil for one that takes all at once.
+    /// The limit for pending broadcasts, in bytes; nil for a client that reads without delay.
     let budget: Int?
-    /// It asked for all that is kept, and not for what comes from then on.
+    /// Whether the client subscribes from the earliest retained event instead of the current position.
     let wantsAll: Bool
-    /// When it first subscribed, in microseconds since the world began.
+    /// The time of the first subscription, in microseconds.
     var startedAt: UInt64?
-    /// The last cursor that it was given; nil before the first.
+    /// The most recent cursor that the client has received.
     var cursor: String?
-    /// What its first cursor says that it need not be shown.
+    /// The entries that precede the first subscription, and therefore must not be delivered.
     var start = CompactVector()
 
-    // What it was shown in all its life.
     var shown: [Int: Shown] = [:]
-    /// When, in microseconds since the world began.
+    /// The time at which each entry was received, in microseconds.
     var seen: [EntryName: UInt64] = [:]
     var gaps: [Gap] = []
-    /// How much of what a log's owner had seen is known to have been shown to it before.
+    /// For each log: the length of the prefix of its writer's history that has passed the causality check.
     var verified: [UInt64: Int] = [:]
 
-    // Its connection.
     var session: Session?
     var connections = 0
-    /// When it connected, in microseconds since the world began.
+    /// The start of the current connection, in microseconds.
     var connectedAt: UInt64 = 0
-    /// Its next attempt to connect is due.
+    /// Whether a connection attempt is scheduled.
     var isConnecting = false
-    /// Its node has answered its subscription.
+    /// Whether the node has confirmed the subscription.
     var isSubscribed = false
-    /// The cursor with which it connected.
+    /// The cursor that the client sent on the current connection.
     var resumedFrom = CompactVector()
-    /// What its node had read of each log when it connected there.
+    /// The node's read position in each log when the client connected.
     var readAtConnect: [UInt64: UInt64] = [:]
-    /// The running nodes of which its node had not heard when it connected.
-    var unheardAtConnect: [UInt64] = []
-    /// The highest sequence number shown of each log on this connection.
+    /// The logs of the running nodes that were unknown to the client's node when the client connected.
+    var unknownAtConnect: [UInt64] = []
+    /// The highest sequence number received from each log on the current connection.
     var lastSequence: [UInt64: UInt64] = [:]
-    /// Where its node told it to go.
-    var advice: [Int] = []
+    /// The nodes that the last `drain` message suggested.
+    var suggestedNodes: [Int] = []
     var own: [Frame] = []
     var ring: [Frame] = []
     var ringBytes = 0
-    /// That of the last broadcast it took since it was tuned to its channel.
+    /// The mark of the last broadcast that the client has read on its current channel.
     var lastMark: UInt64?
-    /// It read too slowly, and its node is being told.
+    /// Whether the pending broadcasts have exceeded `budget`.
     var hasOverrun = false
-    var isOverrunTold = false
+    var isOverrunReported = false
     var wantsNotice = false
-    /// It takes the next message at a moment that is in the agenda.
+    /// Whether the next read is scheduled.
     var isReading = false
-    /// From now on it takes all at once: the world comes to rest.
-    var isHasty = false
+    /// Set for the final checks, so that a slow client catches up immediately.
+    var readsWithoutDelay = false
 
     init(number: Int, dice: Dice, interests: [Interest], budget: Int?, wantsAll: Bool) {
         self.number = number
@@ -100,12 +100,12 @@ final class Client {
         self.wantsAll = wantsAll
     }
 
-    /// A number below `bound`.
     func roll(_ bound: Int) -> Int { Int(dice.below(UInt64(bound))) }
 
     func wants(_ traits: Traits) -> Bool { interests.contains { $0.wants(traits) } }
 
-    /// Whether one of the copies of an event is before what it asked for, or among what it was told to have missed.
+    /// Whether the client may miss an event, because one of its copies is in a reported gap or precedes the
+    /// subscription.
     func mayMiss(_ copies: [EntryName]) -> Bool {
         copies.contains { name in
             gaps.contains { $0.covers(name) }
@@ -113,17 +113,17 @@ final class Client {
         }
     }
 
-    /// It is connected no longer; what was on its way is lost.
+    /// Closes the connection and discards the messages in transit.
     func disconnect() {
         session = nil
         own = []
         ring = []
         (ringBytes, lastMark, hasOverrun, wantsNotice, isSubscribed) = (0, nil, false, false, false)
-        isOverrunTold = false
+        isOverrunReported = false
     }
 }
 
-/// An entry by its log and its number.
+/// Identifies a log entry by its log and its sequence number.
 struct EntryName: Hashable, Sendable {
     let replica: UInt64
     let sequence: UInt64

@@ -3,21 +3,21 @@ import Engine
 import Gossip
 import NodeCore
 
-/// Clients with cursors: they come, are cut off, and go on elsewhere from where they were.
+/// Drives the resuming clients: they connect, lose their connection, and resume at another node with their cursor.
 extension Cluster {
     func startClients() {
-        while crowd.clients.count < options.clients { crowd.clients.append(crowd.newClient()) }
-        for client in crowd.clients {
-            client.isHasty = false
-            agenda.add(.client(client.number), at: now + 1_000 + UInt64(client.roll(1_000_000)))
+        while clientPool.clients.count < options.clients { clientPool.clients.append(clientPool.newClient()) }
+        for client in clientPool.clients {
+            client.readsWithoutDelay = false
+            eventQueue.add(.client(client.number), at: now + 1_000 + UInt64(client.roll(1_000_000)))
         }
     }
 
-    /// A client moves on to another node, or stays.
+    /// Disconnects a client with a probability of 2/3, and schedules its reconnection.
     func hop(_ number: Int) {
-        guard crowd.isActive else { return }
-        let client = crowd.clients[number]
-        agenda.add(.client(number), at: now + 300_000 + UInt64(client.roll(7_000_000)))
+        guard clientPool.isActive else { return }
+        let client = clientPool.clients[number]
+        eventQueue.add(.client(number), at: now + 300_000 + UInt64(client.roll(7_000_000)))
         if client.session != nil, client.roll(3) > 0 { drop(client) }
         connectSoon(client, afterUs: 1_000)
     }
@@ -25,17 +25,17 @@ extension Cluster {
     private func connectSoon(_ client: Client, afterUs wait: UInt64) {
         guard client.session == nil, !client.isConnecting else { return }
         client.isConnecting = true
-        agenda.add(.connect(client.number), at: now + wait)
+        eventQueue.add(.connect(client.number), at: now + wait)
     }
 
-    /// A client connects and subscribes, with what it has seen.
+    /// Connects a client to a random node and subscribes with its last cursor.
     func connect(_ number: Int) {
-        let client = crowd.clients[number]
+        let client = clientPool.clients[number]
         client.isConnecting = false
         guard client.session == nil else { return }
-        let choices = client.advice.isEmpty ? Array(nodes.indices) : client.advice
+        let choices = client.suggestedNodes.isEmpty ? Array(nodes.indices) : client.suggestedNodes
         let node = nodes[choices[client.roll(choices.count)]]
-        client.advice = []
+        client.suggestedNodes = []
         guard node.takesClients else {
             return connectSoon(client, afterUs: 100_000 + UInt64(client.roll(400_000)))
         }
@@ -50,11 +50,11 @@ extension Cluster {
         client.connectedAt = now
         client.resumedFrom = client.cursor.flatMap { CompactVector(cursor: $0) } ?? CompactVector()
         (client.isReading, client.lastSequence) = (false, [:])
-        client.readAtConnect = readAside(node)
-        client.unheardAtConnect = nodes.filter { other in
+        client.readAtConnect = readPositions(node)
+        client.unknownAtConnect = nodes.filter { other in
             other.isRunning && node.core?.engine.cluster.membership.member(other.replica) == nil
         }.flatMap(\.logs)
-        // Whoever asks for all that is kept, and was shown nothing yet, begins again.
+        // A client that wants all retained events and has no cursor yet starts a new subscription.
         if client.cursor == nil && client.wantsAll || client.startedAt == nil { client.startedAt = now }
         if let cursor = client.cursor { noteResume(cursor, client) }
         feed(node, .sessionOpened(id, by: .local))
@@ -66,15 +66,15 @@ extension Cluster {
     }
 
     private func noteResume(_ cursor: String, _ client: Client) {
-        tally.add(.resumes)
+        statistics.add(.resumes)
         let isBehind = CompactVector(cursor: cursor)?.entries.contains { entry in
             !client.readAtConnect.contains { entry.matches(ReplicaID($0.key)) && $0.value >= entry.sequence }
         }
-        if isBehind == true { tally.add(.aheadResumes) }
+        if isBehind == true { statistics.add(.aheadResumes) }
     }
 
     /// How far a node has read each log, including the retired ones.
-    func readAside(_ node: Node) -> [UInt64: UInt64] {
+    func readPositions(_ node: Node) -> [UInt64: UInt64] {
         var read: [UInt64: UInt64] = [:]
         for entry in node.core?.engine.cluster.log.everKnown.entries ?? [] {
             read[entry.replica.rawValue] = entry.sequence
@@ -88,14 +88,14 @@ extension Cluster {
         client.disconnect()
     }
 
-    /// A client's node is gone.
+    /// Reconnects a client whose node has stopped.
     func lostNode(_ client: Client) {
         client.disconnect()
         connectSoon(client, afterUs: 20_000 + UInt64(client.roll(300_000)))
     }
 
-    /// A client's node sends it away: what is on its way still comes, or a part of that.
-    func sentAway(_ client: Client) {
+    /// Handles a connection that the node has closed. All messages in transit, or a prefix of them, still arrive.
+    func closedByNode(_ client: Client) {
         client.own += client.ring
         client.ring = []
         let count = client.roll(2) == 0 ? client.own.count : client.roll(client.own.count + 1)
@@ -104,22 +104,22 @@ extension Cluster {
         connectSoon(client, afterUs: 20_000 + UInt64(client.roll(300_000)))
     }
 
-    // MARK: What is on its way
+    // MARK: Messages in transit
 
-    /// A client's node puts it on another channel: what it was owed of the last one comes first.
+    /// Moves a client to another channel. The pending broadcasts of the old channel are delivered first.
     func tuned(_ client: Client) {
         client.own += client.ring
         client.ring = []
         (client.ringBytes, client.lastMark) = (0, nil)
     }
 
-    /// A message to a client, of its channel if it has a mark.
+    /// Queues a message for a client. A message with a `mark` is a broadcast.
     func offer(_ message: Message, _ bytes: Int, mark: UInt64?, to client: Client) {
         let frame = Client.Frame(message: message, bytes: bytes, mark: mark)
-        // Its node is about to hear that it was cut off.
-        if client.hasOverrun, !client.isOverrunTold { return }
+        // The node has not been notified of the overrun yet.
+        if client.hasOverrun, !client.isOverrunReported { return }
         if case .resumed(_, let gaps) = message, let broken = sentGaps(gaps, to: client) {
-            return fail(broken.promise, broken.detail)
+            return fail(broken.invariant, broken.detail)
         }
         if mark == nil {
             client.own.append(frame)
@@ -128,30 +128,30 @@ extension Cluster {
             client.ring.append(frame)
             client.ringBytes += bytes
         }
-        guard let budget = client.budget, !client.isHasty else { return takeAll(client) }
+        guard let budget = client.budget, !client.readsWithoutDelay else { return takeAll(client) }
         if client.ringBytes > budget, !client.hasOverrun, let id = client.session?.id {
             client.hasOverrun = true
-            agenda.add(.overran(id), at: now + 1)
+            eventQueue.add(.overran(id), at: now + 1)
         }
         readLater(client)
     }
 
-    /// A client has read too slowly: what it is owed of its channel is dropped, and its node told.
+    /// Drops the pending broadcasts of a client that reads too slowly, and notifies its node.
     func overran(_ id: SessionID) {
         let session = sessions[Session.place(id)]
         guard let client = session.client, client.session === session else { return }
-        tally.add(.overruns)
+        statistics.add(.overruns)
         client.ring = []
         client.ringBytes = 0
-        client.isOverrunTold = true
+        client.isOverrunReported = true
         session.channel = nil
         feed(nodes[session.node], .sessionOverran(id, mark: client.lastMark))
     }
 
-    /// A node asks to be told when a client has taken all that was sent to it.
+    /// Handles a node's request to be notified once a client's queues are empty.
     func notify(_ client: Client, _ id: SessionID) {
         if client.own.isEmpty, client.ring.isEmpty {
-            agenda.add(.emptied(id), at: now + 1_000)
+            eventQueue.add(.emptied(id), at: now + 1_000)
         } else {
             client.wantsNotice = true
         }
@@ -161,12 +161,12 @@ extension Cluster {
         guard !client.isReading, !client.own.isEmpty || !client.ring.isEmpty else { return }
         client.isReading = true
         let wait = client.roll(40) == 0 ? 300 + client.roll(1_500) : 1 + client.roll(40)
-        agenda.add(.clientReads(client.number, connection: client.connections), at: now + UInt64(wait) * 1_000)
+        eventQueue.add(.clientReads(client.number, connection: client.connections), at: now + UInt64(wait) * 1_000)
     }
 
-    /// A slow client takes a few messages more.
+    /// Lets a slow client read one to four messages.
     func reads(_ number: Int, connection: Int) {
-        let client = crowd.clients[number]
+        let client = clientPool.clients[number]
         guard client.connections == connection, client.session != nil else { return }
         client.isReading = false
         for _ in 0..<1 + client.roll(4) { takeOne(client) }
@@ -191,18 +191,18 @@ extension Cluster {
         take(frame, client)
         if client.wantsNotice, client.own.isEmpty, client.ring.isEmpty, let id = client.session?.id {
             client.wantsNotice = false
-            agenda.add(.emptied(id), at: now + 1_000)
+            eventQueue.add(.emptied(id), at: now + 1_000)
         }
         return true
     }
 
-    /// A client takes a message, and keeps the cursor that comes with it.
+    /// Checks a message that a client has read, and stores its cursor.
     private func take(_ frame: Client.Frame, _ client: Client) {
         if let mark = frame.mark { client.lastMark = mark }
         switch frame.message {
-        case .event(let sighting, let cursor):
-            guard let place = ledger.place(of: sighting.key) else { return }
-            if let broken = shown(sighting, place: place, to: client) { return fail(broken.promise, broken.detail) }
+        case .event(let observed, let cursor):
+            guard let place = ledger.place(of: observed.key) else { return }
+            if let broken = shown(observed, place: place, to: client) { return fail(broken.invariant, broken.detail) }
             keep(cursor, client)
         case .subscribed(let cursor):
             client.isSubscribed = true
@@ -215,15 +215,15 @@ extension Cluster {
             keep(cursor, client)
         case .cursor(let cursor): keep(cursor, client)
         case .resumed(let recovered, let gaps):
-            if let broken = resumed(client, recovered, gaps) { fail(broken.promise, broken.detail) }
+            if let broken = resumed(client, recovered, gaps) { fail(broken.invariant, broken.detail) }
         case .drain(let cursor, let addresses):
-            tally.add(.drains)
+            statistics.add(.drains)
             keep(cursor, client)
-            client.advice = nodes.indices.filter { addresses.contains("http://10.0.0.\($0 + 1):5000") }
+            client.suggestedNodes = nodes.indices.filter { addresses.contains("http://10.0.0.\($0 + 1):5000") }
         case .overrun(let cursor): if let cursor { keep(cursor, client) }
         case .error(let text):
             guard text.contains(#""code":"catching_up""#) else {
-                return fail("a well-behaved client gets no error", text)
+                return fail("a valid client receives no error", text)
             }
             drop(client)
             connectSoon(client, afterUs: 100_000 + UInt64(client.roll(300_000)))
@@ -233,21 +233,21 @@ extension Cluster {
 
     private func keep(_ cursor: String?, _ client: Client) {
         guard let cursor, CompactVector(cursor: cursor) != nil else {
-            return fail("a client that asked for cursors gets one with each event", cursor ?? "none")
+            return fail("every event has a cursor if the client requested cursors", cursor ?? "none")
         }
         client.cursor = cursor
     }
 }
 
 extension CompactVector {
-    /// Reads the text of a cursor; nil for anything else.
+    /// Parses a cursor; returns nil if it is malformed.
     init?(cursor: String) {
         let bytes = Array(cursor.utf8)
         guard let vector = try? CompactVector(text: bytes.span.bytes) else { return nil }
         self = vector
     }
 
-    /// Whether an entry counts as seen.
+    /// Whether this cursor covers an entry.
     func names(_ name: EntryName) -> Bool {
         entries.contains { $0.matches(ReplicaID(name.replica)) && $0.sequence >= name.sequence }
     }

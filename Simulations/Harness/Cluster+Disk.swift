@@ -6,37 +6,39 @@ import JSON
 import Kit
 import NodeCore
 
-/// Durable nodes and their disks: turns, jobs and their answers, and what a node finds when it starts again.
+/// Connects durable nodes to their virtual disks, and checks that no write becomes visible before it is synced.
 extension Cluster {
-    /// A durable node was given a request to take an event; what it tells of it to anybody has to be on its disk.
+    /// Records that a durable node has received a post. The event must not be visible anywhere until the node has
+    /// synced `commit`.
     struct Due {
         let node: Int
         let life: Int
         let replica: UInt64
-        /// The first commit that can hold it.
+        /// The first commit that can contain the event.
         let commit: Int
     }
 
     // MARK: Turns and jobs
 
-    /// A durable node was given an input: its turn ends now, or a little later together with others.
+    /// Ends the loop iteration of a durable node after an input: either now, or a little later so that several inputs
+    /// share a commit.
     func inputTaken(_ input: NodeCore.Input, _ node: Node) {
         if case .turnEnded = input { return }
-        guard node.isRunning, !node.turnIsDue else { return }
+        guard node.isRunning, !node.turnEndIsScheduled else { return }
         guard let wait = node.disk!.turnUs() else { return feed(node, .turnEnded) }
-        node.turnIsDue = true
-        agenda.add(.turnEnds(node: node.index, life: node.life), at: now + wait)
+        node.turnEndIsScheduled = true
+        eventQueue.add(.turnEnds(node: node.index, life: node.life), at: now + wait)
     }
 
     func turnEnds(_ node: Node, _ life: Int) {
         guard node.life == life else { return }
-        node.turnIsDue = false
+        node.turnEndIsScheduled = false
         feed(node, .turnEnded)
     }
 
     func takeJob(_ job: DiskJob, _ node: Node) {
         guard node.disk != nil else {
-            return fail("a node in memory asks for no disk", "node \(node.index): \(job.summary)")
+            return fail("an in-memory node issues no disk jobs", "node \(node.index): \(job.summary)")
         }
         switch job {
         case .commit(let bytes), .segment(_, let bytes):
@@ -50,95 +52,96 @@ extension Cluster {
 
     private func beginJob(_ node: Node) {
         guard let wait = node.disk!.begin(at: now) else { return }
-        agenda.add(.diskIsDone(node: node.index, life: node.life, turn: node.disk!.turn), at: now + wait)
+        eventQueue.add(.diskIsDone(node: node.index, life: node.life, turn: node.disk!.turn), at: now + wait)
     }
 
     func diskIsDone(_ node: Node, _ life: Int, _ turn: Int) {
         guard node.isRunning, node.life == life, node.disk!.isBusy, node.disk!.turn == turn else { return }
         if now < node.disk!.stuckUntil {
-            return agenda.add(.diskIsDone(node: node.index, life: life, turn: turn), at: node.disk!.stuckUntil)
+            return eventQueue.add(.diskIsDone(node: node.index, life: life, turn: turn), at: node.disk!.stuckUntil)
         }
-        // The thread that waits for it stands still as well.
-        node.owesDiskAnswer = node.isPaused
+        // A paused process does not see the result until it resumes.
+        node.hasPendingDiskResult = node.isPaused
         if node.isPaused { return }
         let number = node.commitsAsked - node.disk!.commitsWaiting + 1
         let result = node.disk!.complete()
         switch result {
         case .committed(let hasRoom):
             node.commitsSynced = number
-            // What was done to the disk counts until a start from it has succeeded.
-            node.harm = .init(wasEver: node.harm.wasEver)
-            tally.add(.commits)
-            if !hasRoom { tally.add(.roomsShort) }
-        case .full: tally.add(.commitsFull)
+            // A successful commit shows that the node has recovered from any earlier damage.
+            node.diskDamage = .init(wasEverDamaged: node.diskDamage.wasEverDamaged)
+            statistics.add(.commits)
+            if !hasRoom { statistics.add(.commitsLowOnSpace) }
+        case .full: statistics.add(.commitsFull)
         case .room, .snapshotSaved, .snapshotLost, .failed: break
         }
         feed(node, .disk(result))
         guard node.isRunning, node.life == life else { return }
         if case .failed(let why) = result {
-            tally.add(.diskFailures)
-            trace.line(at: now, "n\(node.index) dies of its disk: \(why)")
+            statistics.add(.diskFailures)
+            trace.line(at: now, "n\(node.index) exits after a disk failure: \(why)")
             recorder?.note(.killed(node.index), at: now)
             end(node, as: .down)
-            return agenda.add(.boot(node: node.index, life: life), at: now + node.failureDownMs * 1_000)
+            return eventQueue.add(.boot(node: node.index, life: life), at: now + node.failureDownMs * 1_000)
         }
         beginJob(node)
     }
 
-    // MARK: Nothing leaves before it is synced
+    // MARK: Durability before visibility
 
-    /// A node is given a request; `call` is none of the agents' when a checker asks.
-    func heard(_ call: Int, _ node: Node) {
-        guard crowd.calls.indices.contains(call) else { return }
-        crowd.calls[call].wasHeard = true
-        crowd.calls[call].commit = node.commitsAsked + 1
-        crowd.calls[call].lastStamp = node.core!.engine.cluster.hybrid.last
-        switch crowd.calls[call].errand {
+    /// Records a node's state at the moment when it receives an agent's request. Requests of checkers are ignored.
+    func received(_ call: Int, _ node: Node) {
+        guard clientPool.calls.indices.contains(call) else { return }
+        clientPool.calls[call].wasReceived = true
+        clientPool.calls[call].commit = node.commitsAsked + 1
+        clientPool.calls[call].lastStamp = node.core!.engine.cluster.hybrid.last
+        switch clientPool.calls[call].purpose {
         case .event(let place, _):
             ledger[place].offers += 1
-            // What it has from before is on its disk already.
-            guard node.disk != nil, !node.missesHistory, node.witness.place[place] == nil else { return }
+            // An event that the node already has is already on its disk.
+            guard node.disk != nil, !node.missesHistory, node.observer.place[place] == nil else { return }
             let due = Due(
                 node: node.index, life: node.life, replica: node.core!.engine.cluster.log.me.rawValue,
                 commit: node.commitsAsked + 1)
-            // In an earlier life it may have been taken: then this one only repeats it.
+            // The node may have accepted the event before a restart. Then this request is only a duplicate.
             let isKnown = dues[place]?.contains { $0.node == due.node && $0.replica == due.replica }
             if isKnown != true { dues[place, default: []].append(due) }
         case .graph(let place):
             node.openWrites.insert(call)
             ledger.graph.asked(place)
-        case .social: if options.keptEntries > 0 { crowd.calls[call].entriesRead = readAside(node).values.reduce(0, +) }
+        case .social:
+            if options.keptEntries > 0 { clientPool.calls[call].entriesRead = readPositions(node).values.reduce(0, +) }
         case .read: break
         }
     }
 
-    /// Whether an effect leaves a durable node before what it tells of is on the disk; the promise that this breaks.
-    func leftTooEarly(_ effect: Effect, _ node: Node) -> Violation? {
+    /// Returns a violation if a durable node emits an effect before the state that it depends on is synced.
+    func unsyncedEffectViolation(_ effect: Effect, _ node: Node) -> Violation? {
         switch effect {
         case .datagram, .write, .dial, .send, .message, .broadcast, .stream:
             if node.commitsSynced > 0 { return nil }
             return Violation(
-                "nothing leaves a durable node before its start is on the disk", "node \(node.index): \(effect.summary)"
+                "a durable node sends nothing before its start is synced", "node \(node.index): \(effect.summary)"
             )
         case .reply(let id, let reply, _):
             let call = Int(id.rawValue) - 1
-            guard crowd.calls.indices.contains(call), 200...201 ~= reply.status else { return nil }
+            guard clientPool.calls.indices.contains(call), 200...201 ~= reply.status else { return nil }
             let isNew: Bool
-            switch crowd.calls[call].errand {
+            switch clientPool.calls[call].purpose {
             case .event: isNew = reply.status == 201
-            // What was done before is answered with its first stamp.
+            // The response to a repeated write has the stamp of the first write.
             case .graph:
                 isNew =
                     reply.stamp.map {
-                        node.logs.contains($0.replica.rawValue) && $0.time > crowd.calls[call].lastStamp
+                        node.logs.contains($0.replica.rawValue) && $0.time > clientPool.calls[call].lastStamp
                     } ?? false
-            // What another node decided need not be on this one's disk.
+            // A decision of another node does not have to be on this node's disk.
             case .read, .social: isNew = false
             }
-            guard isNew, node.commitsSynced < crowd.calls[call].commit else { return nil }
+            guard isNew, node.commitsSynced < clientPool.calls[call].commit else { return nil }
             return Violation(
-                "nothing is acknowledged before it is on the disk",
-                "request \(call + 1) at node \(node.index), which needs commit \(crowd.calls[call].commit) of "
+                "no write is acknowledged before it is synced",
+                "request \(call + 1) at node \(node.index), which needs commit \(clientPool.calls[call].commit) of "
                     + "\(node.commitsAsked), \(node.commitsSynced) are synced")
         case .notify, .close, .tune, .closeChannel, .seek, .hangUp, .wake, .keys, .tenants, .removed, .log, .disk,
             .leaving,
@@ -147,36 +150,37 @@ extension Cluster {
         }
     }
 
-    /// Whether an event is shown anywhere before the disk of the node that took it has it.
-    func shownTooEarly(_ place: Int, _ sighting: Sighting, at viewer: Node) -> Violation? {
-        for due in dues[place] ?? [] where due.replica == sighting.replica {
+    /// Returns a violation if an event is delivered before the node that accepted it has synced it.
+    func unsyncedDeliveryViolation(_ place: Int, _ observed: ObservedEvent, at viewer: Node) -> Violation? {
+        for due in dues[place] ?? [] where due.replica == observed.replica {
             let node = nodes[due.node]
             guard node.life == due.life, node.isRunning, node.commitsSynced < due.commit else { continue }
             if viewer !== node, due.commit <= node.commitsCloned { continue }
             return Violation(
-                "nothing leaves a durable node before it is on its disk",
-                "\(sighting.key.text) of node \(due.node) is shown, needs commit \(due.commit), "
-                    + "\(node.commitsSynced) are synced")
+                "no event is delivered before its origin has synced it",
+                "\(observed.key.text) of node \(due.node) is delivered, but needs commit \(due.commit) and "
+                    + "only \(node.commitsSynced) are synced")
         }
         return nil
     }
 
-    /// Lets time pass until no answer waits for a disk: then many questions are answered at one moment.
+    /// Advances time until all disks are synced, for at most 5 s, so that the following reads need no simulated time.
     func settleDisks() throws(Violation) {
-        let patience = now + 5_000_000
-        while now < patience, running.contains(where: { $0.core?.engine.isSynced == false }) {
+        let timeoutLimit = now + 5_000_000
+        while now < timeoutLimit, running.contains(where: { $0.core?.engine.isSynced == false }) {
             try run(until: now + 500)
         }
     }
 
-    // MARK: Starting from what is there
+    // MARK: Recovery
 
-    /// Opens what a machine's disk holds; false when that broke a promise.
+    /// Starts a durable node from its disk. Records a violation and returns false if the node refuses without good
+    /// reason.
     func open(_ node: Node, _ settings: NodeSettings, _ dice: Dice) -> Bool {
-        let wall = UInt64(Int64(dawnMs) + node.elapsedMs(at: now) + node.skewMs)
+        let wall = UInt64(Int64(startMs) + node.elapsedMs(at: now) + node.skewMs)
         var opening = Engine.Opening(freshReplica: node.replica)
-        opening.renewsReplica = node.harm.isRestored
-        opening.acceptsLoss = node.harm.isAccepted
+        opening.renewsReplica = node.diskDamage.isRestored
+        opening.acceptsLoss = node.diskDamage.isAccepted
         node.disk!.mount()
         while true {
             do throws(StoreError) {
@@ -187,58 +191,59 @@ extension Cluster {
                 return true
             } catch {
                 trace.line(at: now, "n\(node.index) does not start: \(error.message)")
-                // Somebody reads the message, and says that what is lost is lost.
-                let mayRefuse = error.cause == .damaged && node.harm.wasEver && settings.seeds.isEmpty
+                // Act as an operator who reads the error and retries with `--accept-loss`.
+                let mayRefuse = error.cause == .damaged && node.diskDamage.wasEverDamaged && settings.seeds.isEmpty
                 guard mayRefuse, !opening.acceptsLoss else {
-                    fail("a node starts from what its disk holds", "node \(node.index): \(error.message)")
+                    fail("a node starts from its disk", "node \(node.index): \(error.message)")
                     node.state = .down
                     return false
                 }
-                tally.add(.refusedStarts)
+                statistics.add(.refusedStarts)
                 opening.acceptsLoss = true
             }
         }
     }
 
-    /// What a node that is about to start lists, in the order of the stamps; nil while it answers no reads. The
-    /// node itself does not notice.
-    func recoveredEvents(_ node: Node) -> [(place: Int, sighting: Sighting)]? {
+    /// Lists the events of a node that has just started, in stamp order, without changing its state. Returns nil if the
+    /// node does not serve reads yet.
+    func recoveredEvents(_ node: Node) -> [(place: Int, observed: ObservedEvent)]? {
         guard node.isRunning else { return nil }
         let clock = node.clock(at: now)
-        var recovered: [(place: Int, sighting: Sighting)] = []
+        var recovered: [(place: Int, observed: ObservedEvent)] = []
         var before: String?
-        var topics = Crowd.allTopics[...]
+        var topics = ClientPool.allTopics[...]
         while true {
             let page = Request.get("/api/events?limit=500", query: ["before": before])
             let topic = topics.popFirst()
             let list = topic.map { Request.get("/api/events/topic/\($0)?limit=100000") } ?? page
-            let answer = node.core!.look(list, now: clock)
-            guard answer.status == 200 else { return nil }
-            let events = (try? JSONReader.parse(answer.body))?.array ?? []
+            let response = node.core!.look(list, now: clock)
+            guard response.status == 200 else { return nil }
+            let events = (try? JSONReader.parse(response.body))?.array ?? []
             for event in events {
-                guard let sighting = Sighting(event),
-                    let place = ledger.place(of: sighting.key) ?? announced(sighting, event)
+                guard let observed = ObservedEvent(event),
+                    let place = ledger.place(of: observed.key) ?? announced(observed, event)
                 else {
-                    fail("nobody is shown what nobody posted", "\(event) at node \(node.index), which just started")
+                    fail("only posted events are delivered", "\(event) at node \(node.index), which just started")
                     return nil
                 }
-                recovered.append((place, sighting))
+                recovered.append((place, observed))
             }
             if topic != nil { continue }
             guard let last = events.last?["id"]?.text, last != before else { break }
             before = last
         }
-        return recovered.sorted { ($0.sighting.stamp, $0.sighting.replica) < ($1.sighting.stamp, $1.sighting.replica) }
+        return recovered.sorted { ($0.observed.stamp, $0.observed.replica) < ($1.observed.stamp, $1.observed.replica) }
     }
 
-    /// The witness of a durable node remembers what the last one was shown, as far as the node does; and unless its disk
-    /// was harmed, the node does.
+    /// Carries the observer's history over a restart. If the disk is undamaged and retention is unlimited, also checks
+    /// that the node has recovered every event that it had delivered or acknowledged.
     func recall(
-        _ node: Node, _ recovered: [(place: Int, sighting: Sighting)]?, after previous: Session?, _ harm: Node.Harm,
+        _ node: Node, _ recovered: [(place: Int, observed: ObservedEvent)]?, after previous: Session?,
+        _ diskDamage: Node.DiskDamage,
         was last: ReplicaID?
     ) {
-        let isWhole = !harm.isHarmed
-        if isWhole, options.keptEntries == 0, let recovered {
+        let isComplete = !diskDamage.isDamaged
+        if isComplete, options.keptEntries == 0, let recovered {
             let places = Set(recovered.map(\.place))
             let lost =
                 previous?.shown.first { !places.contains($0) }
@@ -250,31 +255,30 @@ extension Cluster {
                 }
             if let lost {
                 return fail(
-                    "after a restart a durable node has what it had shown or acknowledged",
+                    "a durable node recovers every event that it had delivered or acknowledged",
                     "\(ledger[lost].key.text) is not at node \(node.index), which has \(places.count) of "
                         + "\(previous?.shown.count ?? 0) events")
             }
         }
-        if let recovered, !recovered.isEmpty { tally.add(.recoveries) }
-        for (place, sighting) in recovered ?? [] {
-            always.note(EntryName(replica: sighting.replica, sequence: sighting.sequence), of: place)
+        if let recovered, !recovered.isEmpty { statistics.add(.recoveries) }
+        for (place, observed) in recovered ?? [] {
+            deliveries.note(EntryName(replica: observed.replica, sequence: observed.sequence), of: place)
         }
-        node.witness.recover(recovered ?? [], after: isWhole ? previous : nil)
-        if options.keptEntries > 0 { node.witness.readBefore = readAside(node) }
-        node.missesHistory = !isWhole || recovered == nil || (previous?.missesHistory ?? harm.wasEver)
-        node.witness.missesHistory = node.missesHistory
-        // It may have nothing but documents.
+        node.observer.recover(recovered ?? [], after: isComplete ? previous : nil)
+        if options.keptEntries > 0 { node.observer.readBefore = readPositions(node) }
+        node.missesHistory = !isComplete || recovered == nil || (previous?.missesHistory ?? diskDamage.wasEverDamaged)
+        node.observer.missesHistory = node.missesHistory
+        // The recovered state may consist of documents alone.
         node.hasRecovered = last != nil || recovered?.isEmpty != true
     }
 }
 
 extension DiskJob {
-    /// One phrase for the written trace.
     var summary: String {
         switch self {
         case .commit(let bytes): "commit \(bytes.count) B"
         case .segment(let number, let bytes): "segment \(number), \(bytes.count) B"
-        case .probeSpace: "find room"
+        case .probeSpace: "probe for space"
         case .snapshot(let number, let bytes): "snapshot \(number), \(bytes.count) B more"
         case .finishSnapshot(let number): "snapshot \(number) is complete"
         case .dropSnapshot(let number): "drop snapshot \(number)"
@@ -283,8 +287,8 @@ extension DiskJob {
     }
 }
 
-extension Sighting {
-    /// Reads a listed event; nil when one of its fields is missing.
+extension ObservedEvent {
+    /// Parses a listed event; returns nil if a field is missing.
     init?(_ event: JSON) {
         guard let key = event["id"]?.text.flatMap(EventKey.init(text:)),
             let replica = event["replica"]?.text.flatMap({ UInt64($0, radix: 16) }),

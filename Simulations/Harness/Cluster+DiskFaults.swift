@@ -2,21 +2,22 @@ import CRDT
 import Engine
 import Gossip
 
-/// What happens to disks.
+/// Injects disk faults.
 ///
-/// What is promised depends on it. A slow, stuck or full disk, a failed sync and a loss of power take nothing away that a
-/// durable node has told anybody. Bit rot, a lost file, an empty disk and a stale copy do: what only that disk had is
-/// gone, and what N disks had is there as long as fewer than N of them were harmed.
+/// The durability guarantee depends on the kind of fault. A slow, stuck or full disk, a failed sync and a power loss
+/// must not lose any write that a durable node has made visible. Bit rot, a lost file, a wiped disk and an outdated
+/// image do destroy data: a write that was acknowledged with N copies must survive as long as fewer than N machines
+/// have lost data.
 extension Cluster {
-    /// Power is lost at these machines together.
+    /// Cuts the power of these machines simultaneously.
     func losePower(_ machines: [Int], downMs: UInt64) {
         var isPlain = true
         for index in machines {
             let node = nodes[index]
-            // The last peer in memory has nobody to remember for it.
+            // Spare the last running node if it has no disk, because the cluster's state would be lost with it.
             guard node.disk != nil || running.count > 1 || !node.isRunning else { continue }
             if node.isRunning {
-                if isPlain { tally.add(.powerLosses) }
+                if isPlain { statistics.add(.powerLosses) }
                 isPlain = false
                 trace.line(at: now, "n\(index) loses power")
                 recorder?.note(.killed(index), at: now)
@@ -24,129 +25,130 @@ extension Cluster {
             node.disk?.losePower()
             guard node.isRunning else { continue }
             end(node, as: .down)
-            agenda.add(.boot(node: index, life: node.life), at: now + downMs * 1_000)
+            eventQueue.add(.boot(node: index, life: node.life), at: now + downMs * 1_000)
         }
     }
 
-    func strike(_ fault: DiskFault, _ node: Node) {
+    func inject(_ fault: DiskFault, _ node: Node) {
         guard node.disk != nil else { return }
         switch fault {
         case .slow(let ms):
-            tally.add(.slowDisks)
+            statistics.add(.slowDisks)
             node.disk!.slowUntil = max(node.disk!.slowUntil, now + ms * 1_000)
         case .stuck(let ms):
-            tally.add(.stuckDisks)
+            statistics.add(.stuckDisks)
             node.disk!.stuckUntil = max(node.disk!.stuckUntil, now + ms * 1_000)
         case .full(let leftBytes, let ms):
-            tally.add(.fullDisks)
+            statistics.add(.fullDisks)
             node.disk!.capacity = node.disk!.usedBytes + Int(leftBytes)
             node.fillings += 1
-            agenda.add(.roomReturns(node: node.index, filling: node.fillings), at: now + ms * 1_000)
+            eventQueue.add(.spaceFreed(node: node.index, filling: node.fillings), at: now + ms * 1_000)
         case .failure(let downMs):
             node.disk!.isFailing = true
             node.failureDownMs = downMs
         case .rot(let bits, let downMs):
             guard takeDown(node, downMs), node.disk!.flipBits(Int(bits)) else { return }
-            tally.add(.rottenDisks)
+            statistics.add(.rottenDisks)
             noteDamage(node)
-            harm(node)
+            markDamaged(node)
         case .lostFile(let downMs):
             guard takeDown(node, downMs), let gone = node.disk!.loseFile() else { return }
-            tally.add(.lostFiles)
+            statistics.add(.lostFiles)
             noteDamage(node)
             trace.line(at: now, "n\(node.index) loses \(gone)")
-            harm(node)
+            markDamaged(node)
         case .wipe(let downMs):
             guard takeDown(node, downMs) else { return }
-            tally.add(.wipedDisks)
+            statistics.add(.wipedDisks)
             node.disk!.wipe()
-            harm(node)
-        case .stale(let afterMs, let downMs, let isTold):
+            markDamaged(node)
+        case .stale(let afterMs, let downMs, let isReported):
             images.append(takeImage(of: node))
-            agenda.add(
-                .setBack(node: node.index, image: images.count - 1, downMs: downMs, isTold: isTold),
+            eventQueue.add(
+                .setBack(node: node.index, image: images.count - 1, downMs: downMs, isReported: isReported),
                 at: now + afterMs * 1_000)
         }
     }
 
-    /// A machine comes back with a copy of its disk that was made some time ago.
-    func setBack(_ node: Node, to image: Int, downMs: UInt64, isTold: Bool) {
+    /// Kills a node and restarts it from an earlier image of its disk.
+    func setBack(_ node: Node, to image: Int, downMs: UInt64, isReported: Bool) {
         guard !isCalm, takeDown(node, downMs) else { return }
-        tally.add(isTold ? .restoredDisks : .staleDisks)
+        statistics.add(isReported ? .restoredDisks : .staleDisks)
         install(images[image], on: node)
-        node.harm.isRestored = isTold
+        node.diskDamage.isRestored = isReported
     }
 
     /// Replaces the content of a machine's disk.
     func install(_ image: DiskImage, on node: Node) {
         node.disk!.adopt(image.disk)
-        harm(node)
-        node.harm.copied = image.read
+        markDamaged(node)
+        node.diskDamage.copied = image.read
         if image.isDamaged { noteDamage(node) }
     }
 
-    /// Kills a node, if it runs, and starts it again later; false for a machine that never had one.
+    /// Kills a running node and schedules its restart. Returns false if the machine has never run a node.
     private func takeDown(_ node: Node, _ downMs: UInt64) -> Bool {
         guard node.life > 0 else { return false }
         forgetRepairedDamage()
         if node.isRunning {
             crash(node.index)
-            agenda.add(.boot(node: node.index, life: node.life), at: now + downMs * 1_000)
+            eventQueue.add(.boot(node: node.index, life: node.life), at: now + downMs * 1_000)
         }
         return true
     }
 
-    /// What only this machine's disk had may be gone.
-    func harm(_ node: Node) {
-        trace.line(at: now, "the disk of n\(node.index) is harmed")
+    /// Records that a machine's disk may have lost data.
+    func markDamaged(_ node: Node) {
+        trace.line(at: now, "the disk of n\(node.index) is damaged")
         node.history += 1
-        (node.readAtEnd, node.harm.copied) = (VersionVector(), VersionVector())
-        node.harm.isHarmed = true
-        node.harm.wasEver = true
+        (node.readAtEnd, node.diskDamage.copied) = (VersionVector(), VersionVector())
+        node.diskDamage.isDamaged = true
+        node.diskDamage.wasEverDamaged = true
         losses.append(Loss(at: now, node: node.index))
     }
 
-    /// There is room again.
-    func makeRoom(_ node: Node) {
+    /// Removes the capacity limit of a full disk.
+    func freeSpace(_ node: Node) {
         guard node.disk?.capacity != nil else { return }
         node.disk!.capacity = nil
         node.calmSince = now
     }
 
-    /// The disk does what it should from now on.
+    /// Ends all faults of a disk.
     func calm(_ node: Node) {
-        makeRoom(node)
+        freeSpace(node)
         node.disk!.isFailing = false
         node.disk!.slowUntil = 0
         guard node.disk!.stuckUntil > now else { return }
         node.disk!.stuckUntil = 0
         node.calmSince = now
         guard node.disk!.isBusy else { return }
-        agenda.add(.diskIsDone(node: node.index, life: node.life, turn: node.disk!.turn), at: now + 1_000)
+        eventQueue.add(.diskIsDone(node: node.index, life: node.life, turn: node.disk!.turn), at: now + 1_000)
     }
 
-    /// Whether what one machine acknowledged must be there: it still has it, or one of those has that had it as well.
-    func survives(_ given: Acknowledgement, leftInPeace: Bool = false) -> Bool {
+    /// Whether an acknowledged write must still exist: either its node has kept its state, or fewer machines have lost
+    /// their state than the write had copies.
+    func survives(_ given: Acknowledgement, leftGracefully: Bool = false) -> Bool {
         let node = nodes[given.node]
-        let isThere = node.disk != nil || node.isRunning || leftInPeace && node.state == .left
+        let isThere = node.disk != nil || node.isRunning || leftGracefully && node.state == .left
         if node.history == given.history, isThere { return true }
-        // Whoever lost anything since lost this too, and nobody got it again.
+        // Assume the worst case: every machine that lost state since then held a copy, and no copy was repaired.
         return Set(losses.filter { $0.at >= given.at }.map(\.node)).count < given.copies
     }
 
-    /// A node refuses writes because its disk is full: for as long as it is, and a little longer.
-    func refusedForRoom(_ node: Node) -> Violation? {
-        tally.add(.refusedFull)
+    /// Checks a 507 response. It is allowed only while the disk is full, and for `roomPatienceUs` afterwards.
+    func diskFullViolation(_ node: Node) -> Violation? {
+        statistics.add(.refusedFull)
         guard let disk = node.disk else {
             return Violation("only a full disk refuses a write with 507", "node \(node.index) is in memory")
         }
         let since = max(node.calmSince, disk.slowUntil, disk.stuckUntil)
-        guard disk.capacity == nil, now > since + Cluster.roomPatienceUs else { return nil }
+        guard disk.capacity == nil, now > since + Cluster.diskRecoveryLimitUs else { return nil }
         return Violation(
-            "once a disk has room again its node takes writes",
+            "a node accepts writes once its disk has free space",
             "node \(node.index) refuses one \((now - since) / 1_000) ms later")
     }
 
-    /// A node asks about once a second whether there is room again.
-    private static let roomPatienceUs: UInt64 = 5_000_000
+    /// A node with a full disk checks for free space about once a second.
+    private static let diskRecoveryLimitUs: UInt64 = 5_000_000
 }

@@ -4,19 +4,19 @@ import Gossip
 import JSON
 import NodeCore
 
-/// Keys in the virtual world, and somebody who reads along: what was sent is sent again, whole or changed, at any time.
+/// Simulates cluster keys, and an attacker who records datagrams and later replays them, intact or corrupted.
 extension Cluster {
-    /// How many datagrams the eavesdropper remembers.
-    private static let mostRecorded = 256
+    /// The number of datagrams that the attacker keeps.
+    private static let maxRecorded = 256
 
-    /// The key that every machine was given by hand; nil in a world without keys.
+    /// The key that the operator initially gives to every machine; nil if the run has no encryption.
     func firstKey() -> ClusterKey? {
         guard options.isSealed else { return nil }
         var dice = Dice(seed: (seed, 0x6b_6579, 0, 0))
         return ClusterKey(random: (0..<36).map { _ in UInt8(truncatingIfNeeded: dice.next()) }, createdMs: 0)
     }
 
-    /// The keys that a node starts with: those on its disk, or the one that it was given.
+    /// The keys with which a node starts: those on its disk, or otherwise the initial key.
     func secrets(of node: Node) -> Gossip.Cluster.Secrets? {
         guard let key = firstKey() else { return nil }
         let cipher = ToyCipher(Dice(seed: (seed, 0x73_616c74, UInt64(node.index), UInt64(node.life))))
@@ -27,20 +27,20 @@ extension Cluster {
             known?.ring ?? KeyRing([key]), sealing: known?.sealing ?? key.id, cipher: cipher)
     }
 
-    /// The first key of the dialling node that the other one accepts.
+    /// The first key of the dialling node that the other node accepts.
     func commonKey(_ dialler: Node, _ other: Node) -> ClusterKey.ID? {
         guard let mine = dialler.secrets, let theirs = other.secrets else { return nil }
         let accepted = theirs.ring.live.map(\.id)
         return ([mine.sealing] + mine.ring.live.map(\.id)).first { accepted.contains($0) }
     }
 
-    /// The operator asks a node for a new key.
+    /// Requests a key rotation at a node, as an operator would.
     func rotate(_ node: Node, evicting name: String? = nil) {
         guard options.isSealed, node.isRunning, !node.isPaused, node.secrets.map({ $0.ring.live.count < 6 }) ?? false
         else {
             return
         }
-        tally.add(.rotations)
+        statistics.add(.rotations)
         let random = (0..<36).map { _ in UInt8(truncatingIfNeeded: faults.next()) }
         feed(
             node,
@@ -50,7 +50,7 @@ extension Cluster {
         )
     }
 
-    /// A node uses other keys from now on. Links under dropped ones end.
+    /// Records a node's new keys, and closes its connections that use a dropped key.
     func use(_ secrets: Gossip.Cluster.Secrets, _ node: Node) {
         node.secrets = secrets
         let live = secrets.ring.live.map(\.id)
@@ -63,13 +63,13 @@ extension Cluster {
         }
     }
 
-    /// Records a datagram, and now and then sends an earlier one again.
+    /// Records a datagram. With a probability of 1/32, also schedules the replay of a recorded one.
     func eavesdrop(from: Int, to: Int, _ bytes: [UInt8]) {
         guard options.isSealed else { return }
-        if recorded.count < Self.mostRecorded {
+        if recorded.count < Self.maxRecorded {
             recorded.append((from, to, bytes))
         } else {
-            recorded[Int(network.roll(below: UInt64(Self.mostRecorded)))] = (from, to, bytes)
+            recorded[Int(network.roll(below: UInt64(Self.maxRecorded)))] = (from, to, bytes)
         }
         guard network.roll(below: 32) == 0 else { return }
         let (source, receiver, bytes) = recorded[Int(network.roll(below: UInt64(recorded.count)))]
@@ -78,24 +78,24 @@ extension Cluster {
             again[Int(network.roll(below: UInt64(again.count)))] ^= 1 << UInt8(network.roll(below: 8))
         }
         if network.roll(below: 4) == 0 { target = Int(network.roll(below: UInt64(nodes.count))) }
-        tally.add(.replays)
-        agenda.add(.datagram(from: source, to: target, bytes: again), at: now + 1 + network.roll(below: 20_000_000))
+        statistics.add(.replays)
+        eventQueue.add(.datagram(from: source, to: target, bytes: again), at: now + 1 + network.roll(below: 20_000_000))
     }
 
-    /// Gives a node a datagram. What it has read once, it never reads again, in whichever life.
+    /// Delivers a datagram, and checks that the machine never accepts the same bytes twice, even across restarts.
     func readOnce(_ node: Node, from: Address, _ bytes: [UInt8]) {
         func count() -> Int { node.core?.engine.cluster.membership.counters.datagramsReceived ?? 0 }
         let before = count()
         feed(node, .datagram(from: from), bytes)
-        // A node that takes a new id counts from 0 on.
+        // The counter does not rise for a rejected datagram, and it restarts at 0 when the node takes a new id.
         guard count() > before else { return }
         if readDatagrams.isEmpty { readDatagrams = nodes.map { _ in [] } }
         if !readDatagrams[node.index].insert(XXH64.hash(bytes.span.bytes)).inserted {
-            fail("no datagram is read twice", "node \(node.index), \(bytes.count) bytes from \(from)")
+            fail("no datagram is accepted twice", "node \(node.index), \(bytes.count) bytes from \(from)")
         }
     }
 
-    /// In the end all have the same keys, and use the newest.
+    /// Waits until all nodes have the same keys and use the newest one.
     func agreeOnKeys() throws(Violation) {
         guard options.isSealed, running.count > 1 else { return }
         try eventually("all nodes have the same keys, and use the newest", withinMs: 5_000) { cluster in
@@ -108,7 +108,8 @@ extension Cluster {
     }
 }
 
-/// Keeps honest nodes apart from strangers, and changed datagrams from whole ones. It hides nothing. A world has one thread.
+/// A fast stand-in for the datagram cipher. It detects a wrong key or a corrupted datagram, but provides no security.
+/// It needs no locking, because a run has only one thread.
 final class ToyCipher: DatagramCipher, @unchecked Sendable {
     private var dice: Dice
 
@@ -151,6 +152,6 @@ final class ToyCipher: DatagramCipher, @unchecked Sendable {
 }
 
 extension Node {
-    /// The claim of an operator at this node: with its newest key, if it has one.
+    /// The credential of an operator at this node: the newest cluster key, if there is one.
     var operatorClaim: Claim { secrets?.ring.live.first.map { Claim(nil, .key($0.id)) } ?? .local }
 }

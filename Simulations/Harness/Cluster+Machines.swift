@@ -4,64 +4,65 @@ import Events
 import Gossip
 import NodeCore
 
-/// Starts, stops and ends nodes.
+/// Starts, pauses and stops nodes.
 extension Cluster {
-    /// What a machine had that no other need have is gone.
+    /// Records that a machine has lost state, with its memory or through damage to its disk.
     struct Loss {
-        /// In microseconds since the world began.
+        /// In microseconds since the start of the run.
         let at: UInt64
         let node: Int
     }
 
-    /// Starts the nodes that do not run, in order.
+    /// Starts all nodes that are not running, in index order.
     func startAll() {
         for node in nodes where !node.isRunning { start(node.index) }
     }
 
-    /// Starts a node. In memory, nothing of an earlier life is left but the address; a durable one goes on with what its
-    /// disk holds.
+    /// Starts a node. An in-memory node keeps only the address of its predecessor, and a durable node recovers from its
+    /// disk.
     func start(_ index: Int) {
         let node = nodes[index]
-        precondition(!node.isRunning, "node \(index) runs already")
-        if node.life > 0 { tally.add(.restarts) }
-        // What a node tells in its first moment never was, if that does not reach its disk.
-        if node.disk == nil || node.commitsSynced > 1 { node.lastWitness = node.sessions.first }
+        precondition(!node.isRunning, "node \(index) is already running")
+        if node.life > 0 { statistics.add(.restarts) }
+        // Keep the earlier observer if the last process stopped before it had synced anything but its start.
+        if node.disk == nil || node.commitsSynced > 1 { node.lastObserver = node.sessions.first }
         node.isUnexpected = node.life == 0 || node.disk == nil && node.state == .left
-        // A node without memory founds a second cluster if it reaches nobody, or is the only seed.
+        // A node without state founds a second cluster if it reaches no peer, or if it is the only seed.
         let isAlone = index == 0 && !options.knowsAll || running.allSatisfy { network.isCut($0.index, index) }
-        let isFounder = isAlone && (node.disk == nil || node.harm.isHarmed)
+        let isFounder = isAlone && (node.disk == nil || node.diskDamage.isDamaged)
         if node.isUnexpected || isFounder, !network.cuts.isEmpty { startedAmongStrangers = true }
-        // The only seed has no address to ask, so it cannot know of a cluster that is left only on disks either.
+        // The only seed has no address to contact, so it also cannot know of a cluster that survives only on disks.
         let isOnDisks = index == 0 && !options.knowsAll && nodes.dropFirst().contains { $0.disk != nil && $0.life > 0 }
         if isFounder, node.life > 0, !running.isEmpty || isOnDisks { wasFoundedAgain = true }
         noteReturn(of: node)
         node.startedAt = now
-        let (previous, last) = (node.lastWitness, node.life > 0 ? node.replica : nil)
+        let (previous, last) = (node.lastObserver, node.life > 0 ? node.replica : nil)
         node.begin(as: ReplicaID(starts.next() | 1))
         if node.disk == nil { node.history += 1 }
-        if node.skewMs.magnitude > Replication.Settings().maxSkewMs { tally.add(.wrongStarts) }
+        if node.skewMs.magnitude > Replication.Settings().maxSkewMs { statistics.add(.wrongStarts) }
         let dice = Dice(seed: (starts.next(), starts.next(), starts.next(), starts.next()))
         let settings = settings(of: node)
         recorder?.note(.started(index, wrongMs: node.skewMs), at: now)
-        var recovered: [(place: Int, sighting: Sighting)]?
+        var recovered: [(place: Int, observed: ObservedEvent)]?
         if node.disk == nil {
-            let wall = UInt64(Int64(dawnMs) + node.elapsedMs(at: now) + node.skewMs)
+            let wall = UInt64(Int64(startMs) + node.elapsedMs(at: now) + node.skewMs)
             node.core = NodeCore(settings, wallMilliseconds: wall, now: node.clock(at: now), dice: dice)
         } else {
             guard open(node, settings, dice) else { return }
         }
         trace.line(at: now, "n\(index) starts as \(node.replica)")
         noteLateJoins()
-        let harm = node.harm
+        let diskDamage = node.diskDamage
         feed(node, .tick)
         guard node.isRunning else { return }
-        // What the node tells in its first moment, nobody can have subscribed to.
+        // A node publishes some events during its start, before any client can subscribe.
         if node.disk != nil { recovered = recoveredEvents(node) }
         openSession(at: node, filter: nil, interests: [.events, .bus])
-        if node.disk != nil { recall(node, recovered, after: previous, harm, was: last) }
-        // The earlier witness has seen events that are lost, and this one may list some that are not on the disk yet.
-        if harm.isHarmed { node.lastWitness = nil }
-        for log in node.logs { always.begins(log, witness: node.witness) }
+        if node.disk != nil { recall(node, recovered, after: previous, diskDamage, was: last) }
+        // The earlier observer has seen events that are now lost, and the new one may list events that are not synced
+        // yet.
+        if diskDamage.isDamaged { node.lastObserver = nil }
+        for log in node.logs { deliveries.begins(log, observer: node.observer) }
         for _ in 0..<options.subscribersPerNode { openPlainSession(at: node) }
     }
 
@@ -91,37 +92,38 @@ extension Cluster {
         return settings
     }
 
-    /// kill -9: everything in memory is gone, and the kernel resets the connections. What was written to the disk stays.
+    /// Simulates `kill -9`: the node's memory is lost and the kernel closes its connections. Written data stays on the
+    /// disk.
     func crash(_ index: Int) {
         guard nodes[index].isRunning else { return }
-        tally.add(.crashes)
+        statistics.add(.crashes)
         trace.line(at: now, "n\(index) is killed")
         recorder?.note(.killed(index), at: now)
         nodes[index].disk?.kill()
         end(nodes[index], as: .down)
     }
 
-    /// Asks a node to leave in good order; it runs until it says that it has left.
+    /// Begins a graceful shutdown. The node keeps running until it reports that it has left.
     func leave(_ index: Int) {
         guard nodes[index].state == .up else { return }
-        tally.add(.leaves)
+        statistics.add(.leaves)
         nodes[index].state = .leaving
         recorder?.note(.leaving(index), at: now)
         feed(nodes[index], .leave)
     }
 
-    /// Stops a process for so long: it gets nothing, then everything at once. If its machine sleeps, what clients ask meanwhile
-    /// does not arrive at all.
+    /// Pauses a process. Its inputs are queued and delivered together when it resumes. With `isAsleep`, the whole
+    /// machine is suspended and client requests are lost.
     func pause(_ index: Int, milliseconds: UInt64, isAsleep: Bool = false) {
         let node = nodes[index]
         guard node.isRunning, !node.isPaused else { return }
-        tally.add(.pauses)
+        statistics.add(.pauses)
         trace.line(at: now, "n\(index) is stopped for \(milliseconds) ms")
         noteLateJoins(stopping: node)
         node.isPaused = true
         node.isAsleep = isAsleep
         recorder?.note(.stopped(index, ms: milliseconds), at: now)
-        agenda.add(.unpause(node: index, life: node.life), at: now + milliseconds * 1_000)
+        eventQueue.add(.unpause(node: index, life: node.life), at: now + milliseconds * 1_000)
     }
 
     func unpause(_ node: Node, _ life: Int) {
@@ -131,7 +133,7 @@ extension Cluster {
         node.calmSince = now
         let backlog = node.backlog
         node.backlog = []
-        // As in a real turn of the loop, plain posts are collected, and come last in one burst.
+        // As in the server's event loop, plain posts are collected and delivered last, as one burst.
         var (posts, bodies) = ([NodeCore.BurstItem](), [UInt8]())
         for (input, bytes) in backlog {
             guard case .request(let id, let request, Claim.local, nil, .local) = input, request === Request.postEvent
@@ -142,12 +144,12 @@ extension Cluster {
             posts.append((id, bodies.count..<bodies.count + bytes.count))
             bodies += bytes
         }
-        tally.add(.burstPosts, posts.count)
+        statistics.add(.burstPosts, posts.count)
         if !posts.isEmpty { feed(node, .burst(.postEvent, by: .local, posts), bodies) }
-        if node.owesDiskAnswer, let turn = node.disk?.turn { diskIsDone(node, life, turn) }
+        if node.hasPendingDiskResult, let turn = node.disk?.turn { diskIsDone(node, life, turn) }
     }
 
-    /// The process is gone.
+    /// Cleans up after a process has ended, and breaks its connections.
     func end(_ node: Node, as state: Node.State) {
         forgetRepairedDamage()
         noteLateJoins(stopping: node)
@@ -160,7 +162,7 @@ extension Cluster {
         if node.disk == nil {
             losses.append(Loss(at: now, node: node.index))
         } else {
-            // The end of a process ends what it had asked for: jobs are carried out by a thread of it.
+            // Pending disk jobs end with the process, because one of its threads runs them.
             node.disk!.kill()
             forgetRecentProgress(of: node)
         }
@@ -169,13 +171,13 @@ extension Cluster {
             if let client = session.client { lostNode(client) }
             if let worker = session.worker { lostNode(worker) }
         }
-        for call in node.openCalls { agenda.add(.broken(call: call), at: now + crowd.delay()) }
+        for call in node.openCalls { eventQueue.add(.broken(call: call), at: now + clientPool.delay()) }
         node.openCalls = []
         for call in node.openWrites.sorted() {
-            guard case .graph(let place) = crowd.calls[call].errand else { continue }
+            guard case .graph(let place) = clientPool.calls[call].purpose else { continue }
             ledger.graph.ended(place)
-            // In memory, only what waits for others is done before it is answered.
-            if node.disk != nil || crowd.calls[call].level != .local { ledger.graph.neverAnswered(place) }
+            // The write may have been applied without a response if it waited for a disk or for replicas.
+            if node.disk != nil || clientPool.calls[call].level != .local { ledger.graph.neverAnswered(place) }
         }
         node.openWrites = []
         breakWires(of: node)
@@ -183,36 +185,38 @@ extension Cluster {
 
     // MARK: Logs and ids
 
-    /// A node may have merged a snapshot. Its subscribers are not shown the events that came with it.
+    /// Detects that a node has merged a snapshot. Its subscribers do not receive the events that came with the
+    /// snapshot.
     func noticeSnapshots(_ node: Node) {
         guard let count = node.core?.engine.snapshotsRead, count != node.snapshots else { return }
         node.snapshots = count
         for session in node.sessions { session.missesHistory = true }
     }
 
-    /// A node may have begun a new log.
+    /// Detects that a node has started a new log.
     func noticeLog(_ node: Node) {
         guard let log = node.core?.engine.cluster.log.me.rawValue, log != node.logs.last else { return }
         node.logs.append(log)
-        if let witness = node.sessions.first { always.begins(log, witness: witness) }
+        if let observer = node.sessions.first { deliveries.begins(log, observer: observer) }
     }
 
-    /// A node continues under another id. It closes its sessions: at once in memory, and otherwise once its disk knows.
+    /// Opens new sessions after a node has changed its id. An in-memory node closes its old sessions immediately, and a
+    /// durable node once the new id is synced.
     func rename(_ node: Node, as replica: ReplicaID) {
         guard node.sessions.first?.isOpen != true else { return }
-        tally.add(.renewals)
+        statistics.add(.renewals)
         trace.line(at: now, "n\(node.index) continues as \(replica)")
         node.replica = replica
         node.missesHistory = true
         node.sessions = []
         openSession(at: node, filter: nil, interests: [.events, .bus])
-        always.begins(replica.rawValue, witness: node.witness)
+        deliveries.begins(replica.rawValue, observer: node.observer)
         for _ in 0..<options.subscribersPerNode { openPlainSession(at: node) }
     }
 }
 
 extension Node {
-    /// A new life begins on this machine.
+    /// Resets the per-process state for a new start.
     func begin(as replica: ReplicaID) {
         life += 1
         state = .up
@@ -226,6 +230,6 @@ extension Node {
         sessions = []
         logs = []
         (commitsAsked, commitsSynced, commitsCloned) = (0, 0, 0)
-        (turnIsDue, owesDiskAnswer, hasRecovered) = (false, false, false)
+        (turnEndIsScheduled, hasPendingDiskResult, hasRecovered) = (false, false, false)
     }
 }

@@ -6,12 +6,12 @@ import Mailboxes
 import NodeCore
 import SoormaEvents
 
-/// Clients that a scenario drives step by step: consumers of the queue group, receivers of mail, and writers of keys.
+/// Clients that a scenario drives step by step: queue group consumers, mailbox receivers and writers of context keys.
 extension Cluster {
     /// Starts all nodes and waits until they know each other.
     func startTogether() throws(Violation) {
         startAll()
-        try becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        try awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
     }
 
     /// Kills a node, starts it again at once, and waits for a second.
@@ -24,7 +24,7 @@ extension Cluster {
     /// Kills a node and starts it from an earlier image of its disk.
     func restart(_ node: Int, from image: Disk) throws(Violation) {
         images.append(DiskImage(disk: image))
-        setBack(nodes[node], to: images.count - 1, downMs: 100, isTold: false)
+        setBack(nodes[node], to: images.count - 1, downMs: 100, isReported: false)
         if !nodes[node].isRunning { start(node) }
         try run(milliseconds: 10_000)
     }
@@ -72,7 +72,7 @@ extension Cluster {
     func openConsumer(at node: Int, topic: String = "tasks.>", maxInFlight: Int = 16) -> Worker {
         openSocket(
             at: node,
-            #"{"type":"subscribe","group":"\#(Crew.name)","filter":{"topic":"\#(topic)"},"#
+            #"{"type":"subscribe","group":"\#(WorkerPool.name)","filter":{"topic":"\#(topic)"},"#
                 + #""ack_deadline_ms":20000,"max_in_flight":\#(maxInFlight)}"#)
     }
 
@@ -87,17 +87,17 @@ extension Cluster {
     /// Publishes an event and returns its id. The request arrives within the next milliseconds.
     @discardableResult
     func publishJob(at node: Int, topic: String = "tasks.build") -> String {
-        let key = EventKey(&crew.dice)
+        let key = EventKey(&workerPool.dice)
         publish(key, topic, "started", at: node)
         return key.text
     }
 
     func settleJob(_ id: String, by consumer: Worker, nackForMs delay: Int? = nil) {
         let command = delay.map { #""nack","delay_ms":\#($0)"# } ?? #""ack""#
-        send(#"{"type":\#(command),"group":"\#(Crew.name)","id":"\#(id)"}"#, from: consumer)
+        send(#"{"type":\#(command),"group":"\#(WorkerPool.name)","id":"\#(id)"}"#, from: consumer)
     }
 
-    /// Waits, and then expects that the consumers have received exactly these events. Returns the attempts.
+    /// Waits, and then checks that the consumers have received exactly these events. Returns their attempt numbers.
     @discardableResult
     func expectJobs(
         _ ids: [String], at consumers: [Worker], afterMs: UInt64 = 1_000, _ guarantee: String
@@ -108,7 +108,7 @@ extension Cluster {
         return jobs.map(\.attempt)
     }
 
-    /// Acknowledges events until none has come for two seconds, and expects each of these exactly once.
+    /// Acknowledges events until none has arrived for two seconds, and checks that each of `ids` arrived exactly once.
     func drainJobs(_ ids: [String], by consumer: Worker, _ guarantee: String) throws(Violation) {
         var (received, lastAt) = ([String](), now)
         while now < lastAt + 2_000_000, received.count <= ids.count {
@@ -134,7 +134,7 @@ extension Cluster {
     func sendMail(
         at node: Int, id: String? = nil, from sender: Int = 0, to receiver: Int? = 1, priority: Int? = nil
     ) throws(Violation) -> String {
-        let id = id ?? EventKey(&crew.dice).text
+        let id = id ?? EventKey(&workerPool.dice).text
         try act(.send(from: sender, to: receiver, id: id, priority: priority), at: node)
         return id
     }
@@ -151,7 +151,7 @@ extension Cluster {
 
     /// The ids of the messages that wait for `agent-1`.
     func waitingMail(at node: Int) throws(Violation) -> [String] {
-        let (_, list) = try answer(.get("/api/bus/peek?agent_id=agent-1&limit=2000"), at: node)
+        let (_, list) = try response(.get("/api/bus/peek?agent_id=agent-1&limit=2000"), at: node)
         return (list.array ?? []).compactMap { $0["id"]?.text }
     }
 
@@ -167,13 +167,13 @@ extension Cluster {
 
     /// Writes a key, or deletes it if there is no value.
     func writeKey(_ key: String, _ value: Int?, at node: Int) throws(Violation) {
-        let request = Request.make(value == nil ? .delete : .put, "/api/context/\(SocialAct.namespace)/\(key)")
+        let request = Request.make(value == nil ? .delete : .put, "/api/context/\(AgentAction.namespace)/\(key)")
         let body = value.map { Array(#"{"value":\#($0)}"#.utf8) } ?? []
-        try expect(200..<300, "a partition stops no write", request, body, at: node)
+        try expect(200..<300, "writes succeed during a partition", request, body, at: node)
     }
 
     func readKey(_ key: String, at node: Int) throws(Violation) -> (status: Int, json: JSON) {
-        try answer(.get("/api/context/\(SocialAct.namespace)/\(key)"), at: node)
+        try response(.get("/api/context/\(AgentAction.namespace)/\(key)"), at: node)
     }
 
     /// Expects a value at these nodes, or 404 if there is none.
@@ -186,7 +186,7 @@ extension Cluster {
         }
     }
 
-    /// Writes so much that a short log drops all earlier entries.
+    /// Writes enough entries that short retention drops all earlier ones.
     func overflowLog(at node: Int) throws(Violation) {
         for number in 0..<options.keptEntries { try writeKey("filler", number, at: node) }
     }

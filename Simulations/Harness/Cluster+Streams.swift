@@ -2,8 +2,10 @@ import Engine
 import Gossip
 import NodeCore
 
-/// Connections: whole frames, in order, each once; late when packets are lost, stuck while the way is cut, and given
-/// up by the sender's kernel when nothing was confirmed for five seconds.
+/// A model of TCP between nodes.
+///
+/// Frames arrive whole, in order and at most once. Packet loss delays them, and a partition holds them back. The
+/// sender's kernel closes a connection after five seconds without an acknowledgement. There is no congestion control.
 extension Cluster {
     private func linkID(_ wire: Int, _ side: Int) -> LinkID { LinkID(UInt64(wire) << 1 | UInt64(side)) }
 
@@ -11,35 +13,35 @@ extension Cluster {
 
     func dial(from node: Node, to address: Address) {
         guard let to = Node.index(of: address, size: nodes.count) else {
-            return agenda.add(
+            return eventQueue.add(
                 .refused(node: node.index, life: node.life, address: address), at: now + Network.dialTimeoutUs)
         }
         let delay = network.delay(node.index, to) + network.retransmissionDelay()
-        agenda.add(.knock(from: node.index, life: node.life, to: to, began: now), at: now + delay)
+        eventQueue.add(.connectionAttempt(from: node.index, life: node.life, to: to, began: now), at: now + delay)
     }
 
-    func knock(from: Int, life: Int, to: Int, began: UInt64) {
+    func connectionAttempt(from: Int, life: Int, to: Int, began: UInt64) {
         guard nodes[from].life == life else { return }
         let address = nodes[to].address
         if network.isCut(from, to) || network.isCut(to, from) {
-            return agenda.add(
+            return eventQueue.add(
                 .refused(node: from, life: life, address: address), at: max(now, began + Network.dialTimeoutUs))
         }
         let back = now + network.delay(to, from)
         guard nodes[to].isRunning else {
-            return agenda.add(.refused(node: from, life: life, address: address), at: back)
+            return eventQueue.add(.refused(node: from, life: life, address: address), at: back)
         }
         let key = commonKey(nodes[from], nodes[to])
         guard !options.isSealed || key != nil else {
-            return agenda.add(.refused(node: from, life: life, address: address), at: back)
+            return eventQueue.add(.refused(node: from, life: life, address: address), at: back)
         }
-        var wire = Wire(
+        var wire = Connection(
             ends: [.init(node: from, life: life), .init(node: to, life: nodes[to].life)], address: address, key: key)
         let there = back + network.delay(from, to)
         wire.ends[0].lastArrival = there
         wire.ends[1].lastArrival = back
-        agenda.add(.opened(wire: wires.count, side: 0), at: back)
-        agenda.add(.opened(wire: wires.count, side: 1), at: there)
+        eventQueue.add(.opened(wire: wires.count, side: 0), at: back)
+        eventQueue.add(.opened(wire: wires.count, side: 1), at: there)
         wires.append(wire)
     }
 
@@ -47,14 +49,14 @@ extension Cluster {
         let end = wires[wire].ends[side]
         let node = nodes[end.node]
         guard node.isRunning, node.life == end.life else {
-            return agenda.add(.reset(wire: wire, side: 1 - side, tries: 0), at: now + network.latencyUs)
+            return eventQueue.add(.reset(wire: wire, side: 1 - side, tries: 0), at: now + network.latencyUs)
         }
-        // The other side may have died or hung up before the last packet of the handshake came.
+        // The other side may have died or closed before the last packet of the handshake arrived.
         let other = wires[wire].ends[1 - side]
         if side == 1, !other.isOpen, !other.isFlushing { return }
         wires[wire].ends[side].isOpen = true
         wires[wire].ends[side].wasOpen = true
-        if side == 0 { tally.add(.linksOpened) }
+        if side == 0 { statistics.add(.linksOpened) }
         let dialled = side == 0 ? wires[wire].address : nil
         feed(node, .linkOpened(linkID(wire, side), dialled: dialled, key: wires[wire].key))
     }
@@ -66,14 +68,14 @@ extension Cluster {
         guard wire < wires.count, wires[wire].ends[side].node == node.index,
             wires[wire].ends[side].life == node.life, wires[wire].ends[side].wasOpen
         else { return fail("a node writes only to its own links", "node \(node.index) wrote to \(link.rawValue)") }
-        // Closed a moment ago, and the node is about to learn so.
+        // The connection has just closed, and the node has not been notified yet.
         guard wires[wire].ends[side].isOpen else { return }
-        tally.add(.framesSent)
+        statistics.add(.framesSent)
         traffic.streamBytes += frame.count + 4
         let other = wires[wire].ends[1 - side]
         if other.wasOpen, !other.isOpen, !network.isCut(node.index, other.node) {
             let back = network.delay(node.index, other.node) + network.delay(other.node, node.index)
-            agenda.add(.reset(wire: wire, side: side, tries: 0), at: now + back)
+            eventQueue.add(.reset(wire: wire, side: side, tries: 0), at: now + back)
         }
         let delay = network.delay(node.index, other.node) + network.retransmissionDelay()
         let bytesPerMs = network.bytesPerMs(node.index, other.node)
@@ -83,7 +85,7 @@ extension Cluster {
             end.queuedBytes += frame.count
             end.queue.append(frame)
             end.owesDrain = true
-            agenda.add(.arrival(wire: wire, side: side), at: end.lastArrival)
+            eventQueue.add(.arrival(wire: wire, side: side), at: end.lastArrival)
         }
         scheduleDrain(wire, side)
     }
@@ -95,7 +97,7 @@ extension Cluster {
         let bytesPerMs = network.bytesPerMs(end.node, wires[wire].ends[1 - side].node)
         let allowance = UInt64(Network.drainMark) * 1_000 / bytesPerMs
         wires[wire].ends[side].drainIsDue = true
-        agenda.add(.drained(wire: wire, side: side), at: max(now + 20, end.freeAt - min(end.freeAt, allowance)))
+        eventQueue.add(.drained(wire: wire, side: side), at: max(now + 20, end.freeAt - min(end.freeAt, allowance)))
     }
 
     func drained(_ wire: Int, _ side: Int) {
@@ -132,7 +134,7 @@ extension Cluster {
         let other = wires[wire].ends[1 - side]
         if network.isCut(other.node, wires[wire].ends[side].node) { startWaiting(wire, side) }
         guard other.isOpen else {
-            return agenda.add(.reset(wire: wire, side: side, tries: 0), at: now + network.latencyUs)
+            return eventQueue.add(.reset(wire: wire, side: side, tries: 0), at: now + network.latencyUs)
         }
         feed(nodes[other.node], .linkFrame(linkID(wire, 1 - side)), frame)
     }
@@ -142,14 +144,14 @@ extension Cluster {
         wires[wire].ends[side].waits += 1
         let token = wires[wire].ends[side].waits
         wires[wire].ends[side].waiting = token
-        agenda.add(.patience(wire: wire, side: side, token: token), at: now + Network.userTimeoutUs)
+        eventQueue.add(.timeoutLimit(wire: wire, side: side, token: token), at: now + Network.userTimeoutUs)
     }
 
-    /// The weather changed: every kernel that waits for a confirmation tries again within its retransmission timeout.
+    /// Schedules a retransmission on every stalled connection. Called whenever the partitions change.
     func retransmitAll() {
         for wire in wires.indices {
             for side in 0...1 where wires[wire].ends[side].isStalled || wires[wire].ends[side].waiting != nil {
-                agenda.add(.retransmit(wire: wire, side: side), at: now + 20_000 + network.roll(below: 1_200_000))
+                eventQueue.add(.retransmit(wire: wire, side: side), at: now + 20_000 + network.roll(below: 1_200_000))
             }
         }
     }
@@ -172,15 +174,15 @@ extension Cluster {
     func giveUp(_ wire: Int, _ side: Int, _ token: Int) {
         let end = wires[wire].ends[side]
         guard end.waiting == token, end.isOpen || end.isFlushing else { return }
-        tally.add(.linksTimedOut)
-        let told = end.isOpen
+        statistics.add(.linksTimedOut)
+        let reported = end.isOpen
         withEnd(wire, side) { end in
             end.isOpen = false
             end.isFlushing = false
             end.dropQueue()
         }
-        agenda.add(.reset(wire: wire, side: 1 - side, tries: 0), at: now + Network.keepAliveUs)
-        if told { feed(nodes[end.node], .linkClosed(linkID(wire, side))) }
+        eventQueue.add(.reset(wire: wire, side: 1 - side, tries: 0), at: now + Network.keepAliveUs)
+        if reported { feed(nodes[end.node], .linkClosed(linkID(wire, side))) }
     }
 
     func hangUp(_ link: LinkID, _ node: Node, flush: Bool) {
@@ -192,20 +194,22 @@ extension Cluster {
         feedLater(wire, side)
     }
 
-    /// Closes this end and lets the other end know.
+    /// Closes one end of a connection and schedules the notification of the other end.
     private func close(_ wire: Int, _ side: Int, flush: Bool) {
         let delay = network.delay(wires[wire].ends[side].node, wires[wire].ends[1 - side].node)
-        let told = withEnd(wire, side) { end in
+        let reported = withEnd(wire, side) { end in
             end.isOpen = false
             end.isFlushing = flush && end.head < end.queue.count
             if !flush { end.dropQueue() }
             return flush ? max(end.lastArrival, now + delay) : now + delay
         }
-        agenda.add(.reset(wire: wire, side: 1 - side, tries: 0), at: told)
+        eventQueue.add(.reset(wire: wire, side: 1 - side, tries: 0), at: reported)
     }
 
-    /// The shell reports every end of a link, its own hanging up too.
-    private func feedLater(_ wire: Int, _ side: Int) { agenda.add(.reset(wire: wire, side: side, tries: -1), at: now) }
+    /// Reports a close to the node that requested it, as the real server does.
+    private func feedLater(_ wire: Int, _ side: Int) {
+        eventQueue.add(.reset(wire: wire, side: side, tries: -1), at: now)
+    }
 
     func reset(_ wire: Int, _ side: Int, _ tries: Int) {
         let end = wires[wire].ends[side]
@@ -214,10 +218,12 @@ extension Cluster {
         if tries < 0 { return feed(node, .linkClosed(linkID(wire, side))) }
         guard end.isOpen else { return }
         let other = wires[wire].ends[1 - side]
-        // The last word waits behind what is stuck, and cannot pass a cut either; keep-alive ends the wait.
-        if tries <= Network.lastReported, network.isCut(other.node, end.node) || (other.isFlushing && other.isStalled) {
-            let wait = tries < Network.lastReported ? Network.lastWordUs : Network.keepAliveUs
-            return agenda.add(.reset(wire: wire, side: side, tries: tries + 1), at: now + wait)
+        // The close notification queues behind stalled data and cannot cross a partition. TCP keep-alive ends the wait.
+        if tries <= Network.maxCloseRetries,
+            network.isCut(other.node, end.node) || (other.isFlushing && other.isStalled)
+        {
+            let wait = tries < Network.maxCloseRetries ? Network.closeRetryUs : Network.keepAliveUs
+            return eventQueue.add(.reset(wire: wire, side: side, tries: tries + 1), at: now + wait)
         }
         withEnd(wire, side) { end in
             end.isOpen = false
@@ -226,19 +232,19 @@ extension Cluster {
         feed(node, .linkClosed(linkID(wire, side)))
     }
 
-    /// The process is gone: what its kernel has not sent is lost, and the other ends are told.
+    /// Closes all connections of a process that has ended.
     func breakWires(of node: Node) {
         for wire in wires.indices {
             for side in 0...1 where wires[wire].ends[side].node == node.index && wires[wire].ends[side].isOpen {
-                // Leaving in good order, the last words are flushed. Killed, the kernel sends the rest too, unless
-                // something unread makes it reset the connection.
+                // A graceful shutdown flushes pending data. After a kill, the kernel either sends it too, or resets the
+                // connection because of unread input.
                 close(wire, side, flush: node.state == .left || network.roll(below: 2) == 0)
             }
         }
     }
 
     @discardableResult
-    private func withEnd<T>(_ wire: Int, _ side: Int, _ body: (inout Wire.End) -> T) -> T {
+    private func withEnd<T>(_ wire: Int, _ side: Int, _ body: (inout Connection.End) -> T) -> T {
         body(&wires[wire].ends[side])
     }
 }

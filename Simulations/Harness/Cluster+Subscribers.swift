@@ -2,15 +2,15 @@ import Engine
 import Gossip
 import NodeCore
 
-/// Who listens, and what becomes of it.
+/// Opens and closes the sessions of subscribers, and checks the events that they receive.
 extension Cluster {
-    /// A new subscriber at a running node.
+    /// Opens a session at a running node and subscribes.
     @discardableResult
     func openSession(at node: Node, filter: String?, interests: [Interest]? = nil) -> SessionID {
         let id = SessionID(UInt64(sessions.count) + 1)
         let session = Session(
             id: id, node: node.index, life: node.life, filter: filter, interests: interests,
-            openedAfter: node.sessions.isEmpty ? 0 : node.witness.shown.count)
+            openedAfter: node.sessions.isEmpty ? 0 : node.observer.shown.count)
         session.missesHistory = node.snapshots > 0 || node.missesHistory
         sessions.append(session)
         node.sessions.append(session)
@@ -25,20 +25,19 @@ extension Cluster {
         return id
     }
 
-    /// A new subscriber without a cursor, who wants something.
+    /// Opens a session with a random subscription and no cursor.
     func openPlainSession(at node: Node) {
-        let wish = crowd.wish()
-        openSession(at: node, filter: wish.filter, interests: wish.interests)
+        let randomSubscription = clientPool.randomSubscription()
+        openSession(at: node, filter: randomSubscription.filter, interests: randomSubscription.interests)
     }
 
-    /// A subscriber is connected no longer. Its node hears of it a moment later.
+    /// Disconnects a subscriber. Its node is notified a microsecond later.
     func hangUp(_ session: Session) {
         session.isOpen = false
         nodes[session.node].sessions.removeAll { $0 === session }
-        agenda.add(.closed(session.id), at: now + 1)
+        eventQueue.add(.closed(session.id), at: now + 1)
     }
 
-    /// A node hears that a subscriber is gone.
     func closed(_ id: SessionID) {
         let session = sessions[Session.place(id)]
         let node = nodes[session.node]
@@ -49,13 +48,12 @@ extension Cluster {
         let place = Session.place(id)
         guard sessions.indices.contains(place), sessions[place].node == node.index, sessions[place].life == node.life
         else {
-            fail("a node speaks only to its own subscribers", "node \(node.index) named session \(id.rawValue)")
+            fail("a node addresses only its own sessions", "node \(node.index) named session \(id.rawValue)")
             return nil
         }
         return sessions[place].isOpen ? sessions[place] : nil
     }
 
-    /// A subscriber has taken all that was sent to it.
     func emptied(_ id: SessionID) {
         let session = sessions[Session.place(id)]
         let node = nodes[session.node]
@@ -63,10 +61,10 @@ extension Cluster {
         feed(node, .sessionEmptied(id))
     }
 
-    func wander(_ wanderer: Int) {
-        guard crowd.isActive else { return }
-        agenda.add(.wanderer(wanderer), at: now + 1_000_000 + UInt64(crowd.roll(8_000_000)))
-        if let id = crowd.wanderers[wanderer] {
+    func roam(_ roamer: Int) {
+        guard clientPool.isActive else { return }
+        eventQueue.add(.roamer(roamer), at: now + 1_000_000 + UInt64(clientPool.roll(8_000_000)))
+        if let id = clientPool.roamers[roamer] {
             let session = sessions[Session.place(id)]
             let node = nodes[session.node]
             if session.isOpen, !node.isPaused {
@@ -76,70 +74,74 @@ extension Cluster {
             }
             if session.isOpen { return }
         }
-        let node = nodes[crowd.roll(nodes.count)]
-        let wish = crowd.wish()
-        crowd.wanderers[wanderer] = nil
+        let node = nodes[clientPool.roll(nodes.count)]
+        let randomSubscription = clientPool.randomSubscription()
+        clientPool.roamers[roamer] = nil
         guard node.takesClients else { return }
-        crowd.wanderers[wanderer] = openSession(at: node, filter: wish.filter, interests: wish.interests)
+        clientPool.roamers[roamer] = openSession(
+            at: node, filter: randomSubscription.filter, interests: randomSubscription.interests)
     }
 
-    // MARK: What subscribers are shown
+    // MARK: Deliveries
 
-    /// One text message for these subscribers.
+    /// Delivers one text message to these sessions and checks it.
     func show(_ bytes: [UInt8], _ range: Range<Int>, mark: UInt64?, to sessions: [Session], of node: Node) {
         guard !sessions.isEmpty else { return }
         guard let message = Message(bytes, range) else {
-            return fail("subscribers get JSON", String(decoding: bytes[range].prefix(300), as: UTF8.self))
+            return fail("subscribers receive valid JSON", String(decoding: bytes[range].prefix(300), as: UTF8.self))
         }
-        guard case .event(let sighting, _) = message else {
+        guard case .event(let observed, _) = message else {
             for session in sessions {
                 if let client = session.client {
                     offer(message, range.count, mark: mark, to: client)
                 } else if case .error(let text) = message {
-                    fail("a well-behaved subscriber gets no error", text)
+                    fail("a valid subscriber receives no error", text)
                 }
             }
             return
         }
         guard
-            let place = ledger.place(of: sighting.key)
-                ?? announced(sighting, (try? JSONReader.parse(Array(bytes[range])))?["data"])
+            let place = ledger.place(of: observed.key)
+                ?? announced(observed, (try? JSONReader.parse(Array(bytes[range])))?["data"])
         else {
-            return fail("nobody is shown what nobody posted", "\(sighting.key.text) at node \(node.index)")
+            return fail("only posted events are delivered", "\(observed.key.text) at node \(node.index)")
         }
-        if let broken = shownTooEarly(place, sighting, at: node) { return fail(broken.promise, broken.detail) }
+        if let broken = unsyncedDeliveryViolation(place, observed, at: node) {
+            return fail(broken.invariant, broken.detail)
+        }
         for session in sessions {
-            tally.add(.deliveries)
+            statistics.add(.deliveries)
             if let client = session.client {
                 offer(message, range.count, mark: mark, to: client)
                 continue
             }
-            if session === node.witness {
-                if sighting.stamp < session.youngest { tally.add(.lateEntries) }
+            if session === node.observer {
+                if observed.stamp < session.youngest { statistics.add(.lateEntries) }
             }
-            if let broken = always.shown(sighting, place: place, to: session, witness: node.witness, ledger) {
-                return fail(broken.promise, broken.detail)
+            if let broken = deliveries.shown(observed, place: place, to: session, observer: node.observer, ledger) {
+                return fail(broken.invariant, broken.detail)
             }
         }
     }
 
-    /// What nodes tell of their own accord is entered into the ledger when it is first shown: from then on it is an event
-    /// like any other, but that nobody was ever promised it.
-    func announced(_ sighting: Sighting, _ event: JSON?) -> Int? {
+    /// Adds an event that a node has published by itself to the ledger, when it is first seen. From then on it is
+    /// checked like any other event, except that it has no acknowledgement. Returns nil if its topic is not one for
+    /// announcements.
+    func announced(_ observed: ObservedEvent, _ event: JSON?) -> Int? {
         guard let event, let topic = event["topic"]?.text,
-            Crowd.announcements.contains(topic) || topic.hasPrefix("hypha.executions.\(Crowd.idleWorkflow)")
-                || topic.hasPrefix(Crowd.computedExecutions)
+            ClientPool.announcements.contains(topic) || topic.hasPrefix("hypha.executions.\(ClientPool.idleWorkflow)")
+                || topic.hasPrefix(ClientPool.computedExecutions)
         else { return nil }
         let source = event["source"]?.text ?? ""
         let agent = source.hasPrefix("agent-") ? Int(source.dropFirst("agent-".count)) : nil
         let traits = Traits(topic, "announced", agent ?? .max)
-        tally.add(.announcements)
-        // An event that failed too often is done, too.
+        statistics.add(.announcements)
+        // A dead-lettered job counts as finished.
         if topic.hasPrefix("hypha.dead_letters."),
             let failed = event["correlation_id"]?.text.flatMap(EventKey.init(text:))
         {
-            if let place = ledger.place(of: failed) { crew.done.insert(place) }
+            if let place = ledger.place(of: failed) { workerPool.done.insert(place) }
         }
-        return ledger.add(Posting(key: sighting.key, scope: topic, parents: [], body: [], traits: traits))
+        return ledger.add(PostedEvent(key: observed.key, scope: topic, parents: [], body: [], traits: traits))
     }
 }

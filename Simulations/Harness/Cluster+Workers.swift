@@ -4,29 +4,29 @@ import JSON
 import NodeCore
 import SoormaEvents
 
-/// Workers share events: they come, are given some, and are cut off.
+/// Drives the workers, which consume jobs from a queue group or as the clients of a Soorma agent.
 extension Cluster {
     func startWorkers() {
-        for worker in crew.workers {
+        for worker in workerPool.workers {
             connectSoon(worker, afterUs: 1_000 + UInt64(worker.roll(1_000_000)))
-            agenda.add(.worker(worker.number), at: now + 2_000_000)
+            eventQueue.add(.worker(worker.number), at: now + 2_000_000)
         }
-        agenda.add(.job, at: now + 1_000_000)
+        eventQueue.add(.job, at: now + 1_000_000)
     }
 
     func stopWorkers() {
-        for worker in crew.workers { leave(worker) }
+        for worker in workerPool.workers { leave(worker) }
     }
 
-    /// A worker moves on to another node, or stays.
+    /// Disconnects a worker with a probability of 1/3, and schedules its reconnection.
     func step(worker number: Int) {
-        guard crowd.isActive, !isPeaceful else { return }
-        let worker = crew.workers[number]
-        agenda.add(.worker(number), at: now + 500_000 + UInt64(worker.roll(9_000_000)))
+        guard clientPool.isActive, !isFaultFree else { return }
+        let worker = workerPool.workers[number]
+        eventQueue.add(.worker(number), at: now + 500_000 + UInt64(worker.roll(9_000_000)))
         guard worker.roll(3) == 0 else { return }
         // Sometimes all workers of a kind stay away, so that a backlog forms.
         let isBreak = worker.roll(4) == 0
-        for other in crew.workers where other === worker || isBreak && other.kind == worker.kind {
+        for other in workerPool.workers where other === worker || isBreak && other.kind == worker.kind {
             leave(other)
             connectSoon(other, afterUs: isBreak ? 1_000_000 + UInt64(worker.roll(5_000_000)) : 1_000)
         }
@@ -35,12 +35,12 @@ extension Cluster {
     private func leave(_ worker: Worker) {
         guard let session = worker.session else { return }
         trace.line(at: now, "worker \(worker.number) leaves n\(session.node)")
-        if let broken = isLeftAlone(worker) { fail(broken.promise, broken.detail) }
+        if let broken = missedHeartbeat(worker) { fail(broken.invariant, broken.detail) }
         hangUp(session)
         worker.disconnect()
     }
 
-    /// A worker's node is gone, or has sent it away.
+    /// Reconnects a worker whose node has stopped or has closed the connection.
     func lostNode(_ worker: Worker) {
         worker.disconnect()
         guard worker.kind != .scripted else { return }
@@ -50,13 +50,13 @@ extension Cluster {
     private func connectSoon(_ worker: Worker, afterUs wait: UInt64) {
         guard worker.session == nil, !worker.isConnecting else { return }
         worker.isConnecting = true
-        agenda.add(.workerConnects(worker.number), at: now + wait)
+        eventQueue.add(.workerConnects(worker.number), at: now + wait)
     }
 
     func connect(worker number: Int) {
-        let worker = crew.workers[number]
+        let worker = workerPool.workers[number]
         worker.isConnecting = false
-        guard crowd.isActive, worker.session == nil else { return }
+        guard clientPool.isActive, worker.session == nil else { return }
         let node = nodes[worker.roll(nodes.count)]
         guard node.takesClients else {
             return connectSoon(worker, afterUs: 100_000 + UInt64(worker.roll(400_000)))
@@ -74,36 +74,36 @@ extension Cluster {
         }
         feed(node, .sessionOpened(id, by: .local))
         let subscription =
-            "{\"type\":\"subscribe\",\"ref\":1,\"group\":\"\(Crew.name)\",\"filter\":\(Crew.jobs.json),"
-            + "\"max_attempts\":100,\"ack_deadline_ms\":\(Crew.deadlineMs),\"max_in_flight\":\(Crew.mostHeld)}"
+            "{\"type\":\"subscribe\",\"ref\":1,\"group\":\"\(WorkerPool.name)\",\"filter\":\(WorkerPool.jobs.json),"
+            + "\"max_attempts\":100,\"ack_deadline_ms\":\(WorkerPool.deadlineMs),\"max_in_flight\":\(WorkerPool.maxInFlight)}"
         feed(node, .sessionText(id), Array(subscription.utf8))
     }
 
-    /// A node does not open a stream now.
+    /// Handles a node's refusal to open an event stream.
     func refusedStream(_ id: RequestID, _ status: UInt16) {
         guard let worker = sessions[Session.place(SessionID(id.rawValue))].worker, let session = worker.session else {
             return
         }
-        if status != 503, status != 507 { fail("a node opens a stream or says when", "\(status)") }
+        if status != 503, status != 507 { fail("a stream is refused only with 503 or 507", "\(status)") }
         hangUp(session)
         lostNode(worker)
     }
 
     // MARK: Jobs
 
-    /// Somebody has something to do for a worker of either kind.
+    /// Publishes a job for a random kind of worker, and schedules the next job.
     func postJob() {
-        guard crowd.isActive else { return }
-        agenda.add(.job, at: now + 200_000 + UInt64(crew.roll(1_000_000)))
+        guard clientPool.isActive else { return }
+        eventQueue.add(.job, at: now + 200_000 + UInt64(workerPool.roll(1_000_000)))
         noteSeparation()
         noteFinishedJobs()
-        // A burst at several nodes is more than the consumers take at once.
-        for _ in 0..<(crew.roll(20) == 0 ? 3 * Crew.mostHeld : 0) {
-            publish(EventKey(&crew.dice), "tasks.build", "started", at: crew.roll(nodes.count))
+        // Occasionally publish more jobs than the consumers can hold at once.
+        for _ in 0..<(workerPool.roll(20) == 0 ? 3 * WorkerPool.maxInFlight : 0) {
+            publish(EventKey(&workerPool.dice), "tasks.build", "started", at: workerPool.roll(nodes.count))
         }
-        let key = EventKey(&crew.dice)
-        let home = crew.roll(nodes.count)
-        if crew.roll(2) == 0 {
+        let key = EventKey(&workerPool.dice)
+        let home = workerPool.roll(nodes.count)
+        if workerPool.roll(2) == 0 {
             publish(key, "tasks.build", "started", at: home)
         } else {
             publish(key, "action-requests", "started", about: key, wantsAnswer: true, at: home)
@@ -120,40 +120,42 @@ extension Cluster {
             "{\"id\":\"\(key.text)\",\"topic\":\"\(topic)\",\"type\":\"\(type)\",\"source\":\"\(agent)\"\(correlation)"
             + (wantsAnswer ? ",\"response_event\":\"done\"" : "") + ",\"data\":{}}"
         let traits = Traits(topic, type, agent == "agent-0" ? 0 : .max)
-        let place = ledger.add(Posting(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: traits))
-        tally.add(.events)
+        let place = ledger.add(PostedEvent(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: traits))
+        statistics.add(.events)
         trace.line(at: now, "\(agent) publishes \(key.text) at n\(node), about \(request?.text ?? "nothing")")
         begin(.event(place, other: false), agent: 0, at: node, level: .local)
         return place
     }
 
-    /// A worker's node sends it something.
+    /// Handles a message from a node to a worker.
     func given(_ bytes: [UInt8], to worker: Worker, by node: Node) {
         let isStream = worker.session?.id.rawValue ?? 0 > Session.streams
         guard let (type, json) = Message.work(bytes, isStream: isStream) else {
-            return fail("consumers get JSON", String(decoding: bytes.prefix(300), as: UTF8.self))
+            return fail("consumers receive valid JSON", String(decoding: bytes.prefix(300), as: UTF8.self))
         }
         guard worker.kind != .scripted else { return worker.frames.append(json) }
         switch type {
         case "subscribed", "connected":
-            crew.foundings.append((worker.kind, Acknowledgement(node: node.index, history: node.history, at: now)))
+            workerPool.foundings.append(
+                (worker.kind, Acknowledgement(node: node.index, history: node.history, at: now)))
         case "event":
-            if let broken = noteDelivery(json, at: node) { return fail(broken.promise, broken.detail) }
+            if let broken = noteDelivery(json, at: node) { return fail(broken.invariant, broken.detail) }
             take(json["data"], worker)
         case "message": take(json, worker)
         case "acked":
             guard json["unknown"] == .array([]), let place = json["ref"]?.number else { return }
             // The node may have delivered another copy of the id, and not know this one yet.
-            guard crew.histories[Int(place)]?.deliveries.contains(where: { $0.process == .init(node) }) == true else {
+            guard workerPool.histories[Int(place)]?.deliveries.contains(where: { $0.process == .init(node) }) == true
+            else {
                 return
             }
-            crew.histories[Int(place)]?.confirmedBy.insert(.init(node))
+            workerPool.histories[Int(place)]?.confirmedBy.insert(.init(node))
         case "heartbeat": worker.heartbeatAt = now
         case "nacked", "drain", "disconnected": break
         default:
-            // A node that starts, leaves or has no room says so.
+            // A node that is starting, leaving or out of disk space redirects its clients.
             guard node.state == .leaving || "\(json)".contains("another node") else {
-                return fail("a well-behaved consumer gets no error", "\(type): \(json)")
+                return fail("a valid consumer receives no error", "\(type): \(json)")
             }
             if let session = worker.session { hangUp(session) }
             lostNode(worker)
@@ -164,63 +166,65 @@ extension Cluster {
         guard let key = event?["id"]?.text.flatMap(EventKey.init(text:)), let place = ledger.place(of: key),
             worker.kind.interest.wants(ledger.traits(of: place))
         else {
-            return fail("consumers get what they share", "\(event.map { "\($0)" } ?? "nothing")")
+            return fail(
+                "a consumer receives only events that match its filter", "\(event.map { "\($0)" } ?? "nothing")")
         }
-        tally.add(.handedOut)
-        trace.line(at: now, "worker \(worker.number) is given \(key.text)")
+        statistics.add(.handedOut)
+        trace.line(at: now, "worker \(worker.number) receives \(key.text)")
         worker.held.removeAll { $0.place == place }
         worker.held.append((place, now))
-        if let broken = isHandedOutAgain(place) { return fail(broken.promise, broken.detail) }
-        crew.handedOut.insert(place)
+        if let broken = redeliveryViolation(place) { return fail(broken.invariant, broken.detail) }
+        workerPool.handedOut.insert(place)
         if worker.kind == .soorma {
             if worker.held.count == 1 { handle(worker, place) }
             return
         }
-        let mood = isPeaceful ? 9 : worker.roll(10)
-        guard mood > 0 else { return }
-        finishLater(worker, place, afterUs: 1_000 + worker.roll(200_000), givesBack: mood == 1)
+        let choice = isFaultFree ? 9 : worker.roll(10)
+        guard choice > 0 else { return }
+        finishLater(worker, place, afterUs: 1_000 + worker.roll(200_000), nacks: choice == 1)
     }
 
-    /// A client of a Soorma agent handles one event after the other.
+    /// Begins work on a request. A Soorma client handles one request at a time.
     private func handle(_ worker: Worker, _ place: Int) {
-        let isLong = !isPeaceful && worker.roll(5) == 0
+        let isLong = !isFaultFree && worker.roll(5) == 0
         if worker.roll(2) == 0, let session = worker.session {
-            // It tells that it has begun.
+            // Publish a progress event, which must not count as the final response.
             publish(
                 EventKey(&worker.dice), "action-results", "started", about: ledger[place].key, by: "digger",
                 at: session.node)
         }
-        finishLater(worker, place, afterUs: isLong ? 900_000 : 1_000 + worker.roll(200_000), givesBack: false)
+        finishLater(worker, place, afterUs: isLong ? 900_000 : 1_000 + worker.roll(200_000), nacks: false)
     }
 
-    private func finishLater(_ worker: Worker, _ place: Int, afterUs wait: Int, givesBack: Bool) {
-        let happening = Happening.worked(worker.number, connection: worker.connections, place, givesBack: givesBack)
-        agenda.add(happening, at: now + UInt64(wait))
+    private func finishLater(_ worker: Worker, _ place: Int, afterUs wait: Int, nacks: Bool) {
+        let event = SimulationEvent.worked(worker.number, connection: worker.connections, place, nacks: nacks)
+        eventQueue.add(event, at: now + UInt64(wait))
     }
 
-    /// A worker is done with an event, or gives it back.
-    func finish(worker number: Int, connection: Int, _ place: Int, givesBack: Bool) {
-        let worker = crew.workers[number]
+    /// Acks or nacks a job, or publishes the response to a Soorma request.
+    func finish(worker number: Int, connection: Int, _ place: Int, nacks: Bool) {
+        let worker = workerPool.workers[number]
         guard let session = worker.session, worker.connections == connection else { return }
         let key = ledger[place].key
         if worker.kind == .soorma {
-            let answer = publish(
+            let response = publish(
                 EventKey(&worker.dice), "action-results", "done", about: key, by: "digger", at: session.node)
-            crew.answers[answer] = place
+            workerPool.responses[response] = place
             return
         }
-        if !givesBack { crew.done.insert(place) }
+        if !nacks { workerPool.done.insert(place) }
         worker.held.removeAll { $0.place == place }
-        let answer =
-            "{\"type\":\"\(givesBack ? "nack" : "ack")\",\"ref\":\(place),"
-            + "\"group\":\"\(Crew.name)\",\"id\":\"\(key.text)\"}"
-        feed(nodes[session.node], .sessionText(session.id), Array(answer.utf8))
+        let response =
+            "{\"type\":\"\(nacks ? "nack" : "ack")\",\"ref\":\(place),"
+            + "\"group\":\"\(WorkerPool.name)\",\"id\":\"\(key.text)\"}"
+        feed(nodes[session.node], .sessionText(session.id), Array(response.utf8))
     }
 
-    /// A node has taken the answer of a client, or not. Clients do not repeat answers: without one, they connect again and
-    /// somebody else gets the request.
+    /// Continues after a Soorma client has published a response. Clients do not retry responses: after a failure the
+    /// client reconnects, and the request is redelivered.
     func answered(_ request: Int, isTaken: Bool) {
-        guard let worker = crew.workers.first(where: { $0.kind == .soorma && $0.held.first?.place == request }) else {
+        guard let worker = workerPool.workers.first(where: { $0.kind == .soorma && $0.held.first?.place == request })
+        else {
             return
         }
         worker.held.removeFirst()
@@ -234,7 +238,8 @@ extension Cluster {
 }
 
 extension Message {
-    /// What a consumer is told: its type and the rest. On a stream, both stand in a frame of Server-Sent Events.
+    /// Parses a message to a consumer into its type and its body. On an event stream, the message is a Server-Sent
+    /// Event.
     static func work(_ bytes: [UInt8], isStream: Bool) -> (type: String, json: JSON)? {
         guard isStream else {
             guard let json = try? JSONReader.parse(bytes), let type = json["type"]?.text else { return nil }

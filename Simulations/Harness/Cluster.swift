@@ -4,83 +4,83 @@ import Gossip
 import JSON
 import NodeCore
 
-/// The virtual world: machines, the network between them, agents around them, and time, which only moves from one
-/// thing that is due to the next.
+/// One simulated cluster: its machines, the network between them, the clients, and the virtual clock.
 ///
-/// The nodes are the production `NodeCore`, driven through its one door. One seed decides everything; the dice of the
-/// network, of the workload, of the faults and of the nodes are separate, so that one more packet moves no fault.
+/// This is a discrete-event simulation on one thread. Time jumps from one event in the queue to the next, and
+/// computation takes no time. Each node is the production `NodeCore`. `feed` gives it an input and carries out the
+/// resulting effects on the virtual network and disk. The first violated invariant stops the run.
+///
+/// The seed determines everything. The network, the clients, the faults and the nodes each have their own random
+/// generator, so that one extra packet does not change the fault schedule. Unless a name says otherwise, times in the
+/// simulator are microseconds since the start of the run.
 final class Cluster {
     let seed: UInt64
     let options: Options
     let nodes: [Node]
-    /// Microseconds since the world began.
+    /// The simulated time, in microseconds since the start of the run.
     private(set) var now: UInt64 = 0
-    /// The true time at the beginning, in milliseconds since the Unix epoch.
-    let dawnMs: UInt64
-    /// The sum of all jumps of time, and when the last one was, in microseconds since the world began.
+    /// The true time at the start of the run, in milliseconds since the Unix epoch.
+    let startMs: UInt64
+    /// The total length of all time jumps, and the simulated time of the last one.
     var jumped = (ms: UInt64(0), at: UInt64(0))
-    var agenda = Agenda()
+    var eventQueue = EventQueue()
     var network: Network
-    var wires: [Wire] = []
+    var wires: [Connection] = []
     var sessions: [Session] = []
     var ledger = Ledger()
-    var always = Always()
-    var crowd: Crowd
-    var society: Society
-    var crew: Crew
+    var deliveries = DeliveryInvariants()
+    var clientPool: ClientPool
+    var collaboration: Collaboration
+    var workerPool: WorkerPool
     var workloads = Workloads()
-    var tally = Tally()
-    /// A node left while others could not hear it, and may have taken entries with it.
-    var hasLeftUnheard = false
-    /// A node may have been cut off before the others had heard of it, so the sides may be two clusters.
+    var statistics = Statistics()
+    /// Whether a node has left while it could not reach all peers. Its last entries may then be lost.
+    var hasLeftWhileCutOff = false
+    /// Whether a node may have been cut off before its peers knew of it. The two sides may then be separate clusters.
     var startedAmongStrangers = false
-    /// A node without memory has started a second cluster beside the first, which runs or is left on disks.
+    /// Whether a node without state has founded a second cluster while the first was running or survived on disks.
     var wasFoundedAgain = false
-    /// A new node took writes while it could not join, so its peers could not know of them.
+    /// Whether a new node was unable to join, so that its peers could not know of its writes.
     var hadLateJoin = false
     var trace = Trace()
-    /// The first promise that was broken.
+    /// The first violation of the run.
     var violation: Violation?
-    /// Writes down what a report draws; nil when nobody asked for one.
+    /// Collects the data for an HTML report; nil if none was requested.
     var recorder: Recorder?
-    /// Bytes that nodes handed to the network so far.
     var traffic = Traffic()
     /// Damaged disks that have not been repaired.
     var damages: [Damage] = []
-    /// The approximations that nodes had counted when they ended.
+    /// The total of the signal approximations that were counted by processes that have ended.
     var pastApproximations = 0
-    /// Lines for people about what a story measured.
+    /// Measurements of the scenario, as lines for the report.
     var figures: [String] = []
-    /// How long nodes let a request wait for its clock: less than an agent's patience, so that it hears of it.
+    /// The nodes' timeout for `Hypha-Clock`. It is shorter than the agents' request timeout, so agents see the 503.
     static let clockWaitMs: UInt64 = 800
-    /// And how long a write for others to confirm it.
+    /// The nodes' timeout for acknowledgements from replicas.
     static let ackTimeoutMs: UInt64 = 700
-    /// For scenarios that draw their faults.
+    /// The generator for scenarios that choose faults at random.
     var faults: Dice
-    /// For nodes that start.
+    /// The generator for the ids and seeds of starting nodes.
     var starts: Dice
-    /// All faults are over.
+    /// Whether all faults have ended.
     var isCalm = false
-    /// Since when, in microseconds since the world began, everybody sees everybody again.
-    var peaceSince = UInt64.max
-    var isPeaceful: Bool { now > peaceSince }
-    /// What was lost with a machine's memory, or harmed with its disk.
+    /// The start of the fault-free phase (see `runFaultFreePhase`).
+    var faultFreeSince = UInt64.max
+    var isFaultFree: Bool { now > faultFreeSince }
     var losses: [Loss] = []
-    /// What the eavesdropper has heard.
+    /// The datagrams that the attacker has recorded.
     var recorded: [(from: Int, to: Int, bytes: [UInt8])] = []
-    /// Hashes of the datagrams that each machine has read.
+    /// Hashes of the datagrams that each machine has accepted.
     var readDatagrams: [Set<UInt64>] = []
-    /// Copies of disks.
     var images: [DiskImage] = []
-    /// Entries that a durable node was given: by the place in the ledger.
+    /// The commits that must be synced before an event may be visible, by ledger index.
     var dues: [Int: [Due]] = [:]
     private var spare = Effects()
     private var queries: UInt64 = 1 << 40
-    private var queryAnswer: (status: UInt16, body: [UInt8])?
+    private var queryResponse: (status: UInt16, body: [UInt8])?
     private var ticksNow = (time: UInt64(0), count: 0)
-    /// What was ever logged as an error or a warning, for people.
-    private(set) var complaints: [String] = []
-    /// Who runs; kept because it is asked for all the time.
+    /// The first 1,000 warnings and errors that nodes have logged.
+    private(set) var warnings: [String] = []
     var running: [Node] { nodes.filter(\.isRunning) }
 
     init(seed: UInt64, options: Options, detail: Trace.Detail = .none) {
@@ -95,11 +95,11 @@ final class Cluster {
                 index: index, skewMs: spread(options.skewMs) + wrongMs, driftPpm: spread(options.driftPpm),
                 clockBase: 1_000_000 + clocks.below(1 << 40))
         }
-        dawnMs = 1_767_225_600_000 + clocks.below(600_000)
+        startMs = 1_767_225_600_000 + clocks.below(600_000)
         network = Network(options, dice: dice(2))
-        crowd = Crowd(options, dice: dice(3))
-        society = Society(dice: dice(7), market: dice(17))
-        crew = Crew(dice: dice(8))
+        clientPool = ClientPool(options, dice: dice(3))
+        collaboration = Collaboration(dice: dice(7), market: dice(17))
+        workerPool = WorkerPool(dice: dice(8))
         faults = dice(4)
         starts = dice(5)
         var disks = dice(6)
@@ -108,78 +108,79 @@ final class Cluster {
     }
 
     /// The true time, in milliseconds since the Unix epoch.
-    var wallMs: UInt64 { dawnMs + jumped.ms + now / 1_000 }
+    var wallMs: UInt64 { startMs + jumped.ms + now / 1_000 }
 
     // MARK: Time
 
-    /// Lets the world go on for so long; stops at the first broken promise.
+    /// Advances time by this duration. Throws at the first violation.
     func run(milliseconds: UInt64) throws(Violation) { try run(until: now + milliseconds * 1_000) }
 
-    /// Lets the world go on until this moment, in microseconds since it began; stops at the first broken promise.
+    /// Advances time to `end`. Throws at the first violation.
     func run(until end: UInt64) throws(Violation) {
-        while violation == nil, let next = agenda.nextTime, next <= end {
+        while violation == nil, let next = eventQueue.nextTime, next <= end {
             sample(before: next)
-            let (time, happening) = agenda.removeFirst()
+            let (time, event) = eventQueue.removeFirst()
             now = time
-            happen(happening)
+            happen(event)
         }
         if let violation { throw violation }
         sample(before: end + 1)
         now = max(now, end)
     }
 
-    /// Takes the samples that were due before this moment: between two happenings nothing changes.
+    /// Takes the recorder's samples that are due before `moment`. The state does not change between two events.
     private func sample(before moment: UInt64) {
         guard recorder != nil else { return }
         while let due = recorder?.nextSample, due < moment { recorder?.sample(self, at: due) }
     }
 
-    private func happen(_ happening: Happening) {
-        switch happening {
+    private func happen(_ event: SimulationEvent) {
+        switch event {
         case .wake(let node, let life): wake(nodes[node], life)
         case .unpause(let node, let life): unpause(nodes[node], life)
         case .boot(let node, let life): boot(nodes[node], life)
         case .turnEnds(let node, let life): turnEnds(nodes[node], life)
         case .diskIsDone(let node, let life, let turn): diskIsDone(nodes[node], life, turn)
-        case .roomReturns(let node, let filling): if filling == nodes[node].fillings { makeRoom(nodes[node]) }
-        case .setBack(let node, let image, let downMs, let isTold):
-            setBack(nodes[node], to: image, downMs: downMs, isTold: isTold)
-        case .subside(let burst): if burst == network.bursts { network.burst = nil }
-        case .quicken(let a, let b): network.quicken(a, b)
+        case .spaceFreed(let node, let filling): if filling == nodes[node].fillings { freeSpace(nodes[node]) }
+        case .setBack(let node, let image, let downMs, let isReported):
+            setBack(nodes[node], to: image, downMs: downMs, isReported: isReported)
+        case .burstEnds(let burst): if burst == network.bursts { network.burst = nil }
+        case .restoreSpeed(let a, let b): network.restoreSpeed(a, b)
         case .datagram(let from, let to, let bytes):
             if options.isSealed {
                 readOnce(nodes[to], from: nodes[from].address, bytes)
             } else {
                 feed(nodes[to], .datagram(from: nodes[from].address), bytes)
             }
-        case .knock(let from, let life, let to, let began): knock(from: from, life: life, to: to, began: began)
+        case .connectionAttempt(let from, let life, let to, let began):
+            connectionAttempt(from: from, life: life, to: to, began: began)
         case .opened(let wire, let side): opened(wire, side)
         case .refused(let node, let life, let address):
             guard nodes[node].life == life else { return }
-            tally.add(.dialsFailed)
+            statistics.add(.dialsFailed)
             feed(nodes[node], .dialFailed(address))
         case .arrival(let wire, let side): arrival(wire, side)
         case .drained(let wire, let side): drained(wire, side)
         case .retransmit(let wire, let side): retransmit(wire, side)
-        case .patience(let wire, let side, let token): giveUp(wire, side, token)
+        case .timeoutLimit(let wire, let side, let token): giveUp(wire, side, token)
         case .reset(let wire, let side, let tries): reset(wire, side, tries)
         case .agent(let agent): step(agent: agent)
         case .call(let call): arrive(call: call)
-        case .answer(let call, let answer): answered(call: call, answer)
+        case .response(let call, let response): answered(call: call, response)
         case .broken(let call): retry(call: call)
-        case .impatience(let call): retry(call: call)
+        case .requestTimeout(let call): retry(call: call)
         case .emptied(let id): emptied(id)
-        case .wanderer(let wanderer): wander(wanderer)
+        case .roamer(let roamer): roam(roamer)
         case .client(let client): hop(client)
         case .connect(let client): connect(client)
         case .clientReads(let client, let connection): reads(client, connection: connection)
-        case .social(let what): socialize(what)
+        case .social(let operation): performAction(operation)
         case .worker(let worker): step(worker: worker)
         case .workerConnects(let worker): connect(worker: worker)
         case .job: postJob()
         case .workloads: stepWorkloads()
-        case .worked(let worker, let connection, let place, let givesBack):
-            finish(worker: worker, connection: connection, place, givesBack: givesBack)
+        case .worked(let worker, let connection, let place, let nacks):
+            finish(worker: worker, connection: connection, place, nacks: nacks)
         case .closed(let id): closed(id)
         case .overran(let id): overran(id)
         }
@@ -201,24 +202,24 @@ final class Cluster {
     func schedule(_ node: Node) {
         guard let wakeAt = node.wakeAt, wakeAt < node.scheduledAt ?? .max else { return }
         node.scheduledAt = wakeAt
-        agenda.add(.wake(node: node.index, life: node.life), at: wakeAt)
+        eventQueue.add(.wake(node: node.index, life: node.life), at: wakeAt)
     }
 
-    // MARK: The door
+    // MARK: Inputs and effects
 
-    /// Gives a node an input and carries out what it answers with.
+    /// Gives a node an input and carries out the resulting effects. Inputs for a paused node are queued.
     func feed(_ node: Node, _ input: NodeCore.Input, _ bytes: [UInt8] = []) {
         guard node.isRunning, violation == nil else { return }
         if node.isPaused {
             if node.isAsleep, case .request = input { return }
-            if case .datagram = input, node.backlog.count > 512 { return tally.add(.datagramsLost) }
+            if case .datagram = input, node.backlog.count > 512 { return statistics.add(.datagramsLost) }
             return node.backlog.append((input, bytes))
         }
         trace.fold(now << 8 ^ UInt64(node.index) << 4 ^ input.code)
         trace.fold(bytes.span.bytes)
         trace.line(at: now, "n\(node.index) <- \(input.summary) \(bytes.count) B")
-        if case .request(let id, _, _, _, _) = input, id.rawValue < 1 << 42 { heard(Int(id.rawValue) - 1, node) }
-        if case .burst(_, _, let posts) = input { for post in posts { heard(Int(post.id.rawValue) - 1, node) } }
+        if case .request(let id, _, _, _, _) = input, id.rawValue < 1 << 42 { received(Int(id.rawValue) - 1, node) }
+        if case .burst(_, _, let posts) = input { for post in posts { received(Int(post.id.rawValue) - 1, node) } }
         var effects = Effects()
         swap(&effects, &spare)
         let work = node.core!.engine.meter.total
@@ -226,7 +227,7 @@ final class Cluster {
         node.core!.checkInvariants()
         let steps = node.core!.engine.meter.total - work
         if steps > Meter.stepsPerInput {
-            fail("no input keeps a node from serving", "n\(node.index): \(input.summary) took \(steps) steps")
+            fail("no input exceeds the work limit", "n\(node.index): \(input.summary) took \(steps) steps")
         }
         let replica = node.core!.engine.replica
         noticeLog(node)
@@ -239,7 +240,7 @@ final class Cluster {
         if node.disk != nil { inputTaken(input, node) }
     }
 
-    /// Lets the services of a node forget what they made from the log, and read everything again.
+    /// Makes a node's services discard their derived state and rebuild it from the log.
     func rebuild(_ node: Node) {
         var effects = Effects()
         node.core!.rebuild(now: node.clock(at: now), into: &effects)
@@ -254,36 +255,38 @@ final class Cluster {
             let text = trace.detail == .everything ? effect.text(in: bytes) : ""
             trace.line(at: now, "n\(node.index) -> \(effect.summary)\(text)")
         }
-        if node.disk != nil, let broken = leftTooEarly(effect, node) { return fail(broken.promise, broken.detail) }
+        if node.disk != nil, let broken = unsyncedEffectViolation(effect, node) {
+            return fail(broken.invariant, broken.detail)
+        }
         switch effect {
         case .reply(let id, let reply, let body):
             if id.rawValue == 1 << 42 || respondToWorkload(id, reply.status, bytes[body]) { return }
             if id.rawValue == queries {
-                queryAnswer = (reply.status, Array(bytes[body]))
+                queryResponse = (reply.status, Array(bytes[body]))
             } else if id.rawValue > Session.streams {
                 refusedStream(id, reply.status)
             } else {
-                if case .event(let place, _) = crowd.calls[Int(id.rawValue) - 1].errand {
-                    took(place, reply.status, bytes, body, crowd.calls[Int(id.rawValue) - 1], node)
+                if case .event(let place, _) = clientPool.calls[Int(id.rawValue) - 1].purpose {
+                    took(place, reply.status, bytes, body, clientPool.calls[Int(id.rawValue) - 1], node)
                 }
-                replied(to: Int(id.rawValue) - 1, Answer(reply, bytes, body), reply.stamp, node)
+                replied(to: Int(id.rawValue) - 1, AgentResponse(reply, bytes, body), reply.stamp, node)
             }
         case .send(let id, let range):
             guard let session = session(id, at: node) else { return }
             if let worker = session.worker { return given(Array(bytes[range]), to: worker, by: node) }
             show(bytes, range, mark: nil, to: [session], of: node)
-        case .message(let id, _, _): fail("only clients of NATS get its messages", "session \(id.rawValue)")
+        case .message(let id, _, _): fail("only NATS clients receive NATS messages", "session \(id.rawValue)")
         case .close(let id, let code, let reason):
             guard let session = session(id, at: node) else { return }
-            // A node that takes a new id says so, one that leaves sends its clients to others, and who is slow is told.
+            // A node may close a session when it changes its id (1012), leaves (1001) or has a slow reader (1013).
             let isSlow = code == 1_013 && session.client?.hasOverrun == true
-            // The clients of Soorma agents are to connect again, as after a loss.
+            // A node may also drop the stream of a Soorma client to make it reconnect.
             let isAgain = code == 1_006 && session.worker?.kind == .soorma
             if code != 1_012, code != 1_001 || node.state != .leaving, !isSlow, !isAgain {
-                fail("a well-behaved subscriber is not closed", "node \(node.index) closed \(id.rawValue): \(reason)")
+                fail("a valid subscriber is not disconnected", "node \(node.index) closed \(id.rawValue): \(reason)")
             }
             session.isOpen = false
-            if let client = session.client { sentAway(client) }
+            if let client = session.client { closedByNode(client) }
             if let worker = session.worker {
                 hangUp(session)
                 lostNode(worker)
@@ -291,17 +294,19 @@ final class Cluster {
         case .tune(let id, let channel):
             guard let session = session(id, at: node) else { return }
             if let client = session.client, session.channel != channel { tuned(client) }
-            session.tune(channel, after: session === node.witness ? 0 : node.witness.shown.count)
+            session.tune(channel, after: session === node.observer ? 0 : node.observer.shown.count)
         case .broadcast(let channel, let range, let mark):
             let listeners = node.sessions.filter { $0.isOpen && $0.isTuned && $0.channel == channel }
             show(bytes, range, mark: mark, to: listeners, of: node)
         case .notify(let id):
             guard let session = session(id, at: node) else { return }
             if let client = session.client { return notify(client, id) }
-            // What is sent to others arrives at once.
-            agenda.add(.emptied(id), at: now + 1_000)
+            // All other subscribers read their messages immediately.
+            eventQueue.add(.emptied(id), at: now + 1_000)
         case .stream(let id):
-            if id.rawValue <= Session.streams { fail("only who asks gets an event stream", "request \(id.rawValue)") }
+            if id.rawValue <= Session.streams {
+                fail("a stream opens only for a stream request", "request \(id.rawValue)")
+            }
         case .closeChannel(let channel):
             if node.sessions.contains(where: { $0.isOpen && $0.channel == channel }) {
                 fail("a channel with listeners stays open", "node \(node.index) closed channel \(channel.rawValue)")
@@ -315,51 +320,53 @@ final class Cluster {
             schedule(node)
         case .keys(let secrets): use(secrets, node)
         case .log(let level, let text):
-            if level >= .warning, complaints.count < 1_000 { complaints.append("n\(node.index): \(text)") }
+            if level >= .warning, warnings.count < 1_000 { warnings.append("n\(node.index): \(text)") }
         case .disk(let job): takeJob(job, node)
-        // Seeds have addresses here, and no names.
+        // Simulated seeds are addresses, so there are no host names to resolve.
         case .leaving, .seek: break
-        // Each would have a cluster like this one.
+        // Tenants are not simulated. Each would be a separate cluster like this one.
         case .tenants, .removed: break
         case .left:
-            // Whoever leaves waits only so long for nodes that do not answer.
-            if !network.cuts.isEmpty || nodes.contains(where: { $0.isRunning && $0.isPaused }) { hasLeftUnheard = true }
+            // A leaving node waits only for a limited time for peers that do not respond.
+            if !network.cuts.isEmpty || nodes.contains(where: { $0.isRunning && $0.isPaused }) {
+                hasLeftWhileCutOff = true
+            }
             recorder?.note(.left(node.index), at: now)
             end(node, as: .left)
         }
     }
 
-    /// Records the first broken promise; the world stops there.
-    func fail(_ promise: String, _ detail: String) {
+    /// Records a violation, unless there already is one. The run stops at the current event.
+    func fail(_ invariant: String, _ detail: String) {
         guard violation == nil else { return }
-        violation = Violation(promise, detail)
-        recorder?.note(.broken(promise), at: now)
-        trace.line(at: now, "broken: \(promise): \(detail)")
+        violation = Violation(invariant, detail)
+        recorder?.note(.broken(invariant), at: now)
+        trace.line(at: now, "violated: \(invariant): \(detail)")
     }
 
-    /// Asks a node on behalf of the checkers, without a network between. It answers at once, but for what a durable node
-    /// may not tell before its disk has it: for that the world goes on a little.
+    /// Sends a checker's request directly to a node, bypassing the network. The response is normally immediate. If it
+    /// has to wait for a disk or a coordinator, this advances time by up to two seconds.
     func ask(
         _ node: Node, _ request: Request, by caller: Claim = .local, _ body: [UInt8] = []
     ) throws(Violation) -> (status: UInt16, body: [UInt8]) {
         queries += 1
-        queryAnswer = nil
+        queryResponse = nil
         feed(node, .request(RequestID(queries), request, by: caller), body)
         if let violation { throw violation }
-        let patience = now + 2_000_000
+        let timeoutLimit = now + 2_000_000
         let mayWait = node.disk != nil || request.mayBeForwarded || node.core?.postponesClients == true
-        while queryAnswer == nil, node.isRunning, mayWait, now < patience {
+        while queryResponse == nil, node.isRunning, mayWait, now < timeoutLimit {
             try run(until: now + 500)
         }
-        guard let queryAnswer else {
-            throw Violation("a question about the node's own state is answered at once", "node \(node.index)")
+        guard let queryResponse else {
+            throw Violation("a checker's request gets a prompt response", "node \(node.index)")
         }
-        return queryAnswer
+        return queryResponse
     }
 
-    // MARK: Weather
+    // MARK: Network faults
 
-    /// Cuts the network like this from now on, in place of what was cut before.
+    /// Replaces the current set of network cuts.
     func cut(_ cuts: [Cut]) {
         network.cuts = cuts
         for node in running where !cuts.isEmpty {
@@ -372,13 +379,12 @@ final class Cluster {
         retransmitAll()
     }
 
-    /// Everybody reaches everybody again.
     func heal() { cut([]) }
 
-    /// No more loss, duplication, reordering or slow links.
+    /// Ends all packet loss, duplication, reordering, slow links and disk faults.
     func calm() {
         network.burst = nil
-        network.quickenAll()
+        network.restoreAllSpeeds()
         network.lossRate = 0
         network.duplicateRate = 0
         network.reorderRate = 0

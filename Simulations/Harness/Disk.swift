@@ -1,66 +1,62 @@
 import Engine
 import Gossip
 
-/// The disk of one machine, which survives the node: what it was told to do, what lies in its cache, and what is on the
-/// platter.
+/// A virtual disk with a page cache. It outlives the node process, and guarantees only data that was synced.
 ///
-/// A value with dice of its own; time comes from outside. Jobs are carried out one after the other: `begin` says how
-/// long the first of them takes, `complete` carries it out and answers. In between anything can happen to it:
+/// Jobs run one at a time: `begin` returns the duration of the next job, and `complete` applies it and returns its
+/// result. A fault can occur between the two. After `kill`, a random prefix of the running job is in the cache, and the
+/// cache survives. After `losePower`, any subset of the unsynced 512-byte sectors survives, as does any subset of the
+/// files whose directory entry was not synced, and any prefix of the unsynced removals. `flipBits`, `loseFile`, `wipe`
+/// and `image` simulate bit rot, a deleted file, a replaced disk and a copy.
 ///
-/// - `kill` (kill -9): the job under way has reached the cache as far as any prefix of it, all others have not begun.
-///   The cache stays.
-/// - `losePower`: of what was not synced, any subset of the sectors of 512 bytes is on the platter; of new files whose
-///   directory was not synced, any subset; of removals, any first part in their order.
-/// - `flipBits`, `loseFile`, `wipe`, `image`: bit rot, a file that is gone, a new disk, a copy of this moment.
-///
-/// A directory is synced before it is read (`mount`), as a node's shell must do it: what was read from the cache of a
-/// killed process could be gone after the next power loss otherwise, behind segments that follow it.
+/// `mount` syncs everything before a node reads the directory, as the real server must. Otherwise a node could read
+/// unsynced data of a killed process, append to it, and lose it in the next power failure.
 struct Disk: Sendable {
-    /// What a power loss leaves whole or not at all.
+    /// The unit that a power loss keeps or discards atomically.
     static let sectorBytes = 512
-    /// So much room is reserved at once.
+    /// The extra space that each preallocation adds.
     static let extensionBytes = 4 << 10
 
     struct File: Sendable {
-        /// What was written, as the process sees it; preallocated zeros follow.
+        /// The written bytes as the process sees them, without the preallocated zeros.
         fileprivate(set) var bytes: [UInt8] = []
-        /// So many of them are on the platter.
+        /// The length of the synced prefix of `bytes`.
         fileprivate(set) var synced = 0
-        /// The length, with the zeros.
+        /// The file size, including the preallocated zeros.
         fileprivate(set) var length = 0
-        /// Whether the directory on the platter names it.
+        /// Whether the file's directory entry is synced.
         fileprivate var isNamed = false
     }
 
-    /// What somebody who opens the directory now finds.
+    /// The files that a process sees in the directory.
     private(set) var held: [DataFile: File] = [:]
-    /// Removed, and the directory was not synced since.
+    /// Removed files whose removal is not synced yet.
     private var removed: [(name: DataFile, file: File)] = []
-    /// The snapshot that is under way; `isCut` when something of it found no room.
+    /// The snapshot that is being written. `isCut` is set if a part of it did not fit on the disk.
     private var draft: (number: UInt64, bytes: [UInt8], isCut: Bool)?
-    /// The segment that commits go to.
+    /// The segment to which commits are appended.
     private var current: DataFile?
-    /// Files kept aside, and how often somebody asked for that.
+    /// The files that a node has quarantined as damaged.
     private(set) var quarantined: Set<DataFile> = []
 
-    /// What is still to be done, in order; the first is under way while `isBusy`.
+    /// The queued jobs. The first one is running while `isBusy` is true.
     private var jobs: [DiskJob] = []
     private(set) var isBusy = false
-    /// Counts the jobs begun: a moment that was drawn for an earlier one is void.
+    /// The number of jobs begun. It identifies the running job, so that a completion for an earlier job is ignored.
     private(set) var turn = 0
-    /// Answers given: commits and segments that are on the platter, and syncs in all.
+    /// The number of file and directory syncs.
     private(set) var syncs = 0
 
-    /// So many bytes fit in all; nil for any number.
+    /// The capacity in bytes; nil if it is unlimited.
     var capacity: Int?
-    /// Until then (in microseconds since the world began) a sync is slow; until then none ends.
+    /// Syncs are slow until `slowUntil`, and none completes before `stuckUntil`.
     var slowUntil: UInt64 = 0
     var stuckUntil: UInt64 = 0
-    /// The next sync fails, and what was not synced is in no known state.
+    /// Whether the next sync fails. That leaves the unsynced data in an undefined state.
     var isFailing = false
-    /// Room that is kept ahead of the end of the newest segment.
+    /// The space that is preallocated after the end of the newest segment.
     let reserveBytes: Int
-    /// A sync takes about so long, in microseconds.
+    /// The minimum duration of a sync, in microseconds.
     private let usualUs: UInt64
     private var dice: Dice
 
@@ -70,7 +66,7 @@ struct Disk: Sendable {
         reserveBytes = [32 << 10, 128 << 10, 512 << 10][Int(self.dice.below(3))]
     }
 
-    /// Bytes taken, preallocated ones too.
+    /// The used space, including preallocated zeros.
     var usedBytes: Int {
         held.values.reduce(0) { $0 + $1.length } + (draft?.bytes.count ?? 0)
     }
@@ -79,13 +75,12 @@ struct Disk: Sendable {
 
     // MARK: Jobs
 
-    /// Takes a job; it begins when those before it are done.
     mutating func take(_ job: DiskJob) { jobs.append(job) }
 
-    /// How much longer a turn of the node's loop lasts, in microseconds; nil when it ends with the input just given.
+    /// The remaining duration of the node's loop iteration, in microseconds; nil if it ends with the current input.
     mutating func turnUs() -> UInt64? { dice.below(3) == 0 ? dice.below(400) : nil }
 
-    /// Commits and segments that are not answered.
+    /// The number of queued commits and segments.
     var commitsWaiting: Int {
         jobs.count { job in
             switch job {
@@ -95,8 +90,8 @@ struct Disk: Sendable {
         }
     }
 
-    /// Carries out what needs no answer and begins the next job that does: how long that takes, in microseconds; nil
-    /// when there is nothing to begin.
+    /// Applies the queued jobs that have no result, and begins the next job that has one. Returns its duration in
+    /// microseconds, or nil if the disk is busy or has no such job.
     mutating func begin(at now: UInt64) -> UInt64? {
         guard !isBusy else { return nil }
         while let job = jobs.first {
@@ -127,9 +122,9 @@ struct Disk: Sendable {
         return dice.below(16) == 0 ? usual * (2 + dice.below(8)) : usual
     }
 
-    /// The job under way ends: what became of it.
+    /// Completes the running job and returns its result.
     mutating func complete() -> DiskResult {
-        precondition(isBusy, "nothing is under way")
+        precondition(isBusy, "no job is running")
         isBusy = false
         let job = jobs.removeFirst()
         switch job {
@@ -148,7 +143,7 @@ struct Disk: Sendable {
         case .segment(let number, let bytes): return makeSegment(number, bytes)
         case .finishSnapshot(let number): return finishSnapshot(number)
         case .probeSpace: return .room(reserve())
-        case .snapshot, .dropSnapshot, .remove: preconditionFailure("\(job) is answered by nobody")
+        case .snapshot, .dropSnapshot, .remove: preconditionFailure("\(job) has no result")
         }
     }
 
@@ -159,9 +154,9 @@ struct Disk: Sendable {
     }
 
     private mutating func makeSegment(_ number: UInt64, _ bytes: [UInt8]) -> DiskResult {
-        precondition(held[.segment(number)] == nil, "segment \(number) is there already")
+        precondition(held[.segment(number)] == nil, "segment \(number) already exists")
         guard bytes.count <= freeBytes else { return .full }
-        // A segment that is done with gives its zeros back, or does not.
+        // The preallocated zeros of a closed segment may or may not be truncated.
         if let old = current, let end = held[old]?.bytes.count, dice.below(2) == 0 { held[old]!.length = end }
         let file = DataFile.segment(number)
         held[file] = File(bytes: bytes, length: bytes.count)
@@ -171,7 +166,7 @@ struct Disk: Sendable {
         return .committed(hasRoom: reserve())
     }
 
-    /// Appends what fits; nothing if all of it does not.
+    /// Appends all bytes, or returns false and appends nothing if they do not fit.
     private mutating func append(_ bytes: [UInt8], to file: DataFile) -> Bool {
         guard let (count, length) = held[file].map({ ($0.bytes.count, $0.length) }) else { return false }
         let end = count + bytes.count
@@ -181,13 +176,13 @@ struct Disk: Sendable {
         return true
     }
 
-    /// Keeps room ahead of the end of the newest segment; whether there is as much as there should be.
+    /// Preallocates `reserveBytes` after the end of the newest segment. Returns false if the disk has too little space.
     private mutating func reserve() -> Bool {
         guard let current, let file = held[current] else { return freeBytes >= reserveBytes }
         let wanted = file.bytes.count + reserveBytes
         guard wanted > file.length else { return true }
         guard wanted - file.length <= freeBytes else { return false }
-        // Extended by more than is needed, so that not every commit does it.
+        // Allocate extra space, so that not every commit extends the file.
         held[current]!.length = min(wanted + Disk.extensionBytes, file.length + freeBytes)
         return true
     }
@@ -223,7 +218,7 @@ struct Disk: Sendable {
 
     // MARK: Crashes
 
-    /// The process is killed: the job under way got as far as it got, the others never began.
+    /// Simulates the death of the process: the running job is partly written, and the other jobs are discarded.
     mutating func kill() {
         if isBusy, let job = jobs.first { spill(job, upTo: Int(dice.below(1 << 30))) }
         jobs = []
@@ -231,13 +226,13 @@ struct Disk: Sendable {
         draft = nil
     }
 
-    /// Power is lost, whether or not a process runs.
+    /// Simulates a power failure, whether or not a process is running.
     mutating func losePower() {
         if isBusy, let job = jobs.first { spill(job, upTo: nil) }
         jobs = []
         isBusy = false
         draft = nil
-        // All, none or some: each is likely enough to be seen.
+        // Choose first whether none, some or all unsynced data survives, so that the extremes occur often.
         let odds = dice.below(3)
         func survives(_ dice: inout Dice) -> Bool { odds == 2 || odds == 1 && dice.below(2) == 0 }
         for name in held.keys.sorted() {
@@ -257,7 +252,7 @@ struct Disk: Sendable {
                 }
                 from = end
             }
-            // The new length may have reached the platter without all that is in it.
+            // The new file size may have been persisted without the data.
             if bytes.count < file.bytes.count, dice.below(2) == 0 {
                 bytes += [UInt8](repeating: 0, count: file.bytes.count - bytes.count)
             }
@@ -265,14 +260,15 @@ struct Disk: Sendable {
             held[name]!.bytes = bytes
             held[name]!.synced = bytes.count
         }
-        // File systems keep the order of removals, so those that come back are the last ones.
+        // File systems persist removals in order, so only the latest ones can be undone.
         let gone = odds == 1 ? Int(dice.below(UInt64(removed.count + 1))) : odds == 2 ? removed.count : 0
         for (name, file) in removed[gone...] { held[name] = file }
         removed = []
         current = nil
     }
 
-    /// What a job writes before it is synced: so much of it, or all.
+    /// Writes a job's data to the cache without syncing it: a prefix chosen by `count`, or everything if `count` is
+    /// nil.
     private mutating func spill(_ job: DiskJob, upTo count: Int?) {
         func part(_ bytes: [UInt8]) -> [UInt8] { count.map { Array(bytes.prefix($0 % (bytes.count + 1))) } ?? bytes }
         switch job {
@@ -284,7 +280,7 @@ struct Disk: Sendable {
             held[.segment(number)] = File(bytes: bytes, length: bytes.count)
             current = .segment(number)
         case .finishSnapshot(let number):
-            // It takes its name only when all of it is synced, so it is there or not.
+            // A snapshot is renamed only after it is synced, so it exists completely or not at all.
             guard let draft, draft.number == number, !draft.isCut, dice.below(2) == 0 else { return }
             let bytes = draft.bytes
             held[.snapshot(number)] = File(bytes: bytes, synced: bytes.count, length: bytes.count)
@@ -292,9 +288,9 @@ struct Disk: Sendable {
         }
     }
 
-    /// A node is about to read what is here: everything in the cache is synced first.
+    /// Syncs the whole cache before a starting node reads the directory.
     mutating func mount() {
-        precondition(!isBusy && jobs.isEmpty, "one node at a time has a data directory")
+        precondition(!isBusy && jobs.isEmpty, "only one node uses a data directory at a time")
         for file in held.keys { held[file]!.synced = held[file]!.bytes.count }
         for file in held.keys { held[file]!.isNamed = true }
         removed = []
@@ -302,9 +298,9 @@ struct Disk: Sendable {
         draft = nil
     }
 
-    // MARK: Harm
+    // MARK: Damage
 
-    /// So many bits of any files change by themselves; whether there were any files.
+    /// Flips `count` random bits in random files. Returns false if the disk has no data.
     mutating func flipBits(_ count: Int) -> Bool {
         let names = held.keys.sorted()
         let total = names.reduce(0) { $0 + held[$1]!.length }
@@ -323,7 +319,6 @@ struct Disk: Sendable {
         return true
     }
 
-    /// Flips one bit of one file.
     mutating func flip(_ file: DataFile, at: Int, bit: UInt8) {
         let zeros = max(0, at + 1 - (held[file]?.bytes.count ?? 0))
         held[file]!.bytes += [UInt8](repeating: 0, count: zeros)
@@ -331,7 +326,7 @@ struct Disk: Sendable {
         held[file]!.bytes[at] ^= 1 << bit
     }
 
-    /// Any one file is gone; which, nil when there is none.
+    /// Deletes a random file and returns its name; nil if the disk is empty.
     mutating func loseFile() -> DataFile? {
         let names = held.keys.sorted()
         guard !names.isEmpty else { return nil }
@@ -340,12 +335,11 @@ struct Disk: Sendable {
         return name
     }
 
-    /// The machine has a new, empty disk.
     mutating func wipe() {
         (held, removed, draft, current, quarantined) = ([:], [], nil, nil, [])
     }
 
-    /// What a copy made at this moment holds: as if power were lost in it.
+    /// Returns a crash-consistent copy: the state that a power failure at this moment would leave.
     mutating func image() -> Disk {
         var copy = self
         copy.dice = Dice(seed: dice.next())
@@ -354,7 +348,7 @@ struct Disk: Sendable {
         return copy
     }
 
-    /// The same files on another machine's disk, in place of what was there.
+    /// Replaces all files with those of an image.
     mutating func adopt(_ image: Disk) {
         wipe()
         held = image.held

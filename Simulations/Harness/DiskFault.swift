@@ -1,27 +1,27 @@
-/// What can happen to one machine's disk. Whatever takes data away takes it while the machine is down: it starts again
-/// with what is left, and what only that disk had is gone.
+/// A fault of one machine's disk. Faults that destroy data kill the node first, and it restarts with the remaining data
+/// after `downMs`.
 enum DiskFault: Equatable, Sendable {
-    /// Every sync takes 50 to 500 ms for so long.
+    /// Every sync takes 50 to 500 ms.
     case slow(ms: UInt64)
-    /// No sync ends for so long.
+    /// No sync completes.
     case stuck(ms: UInt64)
-    /// Only so many bytes more find room, for so long.
+    /// Only `leftBytes` more bytes fit on the disk.
     case full(leftBytes: UInt64, ms: UInt64)
-    /// The next sync fails: the node dies of it, and starts again after so long.
+    /// The next sync fails, which ends the node.
     case failure(downMs: UInt64)
-    /// The machine is killed, so many bits flip in its files, and it starts again after so long.
+    /// Random bits flip in the node's files.
     case rot(bits: UInt64, downMs: UInt64)
-    /// The machine is killed, one of its files is lost, and it starts again after so long.
+    /// A random file is deleted.
     case lostFile(downMs: UInt64)
-    /// The machine is killed and starts again after so long, with an empty disk.
+    /// The disk is replaced with an empty one.
     case wipe(downMs: UInt64)
-    /// The disk is copied. So long after, the machine is killed and starts again, after so long, with the copy: `isTold`
-    /// that it is one (a restored backup), or not (a machine that was set back).
-    case stale(afterMs: UInt64, downMs: UInt64, isTold: Bool)
+    /// The disk is copied now, and replaced with the copy after `afterMs`. With `isTold`, the node is started as a
+    /// restored backup. Otherwise it cannot know of the rollback.
+    case stale(afterMs: UInt64, downMs: UInt64, isReported: Bool)
 }
 
 extension DiskFault {
-    /// Its name and its numbers, as text; the machine goes between them.
+    /// The name and the arguments of the fault in a plan's text, without the machine.
     var words: (name: String, numbers: [UInt64]) {
         switch self {
         case .slow(let ms): ("slowdisk", [ms])
@@ -36,7 +36,7 @@ extension DiskFault {
         }
     }
 
-    /// Reads a name and its numbers back; nil for anything else.
+    /// The inverse of `words`; returns nil for invalid input.
     init?(_ name: String, _ numbers: [UInt64]) {
         switch (name, numbers.count) {
         case ("slowdisk", 1): self = .slow(ms: numbers[0])
@@ -46,13 +46,13 @@ extension DiskFault {
         case ("rot", 2) where 1...10_000 ~= numbers[0]: self = .rot(bits: numbers[0], downMs: numbers[1])
         case ("lostfile", 1): self = .lostFile(downMs: numbers[0])
         case ("wipe", 1): self = .wipe(downMs: numbers[0])
-        case ("stale", 2): self = .stale(afterMs: numbers[0], downMs: numbers[1], isTold: false)
-        case ("restore", 2): self = .stale(afterMs: numbers[0], downMs: numbers[1], isTold: true)
+        case ("stale", 2): self = .stale(afterMs: numbers[0], downMs: numbers[1], isReported: false)
+        case ("restore", 2): self = .stale(afterMs: numbers[0], downMs: numbers[1], isReported: true)
         default: return nil
         }
     }
 
-    /// The same for half as long; nil for what lasts hardly any time.
+    /// The same fault with half the duration, for shrinking; nil if it lasts less than 200 ms.
     var shorter: DiskFault? {
         func half(_ ms: UInt64, _ make: (UInt64) -> DiskFault) -> DiskFault? { ms >= 200 ? make(ms / 2) : nil }
         switch self {
@@ -63,13 +63,13 @@ extension DiskFault {
         case .rot(let bits, let downMs): return half(downMs) { .rot(bits: bits, downMs: $0) }
         case .lostFile(let downMs): return half(downMs) { .lostFile(downMs: $0) }
         case .wipe(let downMs): return half(downMs) { .wipe(downMs: $0) }
-        case .stale(let afterMs, let downMs, let isTold):
-            return half(afterMs) { .stale(afterMs: $0, downMs: downMs, isTold: isTold) }
-                ?? half(downMs) { .stale(afterMs: afterMs, downMs: $0, isTold: isTold) }
+        case .stale(let afterMs, let downMs, let isReported):
+            return half(afterMs) { .stale(afterMs: $0, downMs: downMs, isReported: isReported) }
+                ?? half(downMs) { .stale(afterMs: afterMs, downMs: $0, isReported: isReported) }
         }
     }
 
-    /// How long it shows, in milliseconds; 0 for what only strikes.
+    /// The duration of the fault in the HTML report; 0 for an instantaneous fault.
     var lastsMs: UInt64 {
         switch self {
         case .slow(let ms), .stuck(let ms), .full(_, let ms): ms
@@ -78,14 +78,14 @@ extension DiskFault {
         }
     }
 
-    /// One sentence for people.
-    func story(_ node: Int) -> String {
+    /// A description of the fault for reports.
+    func summary(_ node: Int) -> String {
         func seconds(_ ms: UInt64) -> String { "\(Double(ms) / 1_000) s" }
         switch self {
         case .slow(let ms): return "the disk of n\(node) is slow for \(seconds(ms))"
         case .stuck(let ms): return "the disk of n\(node) is stuck for \(seconds(ms))"
         case .full(let leftBytes, let ms):
-            return "the disk of n\(node) is full but for \(leftBytes) bytes for \(seconds(ms))"
+            return "the disk of n\(node) has only \(leftBytes) free bytes for \(seconds(ms))"
         case .failure(let downMs):
             return "the disk of n\(node) fails once; the node starts again after \(seconds(downMs))"
         case .rot(let bits, let downMs):
@@ -94,9 +94,9 @@ extension DiskFault {
             return "n\(node) is killed, loses one of its files, and starts again after \(seconds(downMs))"
         case .wipe(let downMs):
             return "n\(node) is killed, and starts again with an empty disk after \(seconds(downMs))"
-        case .stale(let afterMs, let downMs, let isTold):
+        case .stale(let afterMs, let downMs, let isReported):
             return "the disk of n\(node) is copied, and \(seconds(afterMs)) later n\(node) is killed and, after "
-                + "\(seconds(downMs)), \(isTold ? "restored from" : "set back to") the copy"
+                + "\(seconds(downMs)), \(isReported ? "restored from" : "set back to") the copy"
         }
     }
 }

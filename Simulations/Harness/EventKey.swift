@@ -1,18 +1,18 @@
 import CRDT
 import Gossip
 
-/// An event's id: a UUID as two numbers, so that the checkers compare and hash no text.
+/// An event id: a UUID stored as two integers, which the checkers can compare and hash faster than text.
 struct EventKey: Hashable, Sendable {
     let high: UInt64
     let low: UInt64
 
-    /// A random one (RFC 9562, version 4).
+    /// Generates a random UUID (RFC 9562, version 4).
     init(_ dice: inout Dice) {
         high = dice.next() & ~0xf000 | 0x4000
         low = dice.next() & ~(3 << 62) | 2 << 62
     }
 
-    /// Reads the 36 characters at `range`; nil for anything else.
+    /// Parses the 36 characters at `range`; returns nil if they are not a lower-case UUID.
     init?(_ bytes: [UInt8], _ range: Range<Int>) {
         guard range.count == 36 else { return nil }
         var words: (UInt64, UInt64) = (0, 0)
@@ -29,13 +29,12 @@ struct EventKey: Hashable, Sendable {
         (high, low) = words
     }
 
-    /// Reads `text` back; nil for anything else.
     init?(text: String) {
         let bytes = Array(text.utf8)
         self.init(bytes, 0..<bytes.count)
     }
 
-    /// The usual lower-case text.
+    /// The canonical lower-case form.
     var text: String {
         let h = Array(ReplicaID(high).description.utf8) + Array(ReplicaID(low).description.utf8)
         func part(_ range: Range<Int>) -> String { String(decoding: h[range], as: UTF8.self) }
@@ -51,7 +50,7 @@ private func hexadecimalDigit(_ byte: UInt8) -> UInt64? {
     }
 }
 
-/// The number that the lower-case hexadecimal digits at `range` write; nil for anything else.
+/// Parses 1 to 16 lower-case hexadecimal digits; returns nil for other input.
 func hexadecimal(_ bytes: [UInt8], _ range: Range<Int>) -> UInt64? {
     guard !range.isEmpty, range.count <= 16 else { return nil }
     var value: UInt64 = 0

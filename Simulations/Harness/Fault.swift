@@ -1,37 +1,39 @@
-/// One stroke of bad luck. What lasts ends by itself: a killed machine starts again, a burst passes, a link recovers.
+/// A fault that a plan can inject. Faults with a duration end by themselves: a killed node restarts, and a slow link
+/// recovers.
 ///
-/// A fault that does not fit the moment (the machine is down already, nobody else would be left) does nothing: so a
-/// list of faults stays playable whatever is taken out of it.
+/// A fault that does not apply to the current state, such as a crash of a node that is already down, does nothing. So
+/// every subset of a valid schedule is valid too, which the `Shrinker` relies on.
 enum Fault: Equatable, Sendable {
-    /// These machines and all others do not hear each other; in place of all cuts before.
+    /// Separates these machines from all others. Replaces all earlier cuts.
     case partition([Int])
-    /// One machine is no longer heard by another, beside what is cut already.
+    /// Drops the packets from one machine to another, in addition to the existing cuts.
     case oneWay(from: Int, to: Int)
-    /// Only `over` hears everybody: `side` and the rest do not hear each other. In place of all cuts before.
+    /// Separates `side` from the other machines, except that `over` still reaches all of them. Replaces all earlier
+    /// cuts.
     case bridge(over: Int, side: [Int])
-    /// Everybody hears everybody again.
+    /// Removes all cuts.
     case heal
-    /// kill -9; the machine starts its node again after so long: empty, or with all that it had written to its disk.
+    /// Kills the process as `kill -9` does, and restarts it after `downMs`.
     case crash(Int, downMs: UInt64)
-    /// These machines lose power together, and what their disks had not synced; they start again after so long.
+    /// Cuts the power of these machines, which may lose unsynced data. They restart after `downMs`.
     case power([Int], downMs: UInt64)
-    /// Something happens to a machine's disk; nothing where it has none.
+    /// A disk fault. It does nothing on a machine without a disk.
     case disk(Int, DiskFault)
-    /// The process stands still for so long, then gets everything at once.
+    /// Pauses the process. It receives its queued inputs when it resumes.
     case pause(Int, ms: UInt64)
-    /// The node leaves in good order and is started again so long after.
+    /// Shuts the node down gracefully, and restarts it after `awayMs`.
     case leave(Int, awayMs: UInt64)
-    /// A machine starts its first node only now.
+    /// Starts a machine for the first time, later than the others.
     case join(Int)
-    /// The operator asks a node for a new key; nothing in a world without keys.
+    /// Rotates the cluster key at this node. It does nothing in a run without encryption.
     case rotate(Int)
-    /// A machine's wall clock jumps. A node that runs must not notice; one that starts later starts with it.
+    /// Steps a machine's wall clock. Only a node that starts afterwards sees the new time.
     case step(Int, byMs: Int64)
-    /// A machine's monotonic clock runs fast or slow by so much from now on.
+    /// Changes the rate of a machine's monotonic clock.
     case drift(Int, ppm: Int64)
-    /// Loss, jitter and duplication are at least this bad for a while.
+    /// Temporarily raises packet loss, jitter and duplication to at least these levels.
     case burst(Burst, ms: UInt64)
-    /// What goes between two machines takes so many times as long for a while.
+    /// Temporarily slows the link between two machines by the factor `times`.
     case slowLink(Int, Int, times: UInt64, ms: UInt64)
     /// The machine `on` starts from an image of the disk of `of`, which keeps running.
     case clone(of: Int, on: Int)
@@ -39,22 +41,22 @@ enum Fault: Equatable, Sendable {
     case jump(ms: UInt64)
 }
 
-/// A while of worse weather.
+/// The network conditions during a `Fault.burst`.
 struct Burst: Equatable, Sendable {
     var lossRate: Double
     var duplicateRate: Double
     var jitterUs: UInt64
 }
 
-/// A fault and when it strikes.
 struct TimedFault: Equatable, Sendable {
-    /// Milliseconds since the agents began.
+    /// The time of the fault, in milliseconds since the agents started.
     var atMs: UInt64
     var fault: Fault
 }
 
 extension Fault {
-    /// The same without one machine; those above it move down by one. Nil when nothing is left of the fault.
+    /// The same fault in a cluster without machine `gone`, with the later machines renumbered. Returns nil if the fault
+    /// no longer affects any machine.
     func without(_ gone: Int) -> Fault? {
         func moved(_ node: Int) -> Int? { node == gone ? nil : node > gone ? node - 1 : node }
         func both(_ a: Int, _ b: Int, _ make: (Int, Int) -> Fault) -> Fault? {
@@ -88,7 +90,7 @@ extension Fault {
         }
     }
 
-    /// The same for half as long; nil for what has no duration, or hardly any.
+    /// The same fault with half the duration, for shrinking; nil if it has no duration or lasts less than 200 ms.
     var shorter: Fault? {
         func half(_ ms: UInt64, _ make: (UInt64) -> Fault) -> Fault? { ms >= 200 ? make(ms / 2) : nil }
         switch self {
@@ -104,31 +106,32 @@ extension Fault {
         }
     }
 
-    /// One sentence for people.
-    var story: String {
+    /// A description of the fault for reports.
+    var summary: String {
         func list(_ nodes: [Int]) -> String { nodes.map { "n\($0)" }.joined(separator: ", ") }
         func seconds(_ ms: UInt64) -> String { Double(ms) / 1_000 == 0 ? "0 s" : "\(Double(ms) / 1_000) s" }
         func signed(_ number: Int64) -> String { number < 0 ? "\(number)" : "+\(number)" }
         switch self {
-        case .partition(let side): return "the network splits: \(list(side)) and the others do not hear each other"
-        case .oneWay(let from, let to): return "n\(to) no longer hears n\(from)"
+        case .partition(let side): return "the network splits between \(list(side)) and the other nodes"
+        case .oneWay(let from, let to): return "n\(to) no longer receives packets from n\(from)"
         case .bridge(let over, let side):
-            return "only n\(over) hears everybody: \(list(side)) and the others do not hear each other"
+            return "only n\(over) reaches all nodes; the network splits between \(list(side)) and the others"
         case .heal: return "the network heals"
         case .crash(let node, let downMs): return "n\(node) is killed, and starts again after \(seconds(downMs))"
         case .power(let nodes, let downMs):
             return "power is lost at \(list(nodes)), and returns after \(seconds(downMs))"
-        case .disk(let node, let fault): return fault.story(node)
-        case .pause(let node, let ms): return "n\(node) is stopped for \(seconds(ms))"
+        case .disk(let node, let fault): return fault.summary(node)
+        case .pause(let node, let ms): return "n\(node) is paused for \(seconds(ms))"
         case .leave(let node, let awayMs):
-            return "n\(node) leaves in good order, and starts again after \(seconds(awayMs))"
+            return "n\(node) leaves gracefully, and starts again after \(seconds(awayMs))"
         case .join(let node): return "n\(node) joins for the first time"
-        case .rotate(let node): return "the operator gets a new key at n\(node)"
+        case .rotate(let node): return "the operator rotates the key at n\(node)"
         case .step(let node, let byMs): return "the wall clock of n\(node) jumps by \(signed(byMs)) ms"
         case .drift(let node, let ppm): return "the clock of n\(node) runs \(signed(ppm)) ppm fast from now on"
         case .burst(let burst, let ms):
-            return "bad weather for \(seconds(ms)): loss \(burst.lossRate), duplicates \(burst.duplicateRate), "
-                + "jitter \(burst.jitterUs) µs"
+            return
+                "a burst of network faults for \(seconds(ms)): loss \(burst.lossRate), duplicates "
+                + "\(burst.duplicateRate), jitter \(burst.jitterUs) µs"
         case .slowLink(let a, let b, let times, let ms):
             return "the link between n\(a) and n\(b) is \(times) times as slow for \(seconds(ms))"
         case .jump(let ms): return "\(ms / 3_600_000) hours pass at once"

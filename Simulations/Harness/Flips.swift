@@ -7,53 +7,53 @@ import JSON
 import Kit
 import NodeCore
 
-/// Single bits, flipped in data directories of many shapes: whatever is started on such a directory answers as before,
-/// or says what is damaged. It never answers anything else, and never ends.
+/// `simulate flips`: checks that a node never silently serves corrupted data.
 ///
-/// A directory is what a durable node of a short stormy world had on its disk. The node is started on it alone, once as
-/// it is and then with one bit flipped, again and again.
+/// Short runs with crashes produce data directories. An isolated node is started on each directory, first intact and
+/// then repeatedly with one bit flipped. It must either return the same responses as before or report the damage, and
+/// it must not crash.
 struct Flips {
-    /// Bits in all.
+    /// The total number of bits to flip.
     let count: Int
-    /// The seed of the first world.
+    /// The seed of the first run that produces directories.
     let from: UInt64
 
     private static let perDirectory = 100
 
-    /// What a start on a directory came to.
+    /// The result of starting a node on a damaged directory.
     private enum Outcome: Hashable {
-        /// The same answers, and no word: the bit was nowhere that counts.
+        /// The responses are unchanged and no damage is reported, because the bit was unused.
         case same
-        /// The same answers, and a word.
-        case told
-        /// Less than before, or nothing yet: and a word.
-        case toldLess
-        /// It did not start, and said how to go on.
+        /// The responses are unchanged, and the node reports the damage.
+        case reported
+        /// The responses are incomplete or refused, and the node reports the damage.
+        case reportedWithLoss
+        /// The node refuses to start, and its error suggests `--accept-loss`.
         case refused
 
         var text: String {
             switch self {
-            case .same: "the bit means nothing there; the answers are the same"
-            case .told: "the node says what is damaged, and answers the same"
-            case .toldLess: "the node says what is damaged, and waits for a peer or answers with what is left"
-            case .refused: "the node refuses to start, and says how to go on"
+            case .same: "the bit is unused, and the responses are unchanged"
+            case .reported: "the node reports the damage, and the responses are unchanged"
+            case .reportedWithLoss: "the node reports the damage, and waits for a peer or serves the remaining data"
+            case .refused: "the node refuses to start, and explains how to continue"
             }
         }
     }
 
     /// A node without a network.
-    private struct Lone: ~Copyable {
+    private struct IsolatedNode: ~Copyable {
         var core: NodeCore
         var words: [String] = []
 
-        /// Starts on a directory; its disk is prompt.
+        /// Starts a node on a directory. Its commits complete immediately.
         init(_ settings: NodeSettings, _ disk: inout Disk, acceptsLoss: Bool) throws(StoreError) {
             var opening = Engine.Opening(freshReplica: ReplicaID(0xf1))
             opening.acceptsLoss = acceptsLoss
             core = try NodeCore.open(
                 settings, &disk, opening, wallMilliseconds: Flips.wallMs, now: Flips.moment,
                 dice: Dice(seed: (1, 2, 3, 4)), progress: { _, _ in })
-            // The first turn makes the segment, the second commits what the start has noted.
+            // The first iteration creates the segment, and the second commits the records of the start.
             for input in [.tick, .turnEnded, .turnEnded] as [NodeCore.Input] { _ = give(input) }
         }
 
@@ -61,19 +61,19 @@ struct Flips {
             var effects = Effects()
             let nothing: [UInt8] = []
             core.handle(input, nothing.span.bytes, now: Flips.moment, into: &effects)
-            var answer: [UInt8]?
+            var response: [UInt8]?
             for effect in effects.list {
                 switch effect {
-                case .reply(_, let reply, let body): answer = reply.status == 200 ? Array(effects.bytes[body]) : nil
+                case .reply(_, let reply, let body): response = reply.status == 200 ? Array(effects.bytes[body]) : nil
                 case .log(let level, let text): if level >= .warning { words.append(text) }
-                case .disk(.commit), .disk(.segment): answer = give(.disk(.committed(hasRoom: true))) ?? answer
+                case .disk(.commit), .disk(.segment): response = give(.disk(.committed(hasRoom: true))) ?? response
                 default: break
                 }
             }
-            return answer
+            return response
         }
 
-        /// All that can be read; nil for what is refused.
+        /// The responses to reads of all events, graph nodes and signals; nil for a refused read.
         mutating func everything() -> [[UInt8]?] {
             let at = Flips.wallMs + 600_000
             return [
@@ -83,11 +83,11 @@ struct Flips {
         }
     }
 
-    /// A minute after the world began. After a long stop a node would wait for its peers before it answers.
+    /// A time shortly after the run, because a node that was down for long waits for its peers before it serves reads.
     private static let wallMs: UInt64 = 1_767_225_600_000 + 60_000
     private static let moment = Instant(milliseconds: 1_000_000)
 
-    /// Flips them all, prints what came of it, and says whether every start kept the promise.
+    /// Runs all flips and prints a summary. Returns false at the first violation.
     func run() -> Bool {
         var outcomes: [Outcome: Int] = [:]
         var done = 0
@@ -102,7 +102,7 @@ struct Flips {
                         done += 1
                     }
                 } catch {
-                    print("broken: \(error.promise): \(error.detail)")
+                    print("violated: \(error.invariant): \(error.detail)")
                     print("again: swift run -c release simulate flips --count \(Self.perDirectory * 10) --from \(seed)")
                     return false
                 }
@@ -110,7 +110,7 @@ struct Flips {
             seed += 1
         }
         print("\(done) bits flipped in \(directories) data directories")
-        for outcome in [Outcome.same, .told, .toldLess, .refused] {
+        for outcome in [Outcome.same, .reported, .reportedWithLoss, .refused] {
             print(
                 "\(String(repeating: " ", count: max(0, 8 - "\(outcomes[outcome] ?? 0)".count)))"
                     + "\(outcomes[outcome] ?? 0)  \(outcome.text)")
@@ -118,7 +118,7 @@ struct Flips {
         return true
     }
 
-    /// The data directories of a short world, each with what its node is started with.
+    /// Simulates a short run, and returns the settings and the disk of each node.
     private static func directories(_ seed: UInt64) -> [(NodeSettings, Disk)] {
         var dice = Dice(seed: (seed, 0x66_6c69_7073, 0, 0))
         var options = Options()
@@ -126,7 +126,7 @@ struct Flips {
         options.agents = 3
         options.postIntervalMs = 150
         options.filler = dice.below(3) == 0 ? 2_000 : 0
-        options.wanderers = 0
+        options.roamers = 0
         options.clients = 0
         options.profile = .fast
         options.disks = (1 << UInt64(options.size)) - 1
@@ -134,7 +134,7 @@ struct Flips {
         let world = Cluster(seed: seed, options: options)
         do throws(Violation) {
             world.startAll()
-            world.startCrowd()
+            world.startClientPool()
             for _ in 0..<1 + dice.below(4) {
                 try world.run(milliseconds: 2_000 + dice.below(6_000))
                 let node = Int(dice.below(UInt64(options.size)))
@@ -142,11 +142,11 @@ struct Flips {
                 try world.run(milliseconds: 200)
                 world.startAll()
             }
-            // No commit is under way in the end, which would be torn.
-            world.stopCrowd()
+            // Let the last commits finish, so that no directory ends with a torn write.
+            world.stopClientPool()
             try world.run(milliseconds: 3_000)
         } catch {
-            preconditionFailure("a world with honest disks keeps its promises: \(error) in the world of seed \(seed)")
+            preconditionFailure("a run with intact disks violates no invariant: \(error) with seed \(seed)")
         }
         return world.nodes.compactMap { node in
             guard var disk = node.disk, !disk.isBusy else { return nil }
@@ -162,11 +162,12 @@ struct Flips {
         var dice = Dice(seed: (seed, 0x62_6974, settings.advertise.low, 0))
         var disk = whole
         guard case .success(var lone) = Self.start(settings, &disk) else {
-            throw Violation("a directory that nobody harmed can be started on", "a node of the world of seed \(seed)")
+            throw Violation("a node starts from an intact directory", "a node of the run with seed \(seed)")
         }
         let before = lone.everything()
         guard before.allSatisfy({ $0 != nil }), lone.words.isEmpty else {
-            throw Violation("a directory that nobody harmed is whole", lone.words.joined(separator: "; "))
+            throw Violation(
+                "an intact directory is served completely and without warnings", lone.words.joined(separator: "; "))
         }
         var outcomes: [Outcome] = []
         let files = try? disk.files()
@@ -188,19 +189,19 @@ struct Flips {
         switch Self.start(settings, &disk) {
         case .success(var lone):
             let after = lone.everything()
-            let isTold = lone.words.contains { word in
+            let isReported = lone.words.contains { word in
                 ["damaged", "incomplete commit", "never completed"].contains { word.contains($0) }
             }
-            if after == before { return isTold ? .told : .same }
-            guard isTold else { throw Violation("what differs is told", place) }
-            return .toldLess
+            if after == before { return isReported ? .reported : .same }
+            guard isReported else { throw Violation("a node reports damage that changes its responses", place) }
+            return .reportedWithLoss
         case .failure(let error):
             guard error.cause == .damaged, error.message.contains("--accept-loss") else {
-                throw Violation("a refusal says how to go on", "\(place): \(error.message)")
+                throw Violation("a refusal to start suggests --accept-loss", "\(place): \(error.message)")
             }
             var again = broken
             guard case .success = Self.start(settings, &again, acceptsLoss: true) else {
-                throw Violation("with the loss accepted, the node starts", place)
+                throw Violation("a damaged node starts with --accept-loss", place)
             }
             return .refused
         }
@@ -208,9 +209,9 @@ struct Flips {
 
     private static func start(
         _ settings: NodeSettings, _ disk: inout Disk, acceptsLoss: Bool = false
-    ) -> Result<Lone, StoreError> {
+    ) -> Result<IsolatedNode, StoreError> {
         do throws(StoreError) {
-            return .success(try Lone(settings, &disk, acceptsLoss: acceptsLoss))
+            return .success(try IsolatedNode(settings, &disk, acceptsLoss: acceptsLoss))
         } catch {
             return .failure(error)
         }

@@ -1,34 +1,29 @@
 import CRDT
 
-/// Where an edge leads, and what it says.
 struct GraphEdge: Hashable, Sendable {
     let to: String
     let type: String
 }
 
-/// What an agent asks for in the graph; its place in the ledger is what it writes wherever it writes a value.
+/// An agent's write to the graph. Each written value is the write's own ledger index, so a checker can tell which write
+/// produced a value.
 struct GraphWrite: Sendable {
-    enum What: Equatable, Sendable {
-        /// Makes a node, with the id that the agent chose, or one that the peer makes.
+    enum Kind: Equatable, Sendable {
+        /// Creates a graph node. If `id` is nil, the server generates one.
         case node(id: String?)
-        /// Gives a node another type.
         case retype(String)
-        /// Writes a note into a node's data.
         case note(String)
-        /// Removes the note.
         case unnote(String)
-        /// Removes a node.
         case remove(String)
         case edge(from: String, GraphEdge)
-        /// Removes an edge.
         case cut(from: String, GraphEdge)
     }
 
-    let what: What
+    let operation: Kind
 
-    /// The request's body at this place of the ledger; empty for a removal.
+    /// The request body for the write with this ledger index.
     func body(_ place: Int) -> [UInt8] {
-        switch what {
+        switch operation {
         case .node(let id):
             let named = id.map { "\"id\":\"\($0)\"," } ?? ""
             return Array("{\(named)\"type\":\"idea\",\"data\":{\"n\":\(place)}}".utf8)
@@ -40,34 +35,32 @@ struct GraphWrite: Sendable {
         }
     }
 
-    /// The node that is written to; nil for one that the peer has still to name.
+    /// The id of the affected graph node; nil if the server generates it.
     var node: String? {
-        switch what {
+        switch operation {
         case .node(let id): id
         case .retype(let id), .note(let id), .unnote(let id), .remove(let id): id
         case .edge(let from, _), .cut(let from, _): from
         }
     }
 
-    /// Whether a node is made.
-    var makesNode: Bool { if case .node = what { true } else { false } }
-    /// Whether something is removed.
+    var makesNode: Bool { if case .node = operation { true } else { false } }
     var removes: Bool {
-        switch what {
+        switch operation {
         case .unnote, .remove, .cut: true
         case .node, .retype, .note, .edge: false
         }
     }
 
-    /// Whether there may be nothing to write: a field that is not there is removed by saying so.
-    var mayChangeNothing: Bool { if case .unnote = what { true } else { false } }
+    /// Whether the write may succeed without a stamp. Removing an absent field writes nothing.
+    var mayChangeNothing: Bool { if case .unnote = operation { true } else { false } }
 
-    /// Whether it may be asked for again elsewhere: without an id of its own, a node would come twice.
-    var isRepeatable: Bool { what != .node(id: nil) }
+    /// Whether a retry is safe. Retrying a creation without an id would create a second graph node.
+    var isRepeatable: Bool { operation != .node(id: nil) }
 
-    /// What it writes to a field of its node; `absent` where it removes the field, nil where it leaves it alone.
+    /// The value that the write gives to a field: `absent` if it removes the field, nil if it does not affect it.
     func value(of field: GraphField, at place: Int) -> GraphValue? {
-        switch (what, field) {
+        switch (operation, field) {
         case (.remove, _): .absent
         case (.node, .existence): .there
         case (.node, .type): .says(.string("idea"))
@@ -81,9 +74,10 @@ struct GraphWrite: Sendable {
         }
     }
 
-    /// The fields that it writes, but for a removal's, which are all.
+    /// The fields that the write sets. The removal of a graph node lists only `existence`, although it clears all
+    /// fields.
     var fields: [GraphField] {
-        switch what {
+        switch operation {
         case .node: [.existence, .type, .number]
         case .retype: [.type]
         case .note, .unnote: [.note]
@@ -93,50 +87,50 @@ struct GraphWrite: Sendable {
     }
 }
 
-/// What of a node is written on its own.
+/// A part of a graph node that is an independent last-writer-wins register.
 enum GraphField: Hashable, Sendable {
     case existence, type, number, note
     case edge(GraphEdge)
 }
 
-/// What a field of a graph node shows.
+/// The state of one field of a graph node.
 enum GraphValue: Equatable, Sendable {
     case absent
     case there
     case says(JSON)
 }
 
-/// A write that some node took, whether or not the agent ever heard of it.
+/// A write that a node has applied, whether or not the response reached the agent.
 struct GraphTaken: Sendable {
-    /// Its place in the ledger.
     let place: Int
     let stamp: HybridTimestamp
-    /// When, in microseconds since the world began.
+    /// The simulated time at which the write was first reported.
     let at: UInt64
-    /// Who is known to have it: who took it, and who said later that it is there.
+    /// The nodes known to hold the write: the one that applied it, and those that confirmed a retry.
     var holders: Set<Acknowledgement>
     /// For a removal: the earlier writes that had not reached its node.
     var concurrent: Set<HybridTimestamp> = []
-    /// For a removal: whether its node could not know of some other node (`Cluster.isAmongStrangers`).
+    /// For a removal: whether its node was unaware of some other node (see `Cluster.isAmongStrangers`).
     var isAmongStrangers = false
 }
 
-/// All that was asked for and done in the graph.
+/// The history of all graph writes in a run. It is the model against which reads are checked: `allowed` computes the
+/// values that a field may have under last-writer-wins, given that some writes have an unknown outcome.
 struct GraphLedger: Sendable {
     private(set) var writes: [GraphWrite] = []
-    /// What was done to each node, by its id.
+    /// The applied writes, by the id of their graph node.
     private(set) var taken: [String: [GraphTaken]] = [:]
-    /// Writes that a node was given and did not answer before it died, or whose answer was that it took too long: they
-    /// may be done or not, under a stamp that nobody was told.
+    /// Writes with an unknown outcome, because their node died or responded with a timeout. Their stamps are unknown
+    /// too.
     private(set) var unanswered: Set<Int> = []
 
-    /// Enters what is about to be asked for.
-    mutating func write(_ what: GraphWrite.What) -> Int {
-        writes.append(GraphWrite(what: what))
+    /// Adds a write before it is sent, and returns its index.
+    mutating func write(_ operation: GraphWrite.Kind) -> Int {
+        writes.append(GraphWrite(operation: operation))
         return writes.count - 1
     }
 
-    /// A node says that the write at this place is there under this stamp: it took it just now, or found it done.
+    /// Records that a node has acknowledged a write with this stamp, either as new or as a duplicate.
     mutating func take(
         _ place: Int, of id: String, at stamp: HybridTimestamp, now: UInt64, by life: Acknowledgement,
         isAmongStrangers: Bool = false, hasRead: (HybridTimestamp) -> Bool = { _ in true }
@@ -151,36 +145,36 @@ struct GraphLedger: Sendable {
         }
     }
 
-    /// Writes that nodes were given and have not answered yet, and how many: others may see them before the answer comes.
+    /// The number of pending requests for each write. A write may become visible before its response is sent.
     private var open: [Int: Int] = [:]
 
-    /// A node is given the write at this place.
+    /// Records that a node has received a request for the write.
     mutating func asked(_ place: Int) { open[place, default: 0] += 1 }
-    /// It has answered it, or is gone.
+    /// Records that a request for the write has ended, with a response or with the death of its node.
     mutating func ended(_ place: Int) { open[place] = open[place].flatMap { $0 > 1 ? $0 - 1 : nil } }
-    /// Nobody will ever say what became of the write at this place.
+    /// Records that the outcome of the write will never be known.
     mutating func neverAnswered(_ place: Int) { unanswered.insert(place) }
 
-    /// The unanswered writes that may have been done to a node; those that made it themselves, too, where the peer chose
-    /// the id: `number` is what the node shows, which is the place of the write that made it.
+    /// The writes with an unknown outcome that may have affected a graph node. A creation with a generated id is
+    /// recognized by `number`, the ledger index that it wrote.
     private func unanswered(_ id: String, _ number: GraphValue?) -> [Int] {
         let candidates = unanswered.union(open.keys)
         return candidates.filter { place in
             writes[place].node == id
-                || writes[place].what == .node(id: nil) && number == .says(.number(Double(place)))
+                || writes[place].operation == .node(id: nil) && number == .says(.number(Double(place)))
         }.sorted()
     }
 
-    /// Whether a node that is shown with this number may have been made by a write that was never answered.
+    /// Whether a write with an unknown outcome may have created this graph node.
     func mayExist(_ id: String, _ number: GraphValue) -> Bool {
         unanswered(id, number).contains { writes[$0].makesNode }
     }
 
-    /// The write under this stamp.
     func taken(_ stamp: HybridTimestamp, of id: String) -> GraphTaken? { taken[id]?.first { $0.stamp == stamp } }
 
-    /// What a field may show to somebody who has at least the writes for which `isKnown`: the last of these, or any later
-    /// one. With `hadCopies` or among strangers, a write may outlive a removal that it was concurrent with.
+    /// The values that a reader may see in a field if it has all writes that satisfy `isKnown`: the last of those
+    /// writes, or any later or unanswered one. With `hadCopies`, or among strangers, a write may also survive a
+    /// concurrent removal.
     func allowed(
         _ field: GraphField, of id: String, number: GraphValue? = nil, hadCopies: Bool = false,
         isKnown: (GraphTaken) -> Bool

@@ -1,5 +1,4 @@
-/// A JSON value as the checkers see it. Written apart from the node's own JSON, so that one mistake in there does not
-/// hide itself.
+/// A JSON value. The checkers have their own parser, so that a bug in the node's JSON code cannot hide itself.
 enum JSON: Equatable, Sendable {
     case null
     case bool(Bool)
@@ -8,32 +7,28 @@ enum JSON: Equatable, Sendable {
     case array([JSON])
     case object([String: JSON])
 
-    /// The member called `key`, if this is an object that has one.
     subscript(key: String) -> JSON? {
         if case .object(let members) = self { members[key] } else { nil }
     }
 
-    /// The object without one of its members; nil if this is none.
+    /// This object without the given field; nil if the value is not an object.
     func without(_ key: String) -> JSON? {
         guard case .object(var members) = self else { return nil }
         members[key] = nil
         return .object(members)
     }
 
-    /// The text, if this is one.
     var text: String? { if case .string(let text) = self { text } else { nil } }
-    /// The number, if this is one.
     var number: Double? { if case .number(let number) = self { number } else { nil } }
-    /// The elements, if this is an array.
     var array: [JSON]? { if case .array(let elements) = self { elements } else { nil } }
 }
 
-/// Bytes that are not JSON, and where that shows.
+/// A syntax error at a byte offset.
 struct MalformedJSON: Error {
     let offset: Int
 }
 
-/// Reads JSON from bytes, or skims over it without building anything.
+/// A JSON parser that can also skip values without allocating.
 struct JSONReader {
     let bytes: [UInt8]
     private(set) var at: Int
@@ -45,7 +40,7 @@ struct JSONReader {
         end = range?.upperBound ?? bytes.count
     }
 
-    /// The value that `bytes` hold, and nothing behind it.
+    /// Parses exactly one value. Trailing bytes are an error.
     static func parse(_ bytes: [UInt8]) throws(MalformedJSON) -> JSON {
         var reader = JSONReader(bytes)
         let value = try reader.value()
@@ -54,8 +49,8 @@ struct JSONReader {
         return value
     }
 
-    /// Calls `visit` for each member of the object that comes next: with where its key lies (without the quotes, as
-    /// written) and this reader before the value. `visit` must read or skip the value.
+    /// Reads an object and calls `visit` for each field, with the range of the raw key and the reader positioned at the
+    /// value. `visit` must read or skip the value.
     mutating func members(
         _ visit: (Range<Int>, inout JSONReader) throws(MalformedJSON) -> Void
     ) throws(MalformedJSON) {
@@ -69,14 +64,13 @@ struct JSONReader {
         try expect(UInt8(ascii: "}"))
     }
 
-    /// Whether the bytes in `range` are those of `text`.
     func matches(_ range: Range<Int>, _ text: StaticString) -> Bool {
         guard range.count == text.utf8CodeUnitCount else { return false }
         for i in 0..<range.count where bytes[range.lowerBound + i] != text.utf8Start[i] { return false }
         return true
     }
 
-    /// The string that comes next: where it lies, without its quotes and with its escapes.
+    /// Reads a string and returns its range, without the quotes. Escapes are not decoded.
     mutating func rawText() throws(MalformedJSON) -> Range<Int> {
         try expect(UInt8(ascii: "\""))
         let start = at
@@ -86,7 +80,7 @@ struct JSONReader {
         return start..<at - 1
     }
 
-    /// The number that comes next, as it is written.
+    /// Reads a number and returns its range.
     mutating func rawNumber() throws(MalformedJSON) -> Range<Int> {
         skipSpace()
         let start = at
@@ -104,7 +98,6 @@ struct JSONReader {
         return start..<at
     }
 
-    /// Passes over the value that comes next.
     mutating func skip() throws(MalformedJSON) {
         skipSpace()
         guard at < end else { throw MalformedJSON(offset: at) }
@@ -131,7 +124,6 @@ struct JSONReader {
         }
     }
 
-    /// Reads the value that comes next.
     mutating func value() throws(MalformedJSON) -> JSON {
         skipSpace()
         guard at < end else { throw MalformedJSON(offset: at) }

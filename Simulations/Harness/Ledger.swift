@@ -1,66 +1,64 @@
 import Gossip
 
-/// One thing that agents posted, under however many copies.
-struct Posting {
+/// One logical event. Several nodes may have accepted a copy of it.
+struct PostedEvent {
     let key: EventKey
     let scope: String
     let parents: [Int]
-    /// The body, and the other one when somebody posted something different under the same id.
+    /// The posted body. `otherBody` is a conflicting body that was posted under the same id.
     let body: [UInt8]
     var otherBody: [UInt8]?
-    /// Who told an agent that the event is taken.
+    /// The successful responses that agents have received.
     var acknowledgements: [Acknowledgement] = []
-    /// How many nodes took it as new, whether or not their answer arrived.
+    /// The number of nodes that accepted the event as new, whether or not their response arrived.
     var copies = 0
-    /// When it was first asked for, in microseconds since the world began.
-    var askedAt: UInt64?
-    /// How many requests for it nodes were given, and how many of these they refused.
+    /// The simulated time of the first request.
+    var requestedAt: UInt64?
+    /// The number of requests that nodes received for the event, and the number that they refused.
     var offers = 0
     var refusals = 0
-    /// Whether everybody who was asked for it said no.
+    /// Whether every request for the event was refused.
     var isRefused: Bool { offers > 0 && offers == refusals }
-    /// Whether it was given to one node only and taken there: who waits for other nodes, or dies, takes it without a word.
+    /// Whether the event certainly has exactly one copy. A second request could have created one without a response.
     var isOne: Bool { copies == 1 && offers <= 1 }
-    /// What filters look at in it.
     var traits = Traits()
-    /// Whether it is a bus event; then its scope is a topic.
+    /// Whether this is a bus event. Its `scope` is then a topic.
     var isBus: Bool { traits.isBus }
 }
 
-/// A machine said yes on behalf of so many.
+/// A node's acknowledgement of a write. `Cluster.survives` decides whether the write must still exist.
 struct Acknowledgement: Hashable, Sendable {
     let node: Int
-    /// Which of the histories of that machine: see `Node.history`.
+    /// The `Node.history` of the acknowledging node.
     let history: Int
-    /// How many machines have what was acknowledged, the one that said so among them.
+    /// The guaranteed number of copies, including that of the acknowledging node.
     var copies = 1
-    /// When they may have got it at the earliest, in microseconds since the world began.
+    /// The earliest simulated time at which a copy can have been written.
     var at: UInt64 = 0
 }
 
-/// All that agents ever asked for, and what they were told.
+/// The history of all events and graph writes in a run, with their acknowledgements. Checkers compare the nodes against
+/// it. An event's index in `postings` is called its `place` throughout the simulator.
 struct Ledger {
-    private(set) var postings: [Posting] = []
+    private(set) var postings: [PostedEvent] = []
     private var places: [EventKey: Int] = [:]
-    /// What agents asked for in the graph.
     var graph = GraphLedger()
 
-    subscript(_ place: Int) -> Posting {
+    subscript(_ place: Int) -> PostedEvent {
         get { postings[place] }
         set { postings[place] = newValue }
     }
 
-    /// The scope alone: asked for at every delivery.
+    /// Returns the scope without copying the whole record, because every delivery needs it.
     func scope(of place: Int) -> String { postings[place].scope }
 
-    /// What filters look at.
     func traits(of place: Int) -> Traits { postings[place].traits }
 
-    /// Where the event of this id stands; nil when nobody posted it.
+    /// The index of the event with this id; nil if it was never posted.
     func place(of key: EventKey) -> Int? { places[key] }
 
-    /// Enters what is about to be posted.
-    mutating func add(_ posting: Posting) -> Int {
+    /// Adds an event before it is posted, and returns its index.
+    mutating func add(_ posting: PostedEvent) -> Int {
         places[posting.key] = postings.count
         postings.append(posting)
         return postings.count - 1

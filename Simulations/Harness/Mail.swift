@@ -1,42 +1,42 @@
-/// Messages between agents: what was sent, and what was taken.
+/// The history of the messages that agents have sent to mailboxes and taken from them.
 struct Mail: Sendable {
-    /// A message as one agent gets it.
+    /// A message in the mailbox of one agent. A broadcast has a copy for each receiver.
     struct Copy: Hashable, Sendable {
         let id: String
         let agent: Int
     }
 
-    /// A message that a node said to have.
+    /// A node's acknowledgement of a message.
     struct Kept: Sendable {
         let copy: Copy
         let node: Int
         let history: Int
-        /// When it said so, in microseconds since the world began.
+        /// The simulated time of the acknowledgement.
         let at: UInt64
         /// How many entries the node had read when it received the request.
         let entriesRead: UInt64
     }
 
-    /// The act that sent each message, by the message's id.
+    /// The index of the action that sent each message, by message id.
     var letters: [String: Int] = [:]
-    /// The number of acts before the last jump of time.
+    /// The number of actions before the last time jump.
     var actsBeforeJump = 0
-    /// Messages to one agent that nodes said to have.
+    /// The acknowledged direct messages.
     var kept: [Kept] = []
-    /// Who said that a message was taken.
+    /// The responses that delivered each message.
     var taken: [Copy: [Acknowledgement]] = [:]
-    /// The logs from which a message was taken. One that was sent twice is in two.
+    /// The logs from which each message was taken. A message that was sent twice may be in two logs.
     var takenFrom: [Copy: Set<String>] = [:]
-    /// The highest number that any node has read of each log, if logs are short.
+    /// The highest sequence number that any node has read in each log. Used only with short retention.
     var heads: [UInt64: UInt64] = [:]
-    /// The last requests for messages of each agent, and whether no other was made at about the same time.
+    /// The recent `take` requests of each agent. `isAlone` is false if another one was sent within `reservedUs`.
     private var takes: [Int: [(call: Int, at: UInt64, isAlone: Bool)]] = [:]
 
-    /// Messages may be kept aside for somebody for so long after the request, in microseconds. A link on which much was
-    /// lost brings the question to the mailbox's coordinator seconds later.
+    /// The time for which a `take` may keep messages reserved. A lossy link can delay the request to the mailbox's
+    /// coordinator by seconds.
     private static let reservedUs: UInt64 = 6_000_000
 
-    /// A node is asked for an agent's messages.
+    /// Records that a node has received a `take` request.
     mutating func begin(_ call: Int, _ agent: Int, at now: UInt64) {
         var others = (takes[agent] ?? []).filter { $0.at + Mail.reservedUs > now }
         for place in others.indices { others[place].isAlone = false }

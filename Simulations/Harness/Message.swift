@@ -1,26 +1,26 @@
-/// One text message to a subscriber.
+/// A parsed WebSocket message to a subscriber.
 enum Message {
-    /// An event, with the cursor behind it if the client asked for cursors.
-    case event(Sighting, cursor: String?)
+    /// An event. It has a cursor if the client has requested cursors.
+    case event(ObservedEvent, cursor: String?)
     case error(String)
-    /// The subscription stands. With a cursor it may be resumed from here on.
+    /// The confirmation of a subscription, with a cursor from which it can be resumed.
     case subscribed(cursor: String?)
-    /// How far a quiet client has come.
+    /// A cursor update for a client that has received no events for a while.
     case cursor(String)
-    /// What a client that resumes is told first.
+    /// The first message after a client resumes.
     case resumed(recovered: Bool, gaps: [Client.Gap])
-    /// The node leaves: where to go, and from where to resume.
+    /// The node is leaving. The client should resume at one of `nodes` with this cursor.
     case drain(cursor: String, nodes: [String])
     /// The client has read too slowly.
     case overrun(cursor: String?)
-    /// Something that a plain subscriber ignores.
+    /// A message that the checkers ignore.
     case other
 
-    /// Reads the message at `range`; nil when it is no JSON object or lacks what its type has.
+    /// Parses the message at `range`; returns nil if it is malformed or lacks a required field.
     init?(_ bytes: [UInt8], _ range: Range<Int>) {
         var reader = JSONReader(bytes, range)
         var type: Range<Int>?
-        var sighting: Sighting?
+        var observed: ObservedEvent?
         var cursor: String?
         var rest: [String: JSON] = [:]
         do {
@@ -28,7 +28,7 @@ enum Message {
                 if reader.matches(name, "type") {
                     type = try reader.rawText()
                 } else if reader.matches(name, "data"), type.map({ reader.matches($0, "event") }) ?? true {
-                    sighting = try Sighting.read(&reader)
+                    observed = try ObservedEvent.read(&reader)
                 } else if reader.matches(name, "cursor") {
                     cursor = String(decoding: bytes[try reader.rawText()], as: UTF8.self)
                 } else if type.map({ reader.matches($0, "event") }) ?? true {
@@ -41,8 +41,8 @@ enum Message {
         guard let type else { return nil }
         switch String(decoding: bytes[type], as: UTF8.self) {
         case "event":
-            guard let sighting else { return nil }
-            self = .event(sighting, cursor: cursor)
+            guard let observed else { return nil }
+            self = .event(observed, cursor: cursor)
         case "error": self = .error(String(decoding: bytes[range], as: UTF8.self))
         case "subscribed": self = .subscribed(cursor: cursor)
         case "cursor":
@@ -63,7 +63,7 @@ enum Message {
 }
 
 extension Client.Gap {
-    /// Reads `{"replica","from","to"}`. A log that nobody knows any more has the beginning of its id and no end.
+    /// Parses `{"replica","from","to"}`. The gap of an unknown log has only a prefix of the id, and no end.
     fileprivate init?(_ json: JSON) {
         guard let digits = json["replica"]?.text, let replica = UInt64(digits, radix: 16), digits.utf8.count <= 16,
             let from = json["from"]?.number.flatMap({ UInt64(exactly: $0) }), let end = json["to"]

@@ -1,8 +1,9 @@
-/// How much of each trouble a sweep must have had: a simulator that is kind to the nodes proves nothing.
+/// Coverage requirements for a sweep. A sweep that passes proves little if its faults and recovery paths never
+/// occurred.
 enum Minimums {
-    /// The least number of each trouble in 1,000 seeds of random weather: well below what they bring, so that only a
-    /// fault of the simulator or of the core falls short.
-    static let per1000Seeds: [(trouble: Trouble, least: Int)] = [
+    /// The minimum counts per 1,000 random runs. They are well below the usual counts, so that only a bug in the
+    /// simulator or in the node falls short of them.
+    static let per1000Seeds: [(statistic: Statistic, least: Int)] = [
         (.partitions, 800), (.oneWayCuts, 300), (.bridges, 300), (.crashes, 800),
         (.restarts, 800), (.leaves, 200), (.pauses, 400), (.joins, 100),
         (.clockSteps, 400), (.rotations, 400), (.replays, 10_000), (.wrongStarts, 200),
@@ -18,23 +19,25 @@ enum Minimums {
         (.stuckDisks, 80), (.diskFailures, 25), (.rottenDisks, 80),
         (.lostFiles, 35), (.wipedDisks, 45), (.staleDisks, 30),
         (.restoredDisks, 20), (.refusedStarts, 5),
-        (.strongAcks, 40_000), (.tooFew, 25_000),
+        (.replicatedAcks, 40_000), (.tooFew, 25_000),
         (.tooLate, 12_000),
-        (.resumes, 8_000), (.aheadResumes, 200), (.gapsTold, 50), (.overruns, 200),
+        (.resumes, 8_000), (.aheadResumes, 200), (.gapsReported, 50), (.overruns, 200),
         (.drains, 50),
-        // Nearly all copies are told from their originals before their logs differ: forks are for stories and unit tests.
+        // Nearly all clones are detected before their logs diverge, so forks are left to scenarios and unit tests.
         (.clones, 5),
     ]
-    /// A smaller sweep may lack anything.
+    /// Sweeps with fewer seeds have no coverage requirements.
     static let fewestSeeds: UInt64 = 1_000
 
-    /// What a sweep of so many seeds of random weather lacked, a line each; nothing for a smaller one.
-    static func lacking(_ tally: Tally, seeds: UInt64) -> [String] {
+    /// Returns one message for each statistic that is below its minimum in a sweep of `seeds` random runs.
+    static func lacking(_ statistics: Statistics, seeds: UInt64) -> [String] {
         guard seeds >= fewestSeeds else { return [] }
         return per1000Seeds.compactMap { row in
             let least = row.least * Int(seeds) / 1_000
-            guard tally[row.trouble] < least else { return nil }
-            return "too little trouble: \(tally[row.trouble]) \(row.trouble.rawValue), at least \(least) are needed"
+            guard statistics[row.statistic] < least else { return nil }
+            return
+                "insufficient coverage: \(statistics[row.statistic]) \(row.statistic.rawValue), at least "
+                + "\(least) are needed"
         }
     }
 }

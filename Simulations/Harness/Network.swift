@@ -1,7 +1,7 @@
 import CRDT
 import Gossip
 
-/// A set of nodes, as bits: node 3 is bit 3.
+/// A set of node indices, stored as a bit mask.
 struct NodeSet: OptionSet, Hashable, Sendable {
     let rawValue: UInt64
     init(rawValue: UInt64) { self.rawValue = rawValue }
@@ -10,21 +10,22 @@ struct NodeSet: OptionSet, Hashable, Sendable {
     func contains(node: Int) -> Bool { rawValue >> UInt64(node) & 1 == 1 }
 }
 
-/// Packets from `from` to `to` go nowhere.
+/// A directed network cut: packets from `from` to `to` are dropped.
 struct Cut: Hashable, Sendable {
     let from: NodeSet
     let to: NodeSet
 
-    /// Neither side hears the other.
+    /// Cuts both directions between two groups.
     static func between(_ a: [Int], _ b: [Int]) -> [Cut] {
         [Cut(from: NodeSet(a), to: NodeSet(b)), Cut(from: NodeSet(b), to: NodeSet(a))]
     }
 
-    /// `to` no longer hears `from`, which still hears `to`.
+    /// Cuts only the direction from `from` to `to`.
     static func oneWay(from: [Int], to: [Int]) -> [Cut] { [Cut(from: NodeSet(from), to: NodeSet(to))] }
 }
 
-/// What lies between the machines: delays, losses, cuts. Pure chance and arithmetic; the cluster does the delivering.
+/// The network model: latency, bandwidth, loss and partitions. It only makes the random decisions, and `Cluster`
+/// delivers the packets.
 struct Network {
     var latencyUs: UInt64
     var jitterUs: UInt64
@@ -32,28 +33,28 @@ struct Network {
     var duplicateRate: Double
     var reorderRate: Double
     var bytesPerMs: UInt64
-    /// A kernel gives a connection up when what it sent stays unconfirmed so long (RFC 5482), in microseconds.
+    /// TCP_USER_TIMEOUT: the kernel closes a connection whose data stays unacknowledged for this long (RFC 5482).
     static let userTimeoutUs: UInt64 = 5_000_000
-    /// A dial that nobody answers fails after so long, in microseconds.
+    /// The timeout of a connection attempt.
     static let dialTimeoutUs: UInt64 = 2_000_000
-    /// An end that only listens finds out about a lost link after so long (keep-alive probes), in microseconds.
+    /// The time after which TCP keep-alive detects a dead connection that is otherwise idle.
     static let keepAliveUs: UInt64 = 1_815_000_000
-    /// The last word of a link that closed is sent again this often and at most so often, until it gets through.
-    static let lastWordUs: UInt64 = 500_000
-    static let lastReported = 30
-    /// What a socket takes from its process while the network takes nothing.
+    /// The interval and the maximum number of retransmissions of a close notification.
+    static let closeRetryUs: UInt64 = 500_000
+    static let maxCloseRetries = 30
+    /// The number of bytes that a socket accepts while its connection is stalled.
     static let socketBuffer = 256 << 10
-    /// `Input.linkDrained` is due when less than this waits.
+    /// A node gets `Input.linkDrained` when at most this many bytes are waiting to be sent.
     static let drainMark = 64 << 10
 
-    /// Worse weather for a while, and how many such whiles there were.
+    /// The current burst of faults, and the number of bursts so far.
     var burst: Burst?
     var bursts = 0
-    /// How many times as slow as usual each direction is; empty while none is.
+    /// The slowdown factor of each directed pair of machines; empty if no link was slowed.
     private var slowTimes: [UInt64] = []
 
     private var dice: Dice
-    /// One factor per direction, so that there and back take different times.
+    /// A fixed latency factor for each directed pair, in 64ths, which makes latencies asymmetric.
     private var slowness: [UInt64]
     private let size: Int
     private var blockedFrom: [UInt64]
@@ -72,7 +73,6 @@ struct Network {
         for _ in 0..<options.size * options.size { slowness.append(64 + self.dice.below(64)) }
     }
 
-    /// Who cannot reach whom.
     var cuts: [Cut] = [] {
         didSet {
             for node in 0..<size {
@@ -81,37 +81,33 @@ struct Network {
         }
     }
 
-    /// Whether packets from `a` to `b` vanish. A machine always reaches itself.
+    /// Whether packets from `a` to `b` are dropped. A machine always reaches itself.
     func isCut(_ a: Int, _ b: Int) -> Bool { a != b && blockedFrom[a] >> UInt64(b) & 1 == 1 }
 
-    /// Share of datagrams that vanish now.
     var currentLoss: Double { max(lossRate, burst?.lossRate ?? 0) }
-    /// Share of datagrams that come twice now.
     var currentDuplicates: Double { max(duplicateRate, burst?.duplicateRate ?? 0) }
 
-    /// The link between two machines becomes so many times as slow, both ways.
+    /// Slows both directions of the link between two machines by the factor `times`.
     mutating func slow(_ a: Int, _ b: Int, times: UInt64) {
         if slowTimes.isEmpty { slowTimes = [UInt64](repeating: 1, count: size * size) }
         slowTimes[a * size + b] = times
         slowTimes[b * size + a] = times
     }
 
-    /// The link between two machines is as fast as before.
-    mutating func quicken(_ a: Int, _ b: Int) { if !slowTimes.isEmpty { slow(a, b, times: 1) } }
+    mutating func restoreSpeed(_ a: Int, _ b: Int) { if !slowTimes.isEmpty { slow(a, b, times: 1) } }
 
-    /// Every link is as fast as before.
-    mutating func quickenAll() { slowTimes = [] }
+    mutating func restoreAllSpeeds() { slowTimes = [] }
 
     private func slowdown(_ a: Int, _ b: Int) -> UInt64 { slowTimes.isEmpty ? 1 : slowTimes[a * size + b] }
 
-    /// What a link carries from `a` to `b` now, in bytes per millisecond: never less than a modem of 800 kbit/s.
+    /// The current bandwidth from `a` to `b`. A slowdown never reduces it below 100 bytes per millisecond (800 kbit/s).
     func bytesPerMs(_ a: Int, _ b: Int) -> UInt64 { max(min(bytesPerMs, 100), bytesPerMs / slowdown(a, b)) }
 
     mutating func happens(_ rate: Double) -> Bool {
         rate > 0 && Double(dice.next() >> 11) * 0x1p-53 < rate
     }
 
-    /// How long one packet takes from `a` to `b`, in microseconds.
+    /// A random one-way latency from `a` to `b`, in microseconds.
     mutating func delay(_ a: Int, _ b: Int) -> UInt64 {
         if a == b { return 10 + dice.below(20) }
         var jitter = dice.below(max(jitterUs, burst?.jitterUs ?? 0) + 1)
@@ -119,7 +115,7 @@ struct Network {
         return latencyUs * slowness[a * size + b] / 64 * slowdown(a, b) + jitter
     }
 
-    /// How much later one frame of a stream comes when some of its packets had to be sent again, in microseconds.
+    /// The extra delay of a frame through packet loss, in microseconds. The timeout starts at 200 ms and doubles.
     mutating func retransmissionDelay() -> UInt64 {
         var delay: UInt64 = 0
         var timeout: UInt64 = 200_000
@@ -130,40 +126,39 @@ struct Network {
         return delay
     }
 
-    /// How much longer a packet is held back, in microseconds; nearly always not at all.
+    /// The extra delay of a reordered datagram, in microseconds; nil if it is not reordered.
     mutating func detour() -> UInt64? {
         happens(reorderRate) ? 2_000 + dice.below(40_000) : nil
     }
 
-    /// A number below `bound`, from the network's own dice.
     mutating func roll(below bound: UInt64) -> UInt64 { dice.below(bound) }
 }
 
-/// One TCP connection between two machines: each end has its own view of whether it still stands.
-struct Wire {
+/// A TCP connection between two machines. Each end has its own view of whether the connection is open.
+struct Connection {
     struct End {
         let node: Int
         let life: Int
         var isOpen = false
-        /// The connection stood once at this end.
+        /// Whether this end has completed the handshake.
         var wasOpen = false
-        /// What this end wrote and the other has not got, oldest first, from `head` on.
+        /// The frames that this end has written and the peer has not received, starting at index `head`.
         var queue: [[UInt8]] = []
         var head = 0
         var queuedBytes = 0
-        /// When the network has taken everything written so far.
+        /// The time at which all written bytes have been transmitted.
         var freeAt: UInt64 = 0
-        /// No later frame arrives before this.
+        /// The arrival time of the last frame. Later frames arrive after it, which preserves their order.
         var lastArrival: UInt64 = 0
-        /// Frames whose time came while the way was cut.
+        /// The number of frames that would have arrived but for a partition.
         var held = 0
         var isStalled = false
-        /// Counts the waits for a confirmation; nil while nothing is unconfirmed for long.
+        /// The token of the running TCP_USER_TIMEOUT timer; nil if none is running.
         var waiting: Int?
         var waits = 0
         var owesDrain = false
         var drainIsDue = false
-        /// The end was closed with a last word: what is queued still travels.
+        /// Whether this end was closed gracefully and its queued frames are still being delivered.
         var isFlushing = false
 
         init(node: Int, life: Int) {
@@ -192,10 +187,10 @@ struct Wire {
         }
     }
 
-    /// Side 0 dialled.
+    /// The dialling end has index 0.
     var ends: [End]
-    /// What side 0 dialled.
+    /// The address that was dialled.
     let address: Address
-    /// The key that both ends have; nil in a world without keys.
+    /// The cluster key that both ends use; nil in a run without encryption.
     var key: ClusterKey.ID?
 }

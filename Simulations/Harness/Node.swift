@@ -3,109 +3,111 @@ import Engine
 import Gossip
 import NodeCore
 
-/// One machine with, at most times, one node running on it.
+/// A simulated machine with its clocks, its optional disk, and the node process while one is running.
+///
+/// Two counters describe its past. `life` counts process starts, and invalidates the scheduled events of earlier
+/// processes. `history` counts losses of state, and tells the checkers whether an earlier acknowledgement still binds
+/// this machine.
 final class Node {
     enum State {
-        /// Nothing runs.
         case down
         case up
-        /// Told to leave, not gone yet.
+        /// The node is shutting down gracefully.
         case leaving
-        /// Left in good order.
+        /// The node has completed a graceful shutdown.
         case left
     }
 
     let index: Int
     let address: Address
     var state = State.down
-    /// The node itself, while it runs.
+    /// The production node; nil while no process is running.
     var core: NodeCore?
-    /// Counts the starts on this machine; what belongs to an earlier life is void.
+    /// The number of process starts on this machine.
     var life = 0
-    /// When this life began, in microseconds since the world began.
+    /// The simulated time of the last start.
     var startedAt: UInt64 = 0
-    /// No peer waited for it when this life began: it is new, or it had left without a disk.
+    /// Whether no peer expected the last start: the machine is new, or it has no disk and had left.
     var isUnexpected = false
-    /// Its id as a member.
+    /// The node's member id.
     var replica = ReplicaID(0)
-    /// The logs that it has written in this life, the current one last.
+    /// The logs that the current process has written, with the current log last.
     var logs: [UInt64] = []
-    /// Snapshots that it read in this life.
+    /// The number of snapshots that the current process has merged.
     var snapshots = 0
-    /// How far this machine's wall clock is off, in milliseconds, and how fast its monotonic clock runs.
+    /// The error of the wall clock, in milliseconds, and the drift of the monotonic clock.
     var skewMs: Int64
     private(set) var driftPpm: Int64
-    /// What the monotonic clock showed when the world began, and when its speed last changed.
+    /// The reading of the monotonic clock at the start of the run. `anchor` is its reading at the last change of rate.
     private let clockBase: UInt64
     private var anchor: (world: UInt64, clock: UInt64)
 
-    /// When the node wants to be woken, in the world's time; and when a wake-up is due in the agenda.
+    /// The wake-up time that the node has requested, and the time of the wake-up that is in the event queue.
     var wakeAt: UInt64?
     var scheduledAt: UInt64?
-    /// A stopped process: its inputs pile up.
+    /// Whether the process is paused. Its inputs then accumulate in `backlog`.
     var isPaused = false
-    /// It is paused because its machine sleeps.
+    /// Whether the whole machine is suspended, so that client requests are lost.
     var isAsleep = false
     var backlog: [(NodeCore.Input, [UInt8])] = []
-    /// The subscriptions of this life; the first one watches for the checkers.
+    /// The sessions of the current process. The first one is the `observer`.
     var sessions: [Session] = []
-    /// Requests that wait for this node's answer, or whose answer is on its way.
+    /// The requests whose response has not reached the agent yet.
     var openCalls: [Int] = []
-    /// Writes to the graph that it was given in this life and has not answered.
+    /// The graph writes that the current process has received and not yet answered.
     var openWrites: Set<Int> = []
 
-    /// The keys that it uses; they survive it if it has a disk.
+    /// The node's cluster keys. They survive a restart if the machine has a disk.
     var secrets: Gossip.Cluster.Secrets?
-    /// Its disk, which survives the node; nil for a machine whose nodes are in memory.
+    /// Nil for a machine whose nodes run in memory.
     var disk: Disk?
     /// The number of entries that this node keeps, if it differs from `Options.keptEntries`.
     var keptEntries: Int?
-    /// What nodes here have had is one history until it is lost: with a life in memory, with harm to the disk otherwise.
+    /// Increases whenever the machine loses state: at each start of an in-memory node, and when a disk is damaged.
     var history = 0
-    /// How far the node on its disk had read when it ended.
+    /// The read positions that the last process left on the disk.
     var readAtEnd = VersionVector()
     /// How far this machine has read each log.
     var read: VersionVector { core?.engine.cluster.log.everKnown ?? readAtEnd }
-    /// What it knows is more than its witness was shown.
+    /// Whether the node may hold events that its observer has not received.
     var missesHistory = false
-    /// What happened to the disk since a node last started from it.
-    var harm = Harm()
-    /// Commits and segments that the node asked for in this life, and the last one that it was told to be on the disk.
+    /// The damage to the disk since a node last recovered from it.
+    var diskDamage = DiskDamage()
+    /// The numbers of commits and segments that the current process has issued, and that the disk has synced.
     var commitsAsked = 0
     var commitsSynced = 0
     /// The last commit that a clone may have on its disk. An image can hold the commit that was being written.
     var commitsCloned = 0
     /// Another machine was started from an image of its disk, under the same id.
     var wasCloned = false
-    /// What this witness was shown, the next life must still have.
-    var lastWitness: Session?
-    /// It had something when this life began.
+    /// The observer of the previous process. A restarted durable node must still have every event that it received.
+    var lastObserver: Session?
+    /// Whether the current process may have started with earlier state.
     var hasRecovered = false
-    /// Whether whoever comes now is let in.
+    /// Whether the node accepts new clients.
     var takesClients: Bool { isRunning && state == .up && !isPaused && core?.engine.replica == replica }
-    /// The end of a turn is due in the agenda.
-    var turnIsDue = false
-    /// The disk was done with a job while the process stood still.
-    var owesDiskAnswer = false
-    /// When the disk last had room again, or the process went on, in microseconds since the world began.
+    /// Whether the end of the loop iteration is scheduled.
+    var turnEndIsScheduled = false
+    /// Whether a disk job completed while the process was paused.
+    var hasPendingDiskResult = false
+    /// The last time at which the disk recovered or the process resumed.
     var calmSince: UInt64 = 0
-    /// Counts the times at which the disk got full.
+    /// The number of times that the disk was filled.
     var fillings = 0
-    /// How long it stays down when its disk fails, in milliseconds.
+    /// The downtime after a failed sync.
     var failureDownMs: UInt64 = 0
 
-    /// What was done to a disk behind its node's back.
-    struct Harm {
-        /// Something that was on it is gone, or changed.
-        var isHarmed = false
-        /// It is a copy, and whoever starts a node from it says so.
+    /// Changes to a disk that its node did not make.
+    struct DiskDamage {
+        /// Whether data was lost or corrupted.
+        var isDamaged = false
+        /// Whether the disk is a backup, and the node is started as a restore.
         var isRestored = false
-        /// If it is a copy: how far the node on the original had read.
+        /// For an image: the read positions of the original.
         var copied = VersionVector()
-        /// The node is started with `--accept-loss`.
         var isAccepted = false
-        /// It was harmed at any time.
-        var wasEver = false
+        /// Whether the disk was damaged at any time in the run.
+        var wasEverDamaged = false
     }
 
     init(index: Int, skewMs: Int64, driftPpm: Int64, clockBase: UInt64) {
@@ -120,42 +122,44 @@ final class Node {
     /// Machine 0 is 10.0.0.1.
     static func address(of index: Int) -> Address { Address(ipv4: 0x0a00_0001 + UInt32(index), port: 7946) }
 
-    /// Which machine has the address of its node; nil for any other.
+    /// The inverse of `address(of:)`; nil if no machine has the address.
     static func index(of address: Address, size: Int) -> Int? {
         guard let ipv4 = address.ipv4, address.port == 7946, ipv4 >= 0x0a00_0001, ipv4 - 0x0a00_0001 < UInt32(size)
         else { return nil }
         return Int(ipv4 - 0x0a00_0001)
     }
 
-    /// Whether it answers requests.
     var isRunning: Bool { core != nil }
-    /// The log into which it has taken an event: the event's own, if that is a log of this life.
-    func log(of sighting: Sighting) -> UInt64 { logs.contains(sighting.replica) ? sighting.replica : logs.last ?? 0 }
-    /// The subscription that watches for the checkers.
-    var witness: Session { sessions[0] }
+    /// The log in which this node has accepted an event: the event's log if the current process wrote it, or otherwise
+    /// the current log.
+    func log(of observed: ObservedEvent) -> UInt64 {
+        logs.contains(observed.replica) ? observed.replica : logs.last ?? 0
+    }
+    /// A session that subscribes to all events. The checkers take its history as the node's delivery order.
+    var observer: Session { sessions[0] }
 
-    /// This machine's monotonic clock at a moment of the world.
+    /// The reading of this machine's monotonic clock at the simulated time `world`.
     func clock(at world: UInt64) -> Instant {
         let elapsed = Int64(world - anchor.world)
         let drift = elapsed / 1_000 * driftPpm / 1_000
         return Instant(microseconds: anchor.clock &+ UInt64(elapsed + drift))
     }
 
-    /// How much time this machine believes to have passed since the world began, in milliseconds.
+    /// The time since the start of the run according to this machine's monotonic clock.
     func elapsedMs(at world: UInt64) -> Int64 {
         Int64(clock(at: world).microseconds / 1_000) - Int64(clockBase / 1_000)
     }
 
-    /// The clock advances by so much at once.
+    /// Advances the monotonic clock instantly.
     func jump(milliseconds: UInt64) { anchor.clock += milliseconds * 1_000 }
 
-    /// From this moment on the clock runs at another speed; what it shows does not jump.
+    /// Changes the rate of the monotonic clock without changing its current reading.
     func drift(_ ppm: Int64, at world: UInt64) {
         anchor = (world, clock(at: world).microseconds)
         driftPpm = ppm
     }
 
-    /// The first moment of the world at which this machine's clock shows `instant` or more.
+    /// The earliest simulated time at which this machine's clock reads at least `instant`.
     func world(at instant: Instant) -> UInt64 {
         guard instant.microseconds > anchor.clock else { return anchor.world }
         let elapsed = Int64(instant.microseconds - anchor.clock)
@@ -165,53 +169,54 @@ final class Node {
     }
 }
 
-/// One subscriber at one node, and everything that it was shown.
+/// A subscriber's session at one node, with the history of the events that it has received.
 final class Session {
-    /// Event streams are named after the request that opened them: their numbers begin behind those of all requests.
+    /// The offset of the ids of event streams. A stream has the id of its request, so the offset keeps those ids apart
+    /// from all other request ids.
     static let streams: UInt64 = 1 << 41
 
-    /// Where the session of this id stands among all.
+    /// The index of a session in `Cluster.sessions`.
     static func place(_ id: SessionID) -> Int { Int(id.rawValue & (streams - 1)) - 1 }
 
     let id: SessionID
     let node: Int
     let life: Int
-    /// What it subscribed to: a scope, or the head of one before ".>"; nil for every SEMP event.
+    /// The subscribed scope, which may end in `.>`; nil for all SEMP events.
     let filter: String?
-    /// What it subscribed to with filters of any shape, in place of `filter`.
+    /// The subscribed filters. They replace `filter` if present.
     let interests: [Interest]?
-    /// Whose connection it is, if it is that of a client with a cursor.
+    /// The resuming client that owns this session, if any.
     let client: Client?
-    /// Whose connection it is, if it consumes events that it shares with others.
+    /// The worker that owns this session, if any.
     let worker: Worker?
-    /// Whether it just listens.
+    /// Whether this is a subscriber without a cursor or a queue group.
     var isPlain: Bool { client == nil && worker == nil }
-    /// What it is tuned to.
     var channel: ChannelID?
     var isOpen = true
-    /// Its node read a snapshot since: what was in there was shown to nobody here.
+    /// Whether the node has events that it never delivered, for example from a merged snapshot.
     var missesHistory = false
-    /// How much the node had shown its witness when this one was tuned to what it asked for: what a durable node has
-    /// still to sync by then is shown to those who were there before.
+    /// The length of the observer's history when this subscription took effect. The session must receive the matching
+    /// events from that position on.
     private(set) var openedAfter: Int
     private var tunes = 0
-    /// Whether it gets what it asked for by now.
+    /// Whether the subscription has taken effect.
     var isTuned: Bool { worker == nil && (client != nil || tunes > (filter == nil && interests == nil ? 0 : 1)) }
-    /// The events shown, in order, by their place in the ledger.
+    /// The ledger indices of the received events, in delivery order.
     var shown: [Int] = []
-    /// Where in `shown` each one stands.
+    /// The position of each event in `shown`, by ledger index.
     var place: [Int: Int] = [:]
-    /// The highest sequence number shown of each log.
+    /// The highest sequence number received from each log.
     var lastSequence: [UInt64: UInt64] = [:]
-    /// The same set of events has the same number, in whatever order they came.
+    /// An order-independent hash of the received events.
     var fingerprint: UInt64 = 0
-    /// The youngest stamp shown.
+    /// The highest stamp received.
     var youngest: UInt64 = 0
-    /// Events that its node recovered although nobody had been shown them: in which order it had them is not known.
+    /// Recovered events that no observer had received. Their position in the node's delivery order is unknown.
     var unordered: Set<Int> = []
-    /// How far its node had read each log when this life began. What it lists no more by then, a short log has dropped.
+    /// The node's read positions when the process started. Earlier events that it no longer lists were dropped by
+    /// retention.
     var readBefore: [UInt64: UInt64] = [:]
-    /// How much of what another log's owner had seen is known to have been shown here before.
+    /// For each log: the length of the prefix of its writer's history that has passed the causality check.
     var verified: [UInt64: Int] = [:]
 
     init(
@@ -228,7 +233,7 @@ final class Session {
         self.openedAfter = openedAfter
     }
 
-    /// Its node says what it gets from now on.
+    /// Moves the session to a channel. `shown` is the current length of the observer's history.
     func tune(_ channel: ChannelID?, after shown: Int) {
         self.channel = channel
         let wasTuned = isTuned
@@ -236,13 +241,13 @@ final class Session {
         if isTuned, !wasTuned { openedAfter = shown }
     }
 
-    /// One more event was shown, or its node has it from before.
-    func add(_ place: Int, _ sighting: Sighting) {
+    /// Appends a delivered or recovered event to the history.
+    func add(_ place: Int, _ observed: ObservedEvent) {
         self.place[place] = shown.count
         shown.append(place)
-        lastSequence[sighting.replica] = max(lastSequence[sighting.replica] ?? 0, sighting.sequence)
+        lastSequence[observed.replica] = max(lastSequence[observed.replica] ?? 0, observed.sequence)
         fingerprint ^= Session.mixed(UInt64(place))
-        youngest = max(youngest, sighting.stamp)
+        youngest = max(youngest, observed.stamp)
     }
 
     private static func mixed(_ number: UInt64) -> UInt64 {
@@ -250,28 +255,28 @@ final class Session {
         return (spread ^ spread >> 29) &* 0xbf58_476d_1ce4_e5b9
     }
 
-    /// The witness of a life that begins with what its disk holds: as if it had been shown what the last one was shown
-    /// of that, and then the rest, in an order that nobody knows.
-    func recover(_ recovered: [(place: Int, sighting: Sighting)], after previous: Session?) {
+    /// Initializes the observer of a restarted node: it inherits the history of `previous`, and appends the other
+    /// recovered events as `unordered`.
+    func recover(_ recovered: [(place: Int, observed: ObservedEvent)], after previous: Session?) {
         if let previous {
             (shown, place, fingerprint) = (previous.shown, previous.place, previous.fingerprint)
             (lastSequence, youngest) = (previous.lastSequence, previous.youngest)
             (verified, unordered) = (previous.verified, previous.unordered)
         }
-        for (place, sighting) in recovered where self.place[place] == nil {
-            add(place, sighting)
+        for (place, observed) in recovered where self.place[place] == nil {
+            add(place, observed)
             unordered.insert(place)
         }
     }
 
-    /// Whether what it subscribed to covers the event at a place of the ledger.
+    /// Whether the subscription matches the event with this ledger index.
     func wants(_ place: Int, _ ledger: Ledger) -> Bool {
         let traits = ledger.traits(of: place)
         if let interests { return interests.contains { $0.wants(traits) } }
         return !traits.isBus && wants(ledger.scope(of: place))
     }
 
-    /// Whether what it subscribed to covers `scope`.
+    /// Whether `filter` matches a scope.
     func wants(_ scope: String) -> Bool {
         guard let filter else { return true }
         guard filter.hasSuffix(".>") else { return scope == filter }

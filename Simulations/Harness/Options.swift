@@ -1,69 +1,70 @@
 import Gossip
 
-/// What a world is made of: everything that a scenario chooses, or draws from the seed, before it begins.
+/// The parameters of a run. A scenario chooses them, possibly at random, before the cluster is created.
 struct Options: CustomStringConvertible, Equatable, Sendable {
-    /// How many nodes.
+    /// The number of machines.
     var size = 3
-    /// The times of the gossip layer.
+    /// The timing profile of the gossip layer.
     var profile = Profile.lan
-    /// The least time from machine to machine, in microseconds.
+    /// The minimum one-way latency between machines.
     var latencyUs: UInt64 = 150
-    /// Added to it at random, in microseconds; one packet in 16 takes up to eight times as much.
+    /// The maximum random addition to the latency. For one packet in 16 it is multiplied by up to eight.
     var jitterUs: UInt64 = 300
-    /// Share of datagrams that vanish; a stream retransmits instead and is late.
+    /// The fraction of lost datagrams. On a connection, loss causes a retransmission delay instead.
     var lossRate = 0.0
-    /// Share of datagrams that come twice.
+    /// The fraction of datagrams that are delivered twice.
     var duplicateRate = 0.0
-    /// Share of datagrams held back long enough for later ones to overtake them.
+    /// The fraction of datagrams that are delayed long enough to be overtaken.
     var reorderRate = 0.0
-    /// What one direction of one link carries, in bytes per millisecond: 12,500 is 100 Mbit/s.
+    /// The bandwidth of each direction of a link. 12,500 bytes per millisecond are 100 Mbit/s.
     var bytesPerMs: UInt64 = 12_500
-    /// Wall clocks are off by up to so much either way, in milliseconds.
+    /// The maximum error of the wall clocks, in either direction.
     var skewMs: UInt64 = 0
-    /// One more machine's wall clock is wrong by so much, in milliseconds: that of the last one.
+    /// An additional error of the last machine's wall clock.
     var brokenClockMs: Int64 = 0
-    /// Monotonic clocks run fast or slow by up to so many parts per million.
+    /// The maximum drift of the monotonic clocks, in parts per million.
     var driftPpm: UInt64 = 0
-    /// Agents that post.
+    /// The number of agents that post events.
     var agents = 6
-    /// An agent posts this often on average, in milliseconds.
+    /// The mean interval between two requests of an agent.
     var postIntervalMs: UInt64 = 500
-    /// Subscribers at each node, beside the one that watches on behalf of the checkers.
+    /// The number of subscribers at each node, in addition to its observer.
     var subscribersPerNode = 1
-    /// Subscribers that wander between nodes.
-    var wanderers = 2
-    /// Clients with cursors that hop between nodes.
+    /// The number of subscribers without a cursor that move between nodes.
+    var roamers = 2
+    /// The number of resuming clients.
     var clients = 2
-    /// Share of events posted at two peers at once under one id.
-    var twinRate = 0.02
-    /// Share of those that say something different at the second peer.
+    /// The fraction of events that are posted at two nodes at once with the same id.
+    var duplicateIDRate = 0.02
+    /// The fraction of those duplicates whose bodies differ.
     var conflictRate = 0.1
-    /// Share of steps in which an agent moves to another node.
+    /// The probability that an agent moves to a random node before a request.
     var hopRate = 0.15
-    /// Bytes of filler in each payload, up to this many.
+    /// The maximum padding of a payload, in bytes.
     var filler = 0
-    /// A node keeps about so many entries of all logs; 0: all of them.
+    /// The approximate number of entries that a node retains across all logs; 0 for no limit. Comments in the simulator
+    /// call a limit "short retention".
     var keptEntries = 0
-    /// The numbers of entries that are not kept any more are remembered until they are so old, in milliseconds.
+    /// The time for which a node remembers the ids of dropped entries.
     var memoryMs: UInt64 = 600_000
-    /// Operations on signals are folded when they are so old, and removals forgotten, in milliseconds.
+    /// The ages at which signal operations are compacted and tombstones are collected.
     var operationsMs: UInt64 = 600_000
     var tombstonesMs: UInt64 = 86_400_000
     /// `--documents-bytes`; nil for the default.
     var documentsBytes: Int?
-    /// A dead peer is forgotten after so long, in milliseconds; a tenth of it in the fast profile.
+    /// The time after which a dead peer is forgotten. The fast profile uses a tenth of it.
     var forgetMs: UInt64 = 300_000
-    /// Which machines have a disk, as bits: the node of machine 3 is durable if bit 3 is set, in memory otherwise.
+    /// A bit mask of the machines that have a disk. The other machines run in-memory nodes.
     var disks: UInt64 = 0
-    /// A segment of a durable node's log ends, and a snapshot is due, after about so many bytes.
+    /// The approximate size at which a durable node starts a new segment and writes a snapshot.
     var segmentBytes: Int = 32 << 10
-    /// Agents meet, talk, take turns and work, besides.
-    var isSocial = false
-    /// With more members than this, nodes have neighbours in place of a full mesh.
+    /// Whether agents also use chats, turns, tasks, accounts, mailboxes and queue groups.
+    var usesServices = false
+    /// Above this cluster size, nodes link to a few neighbours instead of forming a full mesh.
     var meshLimit: UInt64 = 128
-    /// Nodes have a key, and somebody reads along.
+    /// Whether the cluster has a key. An attacker then replays datagrams.
     var isSealed = false
-    /// Every node is told of all the others; or only of the first.
+    /// Whether every node has all others as seeds. Otherwise node 0 is the only seed.
     var knowsAll = true
     /// Whether the nodes are started with `--cluster-size`.
     var statesSize = true
@@ -73,16 +74,17 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
         let profile = profile == .lan ? "lan" : "fast"
         return "size \(size), profile \(profile), latency \(latencyUs)+\(jitterUs) µs, loss \(lossRate), "
             + "duplicates \(duplicateRate), reordered \(reorderRate), link \(bytesPerMs) B/ms, skew ±\(skewMs) ms, "
-            + "drift ±\(driftPpm) ppm, \(agents) agents every \(postIntervalMs) ms, twins \(twinRate), "
+            + "drift ±\(driftPpm) ppm, \(agents) agents every \(postIntervalMs) ms, duplicate ids \(duplicateIDRate), "
             + "filler \(filler) B, keeps \(keptEntries == 0 ? "all" : "\(keptEntries)") entries, remembers the others for "
-            + "\(memoryMs) ms, folds after "
-            + "\(operationsMs) ms, forgets removals after \(tombstonesMs) ms and the dead after \(forgetMs) ms, \(knowsAll ? "every node is a seed" : "the first node is the seed"), \(diskStory)"
-            + (meshLimit < size ? ", neighbours above \(meshLimit) nodes" : "") + (isSocial ? ", social" : "")
+            + "\(memoryMs) ms, compacts after "
+            + "\(operationsMs) ms, collects tombstones after \(tombstonesMs) ms and forgets dead members after \(forgetMs) ms, \(knowsAll ? "every node is a seed" : "the first node is the seed"), \(diskSummary)"
+            + (meshLimit < size ? ", neighbours above \(meshLimit) nodes" : "")
+            + (usesServices ? ", with services" : "")
             + (isSealed ? ", sealed" : "") + (statesSize ? "" : ", no --cluster-size")
             + WorkloadKind.allCases.filter(workloads.contains).map { ", \($0.rawValue)" }.joined()
     }
 
-    private var diskStory: String {
+    private var diskSummary: String {
         let durable = (0..<size).filter(hasDisk)
         if durable.isEmpty { return "all in memory" }
         let segments = ", segments of \(segmentBytes) B"
@@ -97,21 +99,20 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
         set { workloads = newValue ? workloads.union([kind]) : workloads.subtracting([kind]) }
     }
 
-    /// Whether a machine has a disk, so that its node is durable.
     func hasDisk(_ node: Int) -> Bool { disks >> UInt64(node) & 1 == 1 }
-    /// All machines of a world of this size have disks.
+    /// The value of `disks` for a cluster in which every machine has a disk.
     static func allDisks(_ size: Int) -> UInt64 { size == 64 ? .max : 1 << UInt64(size) - 1 }
 }
 
-/// A promise that was broken.
+/// A violated invariant. The shrinker treats two violations with the same `invariant` as the same failure, so the
+/// values of a particular run belong in `detail`.
 struct Violation: Error, Equatable, Sendable {
-    /// What should have held.
-    let promise: String
-    /// What was seen instead.
+    let invariant: String
+    /// The observation that contradicts the invariant.
     let detail: String
 
-    init(_ promise: String, _ detail: String = "") {
-        self.promise = promise
+    init(_ invariant: String, _ detail: String = "") {
+        self.invariant = invariant
         self.detail = detail
     }
 }

@@ -1,86 +1,85 @@
 import Gossip
 
-/// How one run of one story went.
+/// The result of one run of a scenario.
 struct Outcome: Sendable {
     var scenario: String
     var seed: UInt64
     var options: Options
     var violation: Violation?
-    var tally = Tally()
+    var statistics = Statistics()
     var hash: UInt64 = 0
     var virtualMs: UInt64 = 0
-    /// The last lines of the written trace, if it was asked for.
+    /// The last lines of the trace, if they were requested.
     var lines: [String] = []
-    /// What nodes logged as warnings or errors.
-    var complaints: [String] = []
-    /// What the story measured, for people.
+    /// The warnings and errors that nodes have logged.
+    var warnings: [String] = []
+    /// Measurements of the scenario, as lines for the report.
     var figures: [String] = []
-    /// The weather that was played, where it was drawn.
+    /// The fault schedule; nil for a scripted scenario.
     var plan: Plan?
-    /// Whether that weather is another than the seed's own.
+    /// Whether `plan` was supplied by the caller instead of generated from the seed.
     var isKept = false
 
-    /// Plays a story from its seed; with the weather `keep` in place of what the seed draws. What a recorder writes
-    /// down changes nothing in the run.
+    /// Runs a scenario. `keep` replaces the plan that the seed would generate. A recorder does not affect the run.
     static func of(
         _ scenario: any Scenario.Type, seed: UInt64, keep: Plan? = nil, detail: Trace.Detail = .none,
         recorder: Recorder? = nil
     ) -> Outcome {
-        var story = scenario.init()
-        story.prepare(seed: seed, keep: keep)
+        var instance = scenario.init()
+        instance.prepare(seed: seed, keep: keep)
         var dice = Dice(seed: (seed, 0x6f_7074_696f_6e73, 0, 0))
-        let options = story.options(&dice)
+        let options = instance.options(&dice)
         let cluster = Cluster(seed: seed, options: options, detail: detail)
         cluster.recorder = recorder
         var violation: Violation?
         do throws(Violation) {
-            try story.run(cluster)
-            try cluster.rebuildsAlike()
+            try instance.run(cluster)
+            try cluster.checkRebuild()
         } catch { violation = error }
         recorder?.end(cluster, violation)
         return Outcome(
-            scenario: scenario.name, seed: seed, options: options, violation: violation, tally: cluster.tally,
+            scenario: scenario.name, seed: seed, options: options, violation: violation, statistics: cluster.statistics,
             hash: cluster.trace.hash, virtualMs: cluster.now / 1_000, lines: cluster.trace.lines,
-            complaints: cluster.complaints, figures: cluster.figures, plan: story.plan, isKept: keep != nil)
+            warnings: cluster.warnings, figures: cluster.figures, plan: instance.plan, isKept: keep != nil)
     }
 
-    /// What to type to see it again.
+    /// The command that reproduces the run.
     var again: String {
         let command = "swift run -c release simulate run \(scenario) --seed \(seed)"
         guard isKept, let plan else { return command }
-        return "\(command) --keep \(plan.text)"
+        return "\(command) --plan \(plan.text)"
     }
 }
 
-/// A failure as it is explained: made as small as possible first, where the weather can be.
+/// A failing run together with its minimized version.
 struct Explanation: Sendable {
-    /// The run as it came.
     let original: Outcome
-    /// The smallest run that breaks the same promise, with its last lines; the original itself where it cannot shrink.
+    /// The smallest run that violates the same invariant, with its trace. It repeats the original if that cannot
+    /// shrink.
     let smallest: Outcome
-    /// How often a smaller run was tried.
+    /// The number of runs that the shrinker tried.
     let replays: Int
 
-    /// Whether the last replay went as the run did that it repeats.
+    /// False if an unchanged replay had a different trace hash, which reveals nondeterminism.
     var isTwin: Bool { smallest.plan != original.plan || smallest.hash == original.hash }
 }
 
 extension Explanation {
-    /// Plays a failed run again, smaller and smaller unless told not to.
+    /// Minimizes a failing run if `shrinks` is set, and replays the result with tracing enabled.
     init(_ outcome: Outcome, shrinks: Bool, budget: Int = Shrinker.budget) {
         original = outcome
-        let story = Scenarios.named(outcome.scenario)!
+        let scenario = Scenarios.named(outcome.scenario)!
         var keep = outcome.isKept ? outcome.plan : nil
         var count = 0
         if shrinks, let plan = outcome.plan, let violation = outcome.violation {
             var shrinker = Shrinker(plan, violation, budget: budget) {
-                Outcome.of(story, seed: outcome.seed, keep: $0).violation
+                Outcome.of(scenario, seed: outcome.seed, keep: $0).violation
             }
             shrinker.shrink()
             if shrinker.plan != plan { keep = shrinker.plan }
             count = shrinker.replays
         }
         replays = count
-        smallest = Outcome.of(story, seed: outcome.seed, keep: keep, detail: .lastLines)
+        smallest = Outcome.of(scenario, seed: outcome.seed, keep: keep, detail: .lastLines)
     }
 }

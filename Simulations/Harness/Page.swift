@@ -1,9 +1,8 @@
 import Gossip
 
-/// The page that `--report` writes: the run as data, and a drawing made from it in the browser. Nothing is loaded from
-/// anywhere, so that a page can be kept, sent and opened from a disk.
+/// The HTML report that `--report` writes. It embeds the run as JSON and draws it in the browser. It loads no external
+/// resources, so it can be archived and opened from a file.
 enum Page {
-    /// The page about a run.
     static func html(_ outcome: Outcome, _ recorder: Recorder) -> String {
         let title = "\(outcome.scenario), seed \(outcome.seed)"
         return """
@@ -30,7 +29,6 @@ enum Page {
             """
     }
 
-    /// Text as HTML shows it.
     static func escaped(_ text: String) -> String {
         var out = ""
         for character in text.unicodeScalars {
@@ -45,15 +43,15 @@ enum Page {
         return out
     }
 
-    /// The run as one JSON object that may stand inside a script element. Times are milliseconds.
+    /// Encodes the run as a JSON object that is safe inside a script element. Times are milliseconds.
     static func data(_ outcome: Outcome, _ recorder: Recorder) -> String {
         var entries = [
             "story": text(outcome.scenario), "seed": text("\(outcome.seed)"), "again": text(outcome.again),
             "world": text("\(outcome.options)"), "trace": text(String(outcome.hash, radix: 16)),
             "end": number(recorder.endUs), "peers": list(recorder.names.map(text)),
-            "plan": list((outcome.plan?.story ?? []).map(text)),
-            "promise": text(Scenarios.named(outcome.scenario)?.promise ?? ""),
-            "log": list(outcome.complaints.suffix(200).map(text)),
+            "plan": list((outcome.plan?.summary ?? []).map(text)),
+            "promise": text(Scenarios.named(outcome.scenario)?.invariant ?? ""),
+            "log": list(outcome.warnings.suffix(200).map(text)),
         ]
         if let plan = outcome.plan {
             let end = plan.quietMs + plan.durationMs
@@ -63,11 +61,11 @@ enum Page {
             ])
         }
         if let violation = outcome.violation {
-            entries["broken"] = object(["promise": text(violation.promise), "detail": text(violation.detail)])
+            entries["broken"] = object(["promise": text(violation.invariant), "detail": text(violation.detail)])
         }
         entries["tally"] = list(
-            Trouble.allCases.filter { outcome.tally[$0] > 0 }.map {
-                list([text($0.rawValue), "\(outcome.tally[$0])"])
+            Statistic.allCases.filter { outcome.statistics[$0] > 0 }.map {
+                list([text($0.rawValue), "\(outcome.statistics[$0])"])
             })
         entries["notes"] = list(recorder.notes.map { note($0.note, number($0.at), recorder.names.count) })
         entries["beliefs"] = list(
@@ -95,8 +93,8 @@ enum Page {
         case .left(let node): return about("left", node)
         case .stopped(let node, let ms): return about("stop", node, ["ms": "\(ms)"])
         case .reborn(let node): return about("reset", node)
-        case .broken(let promise): return object(["at": at, "kind": text("broken"), "text": text(promise)])
-        case .weather(let fault):
+        case .broken(let invariant): return object(["at": at, "kind": text("broken"), "text": text(invariant)])
+        case .schedule(let fault):
             let lasts: UInt64
             switch fault {
             case .burst(_, let ms), .slowLink(_, _, _, let ms): lasts = ms
@@ -104,11 +102,11 @@ enum Page {
             default: lasts = 0
             }
             return object([
-                "at": at, "kind": text("weather"), "name": text(fault.words[0]), "text": text(fault.story),
+                "at": at, "kind": text("fault"), "name": text(fault.words[0]), "text": text(fault.summary),
                 "peers": list(fault.machines.map(String.init)), "ms": "\(lasts)",
             ])
         case .cut(let cuts):
-            // Per peer, whom it no longer hears.
+            // For each peer: the peers whose packets do not reach it.
             let deaf = (0..<size).map { to in
                 list(
                     (0..<size).filter { from in
@@ -127,7 +125,7 @@ enum Page {
         "{\(members.sorted { $0.key < $1.key }.map { "\(text($0.key)):\($0.value)" }.joined(separator: ","))}"
     }
 
-    /// A JSON string; no "<" in it, so that no text ends the script element it stands in.
+    /// Encodes a JSON string. It escapes `<`, so that no text can close the enclosing script element.
     static func text(_ text: String) -> String {
         var out = "\""
         for character in text.unicodeScalars {

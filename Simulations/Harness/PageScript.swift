@@ -1,10 +1,10 @@
-/// The scripts of a report: one draws, the other answers the pointer.
+/// The JavaScript of the HTML report.
 enum PageScript {
-    /// Reads the run and draws lanes and curves.
+    /// Parses the run, and draws a lane for each node and the charts.
     static let drawing = #"""
         const run = JSON.parse(document.getElementById("run").textContent);
         const n = run.peers.length, end = Math.max(1, run.end), samples = run.samples;
-        const beliefNames = ["unknown", "alive", "suspect", "dead", "left", "only an earlier life"];
+        const beliefNames = ["unknown", "alive", "suspect", "dead", "left", "only an earlier process"];
         const beliefColours = ["none", "--alive", "--suspect", "--dead", "--left", "--outdated"];
         const seconds = ms => (ms / 1000).toFixed(ms < 10000 ? 2 : 1) + " s";
         const bytes = b => b < 1000 ? Math.round(b) + " B" : b < 1e6 ? (b / 1e3).toPrecision(3) + " kB"
@@ -13,8 +13,8 @@ enum PageScript {
           : String(Math.round(v));
         const escape = t => String(t).replace(/[&<>"]/g, c => "&#" + c.charCodeAt(0) + ";");
 
-        // Lives, stops, cuts and weather as spans; everything else as marks.
-        const lives = run.peers.map(() => []), stops = run.peers.map(() => []), marks = [], cuts = [], weather = [];
+        // Processes, pauses, cuts and faults are drawn as spans, and all other notes as marks.
+        const lives = run.peers.map(() => []), stops = run.peers.map(() => []), marks = [], cuts = [], faults = [];
         let cut = null;
         for (const note of run.notes) {
           const { at, kind, peer } = note;
@@ -33,20 +33,20 @@ enum PageScript {
             if (life) life.to = at;
           } else if (kind === "stop") {
             stops[peer].push({ from: at, to: Math.min(at + note.ms, end) });
-            marks.push({ at, peer, sign: "", text: `is stopped for ${seconds(note.ms)}` });
+            marks.push({ at, peer, sign: "", text: `is paused for ${seconds(note.ms)}` });
           } else if (kind === "reset") {
             marks.push({ at, peer, sign: "⟲", text: "takes a new id" });
           } else if (kind === "cut") {
             if (cut) cuts.push({ ...cut, to: at });
             cut = note.deaf.length ? { from: at, deaf: note.deaf } : null;
-          } else if (kind === "weather") {
-            if (note.ms > 0) weather.push(
+          } else if (kind === "fault") {
+            if (note.ms > 0) faults.push(
               { from: at, to: Math.min(at + note.ms, end), name: note.name, text: note.text });
             else marks.push({ at, peer: note.peers[0], sign: { step: "◔", drift: "∿", clone: "⧉", rot: "▦",
                 lostfile: "▦", baddisk: "▦", wipe: "▢", stale: "◁", restore: "◁", power: "ϟ" }[note.name] || "•",
               text: note.text });
           } else if (kind === "broken") {
-            marks.push({ at, peer: null, sign: "", text: "broken: " + note.text, broken: true });
+            marks.push({ at, peer: null, sign: "", text: "violated: " + note.text, broken: true });
           }
         }
         if (cut) cuts.push({ ...cut, to: end });
@@ -56,7 +56,7 @@ enum PageScript {
           if (life) stop.to = Math.min(stop.to, life.to);
         }));
 
-        // Beliefs as spans: beliefs[observer][about].
+        // Membership views as spans: beliefs[observer][about].
         const beliefs = run.peers.map(() => run.peers.map(() => []));
         for (const [at, observer, about, state] of run.beliefs) {
           const spans = beliefs[observer][about], last = spans[spans.length - 1];
@@ -66,7 +66,7 @@ enum PageScript {
         const clip = (spans, life) => spans.filter(s => s.to > life.from && s.from < life.to)
           .map(s => ({ ...s, from: Math.max(s.from, life.from), to: Math.min(s.to, life.to) }));
 
-        // Which side of a cut a peer is on; "oneway" where it hears others than those that hear it.
+        // Which side of a cut a peer is on; "oneway" if it is cut off in only one direction.
         function side(deaf, peer) {
           const mutes = run.peers.map((_, i) => i).filter(i => deaf[i].includes(peer));
           if (!deaf[peer].length && !mutes.length) return null;
@@ -92,7 +92,7 @@ enum PageScript {
           const width = Math.max(560, document.getElementById("drawing").clientWidth);
           const L = 52, R = 14, W = width - L - R, x = t => L + t / end * W;
           const strip = n < 2 ? 0 : Math.max(1.2, Math.min(7, 72 / (n - 1)));
-          const lane = 15 + strip * (n - 1) + 5, gap = 5, top = 26 + (weather.length ? 20 : 0);
+          const lane = 15 + strip * (n - 1) + 5, gap = 5, top = 26 + (faults.length ? 20 : 0);
           const out = [], V = c => `var(${c})`;
           const rect = (a, b, y, h, fill, more = "") => out.push(`<rect x="${x(a).toFixed(1)}" y="${y.toFixed(1)}" ` +
             `width="${Math.max(.6, x(b) - x(a)).toFixed(1)}" height="${h.toFixed(1)}" fill="${fill}" ${more}/>`);
@@ -110,9 +110,9 @@ enum PageScript {
             out.push(`<line class="grid" x1="${x(t)}" x2="${x(t)}" y1="18" y2="${height - 20}"/>` +
               `<text class="axis" x="${x(t)}" y="12" text-anchor="middle">${+(t / 1000).toFixed(1)} s</text>`);
           }
-          if (weather.length) out.push(
-            `<text class="axis" x="${L - 8}" y="${top - 8}" text-anchor="end">weather</text>`);
-          for (const w of weather) {
+          if (faults.length) out.push(
+            `<text class="axis" x="${L - 8}" y="${top - 8}" text-anchor="end">faults</text>`);
+          for (const w of faults) {
             rect(w.from, w.to, top - 18, 12, V(w.name === "slow" ? "--side3" : "--soft"), 'rx="2" opacity=".5"');
             if (x(w.to) - x(w.from) > 34) out.push(`<text class="axis" x="${x(w.from) + 4}" y="${top - 8.5}" ` +
               `style="fill:var(--ink)">${w.name}</text>`);
@@ -126,7 +126,7 @@ enum PageScript {
               rect(life.from, life.to, y, 11, V("--bar"), 'opacity=".28"');
               if (life.leaving !== null) rect(life.leaving, life.to, y, 11, V("--left"));
               if (x(life.to) - x(life.from) > 60) out.push(
-                `<text class="axis" x="${x(life.from) + 14}" y="${y + 9}" font-size="9">life ${k + 1}</text>`);
+                `<text class="axis" x="${x(life.from) + 14}" y="${y + 9}" font-size="9">process ${k + 1}</text>`);
               let row = 0;
               for (let j = 0; j < n; j++) {
                 if (j === i) continue;
@@ -182,13 +182,13 @@ enum PageScript {
         }
         """#
 
-    /// Fills the text around the drawing and shows what is under the pointer.
+    /// Fills in the text sections, and shows a tooltip at the pointer.
     static let reading = #"""
         const put = (id, html) => { document.getElementById(id).innerHTML = html; };
         put("title", `${escape(run.story)}<small>seed ${run.seed} · ${n} peer${n === 1 ? "" : "s"} · ` +
           `${seconds(end)} of virtual time</small>`);
-        put("verdict", run.broken ? '<span class="verdict broken">a promise was broken</span>'
-          : '<span class="verdict held">every promise held</span>');
+        put("verdict", run.broken ? '<span class="verdict broken">an invariant was violated</span>'
+          : '<span class="verdict held">all invariants held</span>');
         put("promise", escape(run.broken ? run.broken.promise : run.promise));
         put("seen", run.broken ? escape(run.broken.detail) : "");
         put("world", escape(run.world).replace(/, /g, "<br>"));
@@ -205,12 +205,12 @@ enum PageScript {
         const signs = [["✕", "killed"], ["▸", "starts"], ["↗", "leaves"], ["⟲", "new id"], ["◔", "wrong wall clock"],
           ["∿", "drift"], ["⧉", "clone"], ["▦", "disk damaged"], ["▢", "disk wiped"], ["◁", "disk set back"],
           ["ϟ", "power lost"]].filter(([s]) => marks.some(m => m.sign === s));
-        put("legend", "<span>strips: what a peer believes of each other one</span>" +
+        put("legend", "<span>strips: each peer's view of the other members</span>" +
           [1, 2, 3, 4, 5].filter(s => run.beliefs.some(b => b[3] === s))
             .map(s => swatch(`background:var(${beliefColours[s]})`, beliefNames[s])).join("") +
           (cuts.length ? swatch("background:var(--side0);opacity:.5", "cut off, one tint per side") +
             swatch("background:repeating-linear-gradient(125deg,var(--oneway) 0 2px,transparent 2px 5px)",
-              "hears others than those that hear it") : "") +
+              "one-way cut") : "") +
           (stops.some(s => s.length) ? swatch("background:repeating-linear-gradient(45deg,var(--stop) 0 2px," +
             "transparent 2px 5px)", "stopped") : "") +
           signs.map(([s, text]) => `<span>${s} ${text}</span>`).join(""));
@@ -232,18 +232,18 @@ enum PageScript {
             (peer === null || m.peer === null || m.peer === peer))
             parts.push(`<div>${m.peer === null ? "" : `<b>${run.peers[m.peer]}</b> `}${escape(m.text)} ` +
               `<span class="soft">at ${seconds(m.at)}</span></div>`);
-          for (const w of weather) if (w.from <= t && t < w.to) parts.push(`<div>${escape(w.text)}</div>`);
+          for (const w of faults) if (w.from <= t && t < w.to) parts.push(`<div>${escape(w.text)}</div>`);
           const c = inside(cuts, t);
           if (peer !== null) {
             const life = inside(lives[peer], t), names = list => list.map(p => run.peers[p]).join(", ");
             parts.push(`<div><b>${run.peers[peer]}</b>: ${!life ? "does not run"
               : inside(stops[peer], t) ? "stopped" : life.leaving !== null && t >= life.leaving ? "leaving"
-              : "life " + (lives[peer].indexOf(life) + 1)}` +
+              : "process " + (lives[peer].indexOf(life) + 1)}` +
               (life && samples.read[i][peer] !== null ? `, ${samples.read[i][peer]} entries read, ` +
                 `${samples.missing[i][peer]} missing` : "") + "</div>");
-            if (c && c.deaf[peer].length) parts.push(`<div>does not hear ${names(c.deaf[peer])}</div>`);
+            if (c && c.deaf[peer].length) parts.push(`<div>receives nothing from ${names(c.deaf[peer])}</div>`);
             const mutes = c ? run.peers.map((_, p) => p).filter(p => c.deaf[p].includes(peer)) : [];
-            if (mutes.length) parts.push(`<div>is not heard by ${names(mutes)}</div>`);
+            if (mutes.length) parts.push(`<div>cannot reach ${names(mutes)}</div>`);
             if (life) for (let j = 0; j < n; j++) {
               const b = j === peer ? null : inside(clip(beliefs[peer][j], life), t);
               if (b) parts.push(dot(b.state ? `var(${beliefColours[b.state]})` : "none",

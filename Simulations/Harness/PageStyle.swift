@@ -1,4 +1,4 @@
-/// What a report looks like: colours for light and dark, and the frame that the scripts fill.
+/// The style sheet of the HTML report, with light and dark colours, and the markup that the scripts fill in.
 enum PageStyle {
     static let css = #"""
         :root {
@@ -71,13 +71,13 @@ enum PageStyle {
           <div id="tip"></div></div>
         <div class="columns">
           <div>
-            <div class="card"><h2>What happened</h2><pre id="story"></pre></div>
-            <div class="card"><h2>The same run again</h2><pre id="again" class="command"></pre></div>
-            <div class="card" id="logcard"><h2>What nodes warned of</h2><pre id="log"></pre></div>
+            <div class="card"><h2>Timeline</h2><pre id="story"></pre></div>
+            <div class="card"><h2>Reproduce this run</h2><pre id="again" class="command"></pre></div>
+            <div class="card" id="logcard"><h2>Node warnings</h2><pre id="log"></pre></div>
           </div>
           <div>
-            <div class="card"><h2>The world</h2><div id="world"></div></div>
-            <div class="card"><h2>How much there was of what</h2><table id="tally"></table></div>
+            <div class="card"><h2>Options</h2><div id="world"></div></div>
+            <div class="card"><h2>Statistics</h2><table id="tally"></table></div>
           </div>
         </div>
         """#

@@ -1,37 +1,38 @@
 import Gossip
 
-/// Random weather as a value: the world and everything that will happen to it, drawn from the seed before it begins.
+/// A fault schedule: the options of a random run and all of its faults, generated from the seed before the run starts.
 ///
-/// A plan can be read (`story`), written down (`text`), made smaller (`Shrinker`) and played (`Cluster.play`).
+/// Because a plan is a plain value, it can be described (`summary`), serialized (`text`), minimized (`Shrinker`) and
+/// executed (`Cluster.play`).
 struct Plan: Equatable, Sendable {
     var options = Options()
-    /// How long the nodes are left alone before the agents begin, in milliseconds.
+    /// The time between the start of the nodes and the start of the agents.
     var quietMs: UInt64 = 1_000
-    /// What strikes, in the order of its time.
+    /// The faults, in chronological order.
     var faults: [TimedFault] = []
-    /// When all faults end, in milliseconds since the agents began.
+    /// The time at which all faults end, measured from the start of the agents.
     var durationMs: UInt64 = 10_000
-    /// How long the agents go on after that, in milliseconds.
+    /// The time for which the agents continue after the faults have ended.
     var settleMs: UInt64 = 1_000
 
     /// The largest error of a wall clock, in either direction.
-    static let mostWrongMs: Int64 = 15_000
+    static let maxClockErrorMs: Int64 = 15_000
     /// The error of a clock that is wrong by days.
-    static let farWrongMs: Int64 = 3 * 86_400_000
+    static let farClockErrorMs: Int64 = 3 * 86_400_000
     /// The longest absence: a year.
     static let longestJumpMs: UInt64 = 365 * 86_400_000
 
-    /// Machines whose first node starts later.
+    /// The machines that start only with a `join` fault.
     var latecomers: Set<Int> {
         Set(faults.compactMap { if case .join(let node) = $0.fault { node } else { nil } })
     }
 
-    /// Whether some wall clock is wrong by more than a node tolerates.
+    /// Whether the plan has a broken wall clock or a clock step.
     var hasWrongClocks: Bool {
         options.brokenClockMs != 0 || faults.contains { if case .step = $0.fault { true } else { false } }
     }
 
-    /// The same without one machine.
+    /// The same plan without one machine.
     func without(_ node: Int) -> Plan {
         var plan = self
         plan.options.size -= 1
@@ -43,15 +44,15 @@ struct Plan: Equatable, Sendable {
         return plan
     }
 
-    /// One line of figures.
+    /// The numbers of peers, agents and faults and the duration, as one line.
     var size: String {
         func count(_ number: Int, _ noun: String) -> String { "\(number) \(noun)\(number == 1 ? "" : "s")" }
         return "\(count(options.size, "peer")), \(count(options.agents, "agent")), \(count(faults.count, "fault")), "
             + "\(quietMs + durationMs + settleMs) ms"
     }
 
-    /// What will happen, a line each.
-    var story: [String] {
+    /// The timeline of the plan, with one line for each step.
+    var summary: [String] {
         func line(_ ms: UInt64, _ text: String) -> String {
             let rest = String(ms % 1_000)
             let moment = "\(ms / 1_000)." + String(repeating: "0", count: 3 - rest.utf8.count) + rest + " s"
@@ -61,23 +62,23 @@ struct Plan: Equatable, Sendable {
         let early = (0..<options.size).filter { !late.contains($0) }.map { "n\($0)" }.joined(separator: ", ")
         var lines = [line(0, "\(early) start\(options.size - late.count == 1 ? "s" : "")")]
         lines.append(line(quietMs, "the agents begin"))
-        for timed in faults { lines.append(line(quietMs + timed.atMs, timed.fault.story)) }
-        lines.append(line(quietMs + durationMs, "all faults end; who is down starts"))
-        lines.append(line(quietMs + durationMs + settleMs, "the agents stop, and all must become equal"))
+        for timed in faults { lines.append(line(quietMs + timed.atMs, timed.fault.summary)) }
+        lines.append(line(quietMs + durationMs, "all faults end, and all stopped nodes start"))
+        lines.append(line(quietMs + durationMs + settleMs, "the agents stop, and the nodes must converge"))
         return lines
     }
 }
 
-// MARK: - Drawing
+// MARK: - Generation
 
 extension Plan {
-    /// The weather of a seed.
+    /// Generates the plan for a seed.
     init(seed: UInt64) {
         var dice = Dice(seed: (seed, 0x77_6561_7468_6572, 0, 0))
         options = Plan.options(&dice)
-        // With dice of its own, so that the weather is the same without them.
+        // Each of these features has its own generator, so that it does not change the other faults of a seed.
         var social = Dice(seed: (seed, 0x73_6f63_6961_6c, 0, 0))
-        options.isSocial = social.below(2) == 0
+        options.usesServices = social.below(2) == 0
         var keys = Dice(seed: (seed, 0x6b_6579_73, 0, 0))
         options.isSealed = keys.below(2) == 0
         var mesh = Dice(seed: (seed, 0x6d_6573_68, 0, 0))
@@ -105,23 +106,23 @@ extension Plan {
         }
         if let jump = jump(seed: seed) { faults.append(jump) }
         faults += farClock(seed: seed)
-        // Stable for equal times, because sorting by time and then by place is a total order.
+        // Sort by time and then by index, so that faults with equal times keep their order.
         faults = faults.enumerated().sorted { ($0.element.atMs, $0.offset) < ($1.element.atMs, $1.offset) }
             .map(\.element)
         faults.removeAll { $0.atMs > durationMs }
         settleMs = 100 + dice.below(5_000)
-        // Operations wait and removals are remembered for longer than any clock is wrong: that is what a node is promised.
+        // Nodes may assume that the compaction and tombstone windows are longer than any clock error.
         if hasWrongClocks {
-            options.operationsMs = max(options.operationsMs, 2 * UInt64(Plan.mostWrongMs))
-            options.tombstonesMs = max(options.tombstonesMs, 2 * UInt64(Plan.mostWrongMs))
+            options.operationsMs = max(options.operationsMs, 2 * UInt64(Plan.maxClockErrorMs))
+            options.tombstonesMs = max(options.tombstonesMs, 2 * UInt64(Plan.maxClockErrorMs))
         } else if options.skewMs < 100, dice.below(2) == 0 {
-            // Hardly longer than a message takes: what is forgotten a moment too soon shows.
+            // Make the windows barely longer than a message delay, to expose data that is collected too early.
             if options.operationsMs < 60_000 { options.operationsMs /= 16 }
             if options.tombstonesMs < 60_000 { options.tombstonesMs /= 16 }
         }
     }
 
-    /// In two of three plans that cut a node off or stop it, a jump of an hour to a year soon after that.
+    /// For two of three plans that partition or stop a node: a time jump of an hour to a year shortly after that fault.
     private func jump(seed: UInt64) -> TimedFault? {
         var dice = Dice(seed: (seed, 0x6a75_6d70, 0, 0))
         let starts = faults.compactMap { timed -> (atMs: UInt64, lastsMs: UInt64)? in
@@ -143,7 +144,7 @@ extension Plan {
         var dice = Dice(seed: (seed, 0x63_6c6f_636b, 0, 0))
         guard options.size > 1, dice.below(8) == 0 else { return [] }
         let (node, atMs) = (Int(dice.below(UInt64(options.size))), dice.below(durationMs))
-        let step = Fault.step(node, byMs: dice.below(2) == 0 ? Plan.farWrongMs : -Plan.farWrongMs)
+        let step = Fault.step(node, byMs: dice.below(2) == 0 ? Plan.farClockErrorMs : -Plan.farClockErrorMs)
         return [step, Plan.crash(node, &dice)].map { TimedFault(atMs: atMs, fault: $0) }
     }
 
@@ -162,10 +163,10 @@ extension Plan {
         options.driftPpm = one(of: [0, 50, 200])
         options.agents = 1 + Int(dice.below(10))
         options.postIntervalMs = one(of: [100, 300, 1_000])
-        options.twinRate = one(of: [0, 0.05, 0.3])
+        options.duplicateIDRate = one(of: [0, 0.05, 0.3])
         options.conflictRate = one(of: [0, 0.2])
         options.filler = one(of: [0, 0, 200, 4_000])
-        // Large bodies come less often: a sweep is to be quick and fit into the memory of a laptop.
+        // Post large bodies less often, to limit the time and memory of a sweep.
         if options.filler > 1_000 { options.postIntervalMs = max(options.postIntervalMs, 300) }
         options.knowsAll = dice.below(2) == 0
         options.keptEntries = one(of: [0, 0, 0, 60, 250])
@@ -180,13 +181,13 @@ extension Plan {
         options.segmentBytes = one(of: [4 << 10, 32 << 10, 1 << 20])
         options.clients = one(of: [1, 2, 4])
         if dice.below(8) == 0 {
-            let wrongMs = 2_500 + Int64(dice.below(UInt64(mostWrongMs) - 3_500))
+            let wrongMs = 2_500 + Int64(dice.below(UInt64(maxClockErrorMs) - 3_500))
             options.brokenClockMs = dice.below(2) == 0 ? wrongMs : -wrongMs
         }
         return options
     }
 
-    /// What strikes next: mostly one fault; none where the world is too small for what was drawn.
+    /// Chooses the next fault. Returns none if it does not fit the cluster, and two for a clock step with a restart.
     private static func faults(_ options: Options, _ dice: inout Dice) -> [Fault] {
         let size = options.size
         func any() -> Int { Int(dice.below(UInt64(size))) }
@@ -210,7 +211,7 @@ extension Plan {
         case 19, 20: return [.pause(any(), ms: 50 + dice.below(8_000))]
         case 21, 22:
             let node = any()
-            let byMs = 100 + Int64(dice.below(UInt64(mostWrongMs)))
+            let byMs = 100 + Int64(dice.below(UInt64(maxClockErrorMs)))
             let step = Fault.step(node, byMs: dice.below(2) == 0 ? byMs : -byMs)
             return dice.below(2) == 0 ? [step] : [step, crash(node, &dice)]
         case 23:
@@ -224,7 +225,7 @@ extension Plan {
         case 25:
             return pair().map { [.slowLink($0, $1, times: 2 + dice.below(30), ms: 500 + dice.below(10_000))] } ?? []
         case 26...29:
-            // Often all of them: only what is on a disk is there afterwards.
+            // Often cut the power of all machines, so that only data on disks survives.
             let some = (0..<size).filter { _ in dice.below(2) == 0 }
             let nodes = dice.below(2) == 0 || some.isEmpty ? Array(0..<size) : some
             return [.power(nodes, downMs: downMs(&dice))]
@@ -243,7 +244,7 @@ extension Plan {
         case 6, 7: .rot(bits: dice.below(2) == 0 ? 1 : 1 + dice.below(40), downMs: downMs(&dice))
         case 8: .lostFile(downMs: downMs(&dice))
         case 9: .wipe(downMs: downMs(&dice))
-        default: .stale(afterMs: 200 + dice.below(12_000), downMs: downMs(&dice), isTold: dice.below(2) == 0)
+        default: .stale(afterMs: 200 + dice.below(12_000), downMs: downMs(&dice), isReported: dice.below(2) == 0)
         }
     }
 

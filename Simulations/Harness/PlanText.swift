@@ -1,10 +1,8 @@
 import Gossip
 
-/// A plan as one word that survives copying, pasting and a shell:
-/// `peers=3,loss=0.05,ms=9000/partition@1200:0.1/heal@5000`.
-/// What is as usual is left out.
+/// Serializes a plan as one shell-safe word, such as `peers=3,loss=0.05,ms=9000/partition@1200:0.1/heal@5000`. Options
+/// with default values are omitted.
 extension Plan {
-    /// The plan as one word.
     var text: String {
         let usual = Plan()
         var settings = OptionField.all.filter { $0.write(options) != $0.write(usual.options) }
@@ -20,33 +18,33 @@ extension Plan {
             }).joined(separator: "/")
     }
 
-    /// Reads such a word back.
-    init(text: String) throws(Misunderstood) {
+    /// Parses the format of `text`.
+    init(text: String) throws(UsageError) {
         let parts = text.split(separator: "/", omittingEmptySubsequences: false)
         for setting in parts[0].split(separator: ",") where setting != "usual" {
             let sides = setting.split(separator: "=").map(String.init)
             guard sides.count == 2, try set(sides[0], to: sides[1]) else {
-                throw Misunderstood("\"\(setting)\" is no setting of a plan")
+                throw UsageError("\"\(setting)\" is not a valid plan setting")
             }
         }
-        guard 1...64 ~= options.size else { throw Misunderstood("a plan has 1 to 64 peers") }
+        guard 1...64 ~= options.size else { throw UsageError("a plan has 1 to 64 peers") }
         for part in parts.dropFirst() {
             let words = part.split(separator: ":").map(String.init)
             let head = words.first.map { $0.split(separator: "@").map(String.init) } ?? []
             guard head.count == 2, let at = UInt64(head[1]), let fault = Fault(head[0], Array(words.dropFirst())) else {
-                throw Misunderstood("\"\(part)\" is no fault of a plan")
+                throw UsageError("\"\(part)\" is not a valid fault")
             }
             guard fault.machines.allSatisfy({ 0..<options.size ~= $0 }) else {
-                throw Misunderstood("\"\(part)\" names a peer that the plan has not")
+                throw UsageError("\"\(part)\" names a peer that is not in the plan")
             }
             faults.append(TimedFault(atMs: at, fault: fault))
         }
         guard zip(faults, faults.dropFirst()).allSatisfy({ $0.atMs <= $1.atMs }) else {
-            throw Misunderstood("the faults of a plan stand in the order of their times")
+            throw UsageError("the faults of a plan must be in the order of their times")
         }
     }
 
-    private mutating func set(_ key: String, to value: String) throws(Misunderstood) -> Bool {
+    private mutating func set(_ key: String, to value: String) throws(UsageError) -> Bool {
         if let time = Plan.times.first(where: { $0.key == key }) {
             guard let ms = UInt64(value), ms <= 86_400_000 else { return false }
             self[keyPath: time.path] = ms
@@ -60,11 +58,11 @@ extension Plan {
     }
 }
 
-/// One option of a world by its short name, as text.
+/// Converts one field of `Options` to and from its `key=value` form in a plan.
 struct OptionField {
     let key: String
     let write: (Options) -> String
-    /// Sets the option from text; false when that is no value for it.
+    /// Sets the option from text. Returns false if the text is not a valid value.
     let read: (String, inout Options) -> Bool
 
     private init<T: LosslessStringConvertible>(_ key: String, _ path: WritableKeyPath<Options, T>) {
@@ -87,7 +85,6 @@ struct OptionField {
         }
     }
 
-    /// Every option.
     static var all: [OptionField] {
         [
             .init("peers", \.size), .init(profile: "profile"), .init("latency", \.latencyUs),
@@ -95,10 +92,10 @@ struct OptionField {
             .init("reorder", \.reorderRate), .init("link", \.bytesPerMs), .init("skew", \.skewMs),
             .init("broken", \.brokenClockMs), .init("drift", \.driftPpm), .init("agents", \.agents),
             .init("every", \.postIntervalMs), .init("subscribers", \.subscribersPerNode),
-            .init("wanderers", \.wanderers), .init("clients", \.clients), .init("twins", \.twinRate),
+            .init("wanderers", \.roamers), .init("clients", \.clients), .init("twins", \.duplicateIDRate),
             .init("conflicts", \.conflictRate),
             .init("hops", \.hopRate), .init("filler", \.filler), .init("all-seeds", \.knowsAll),
-            .init("social", \.isSocial), .init("sealed", \.isSealed),
+            .init("social", \.usesServices), .init("sealed", \.isSealed),
             .init("keeps", \.keptEntries), .init("folds", \.operationsMs), .init("tombstones", \.tombstonesMs),
             .init("mesh", \.meshLimit), .init("forgets", \.forgetMs), .init("disks", \.disks),
             .init("segments", \.segmentBytes), .init("sized", \.statesSize),
@@ -107,7 +104,7 @@ struct OptionField {
 }
 
 extension Fault {
-    /// Its name and its numbers, as text.
+    /// The name and the arguments of the fault in a plan's text.
     var words: [String] {
         func list(_ nodes: [Int]) -> String { nodes.map(String.init).joined(separator: ".") }
         switch self {
@@ -133,7 +130,7 @@ extension Fault {
         }
     }
 
-    /// Reads a name and its numbers back; nil for anything else.
+    /// The inverse of `words`; returns nil for invalid input.
     init?(_ name: String, _ words: [String]) {
         let numbers = words.compactMap { Int64($0) }
         let areNumbers = numbers.count == words.count
@@ -201,7 +198,7 @@ extension Fault {
         }
     }
 
-    /// The machines that it names.
+    /// The machines that the fault refers to.
     var machines: [Int] {
         switch self {
         case .partition(let side), .power(let side, _): side

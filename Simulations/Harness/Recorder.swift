@@ -4,12 +4,12 @@ import Gossip
 import JSON
 import NodeCore
 
-/// Writes down what a report draws: what happened, and samples of what each peer believes and lacks.
+/// Collects the data for the HTML report: a list of incidents, and periodic samples of each node's membership view and
+/// replication lag.
 ///
-/// It only looks (`NodeCore.look`), between two inputs, and draws no number. So a run with a
-/// recorder goes the same way, byte for byte, as one without.
+/// It only reads nodes with `NodeCore.look` between two inputs, and uses no random numbers. A run therefore has the
+/// same trace hash with and without a recorder.
 final class Recorder {
-    /// Something that happened.
     enum Note: Equatable {
         case started(Int, wrongMs: Int64)
         case killed(Int)
@@ -19,14 +19,14 @@ final class Recorder {
         /// A running node took a new replica id.
         case reborn(Int)
         case cut([Cut])
-        case weather(Fault)
+        case schedule(Fault)
         case broken(String)
     }
 
-    /// What one peer believes of one machine's node.
+    /// The state of one machine's node in the membership view of a peer.
     enum Belief: Int {
         case unknown, alive, suspect, dead, left
-        /// Knows only an earlier life of it, and takes that for alive.
+        /// The peer knows only an earlier process of the machine, and considers that one alive.
         case outdated
 
         init(_ state: String) {
@@ -40,19 +40,18 @@ final class Recorder {
         }
     }
 
-    /// How things stood at one moment.
+    /// The replication state of the cluster at one time.
     struct Sample {
         var at: UInt64
-        /// Per machine: entries that some running node has read and this one has not; nil while nothing runs.
+        /// For each machine: the entries that it lacks and another running node has; nil while it is down.
         var missing: [Int?]
-        /// Per machine: entries read.
+        /// For each machine: the number of entries read.
         var read: [Int?]
-        /// Bytes of entries that wait for their causes, of all nodes.
+        /// The total size of the entries that wait for their causal dependencies.
         var waitingBytes: Int
         var traffic: Traffic
     }
 
-    /// A change of one belief.
     struct Change {
         var at: UInt64
         var observer: Int
@@ -65,38 +64,37 @@ final class Recorder {
     private(set) var changes: [Change] = []
     private(set) var names: [String] = []
     private(set) var endUs: UInt64 = 0
-    /// When the next sample is due, in microseconds of the world.
+    /// The simulated time of the next sample.
     private(set) var nextSample: UInt64 = 0
-    /// The time between two samples; doubles when there are too many of them.
+    /// The sampling interval. It doubles whenever the number of samples reaches its limit.
     private var stepUs: UInt64 = 100_000
-    /// The most samples, and the most of anything else: a page is to open at once, whatever it shows.
-    private static let mostSamples = 1_600
-    private static let mostNotes = 100_000
+    /// Limits that keep the report of a long run small enough to open quickly.
+    private static let maxSamples = 1_600
+    private static let maxNotes = 100_000
 
     private var beliefs: [[Belief]] = []
     private var selves: [(life: Int, replica: String)] = []
 
-    /// Something happened.
-    func note(_ note: Note, at time: UInt64) { if notes.count < Recorder.mostNotes { notes.append((time, note)) } }
+    func note(_ note: Note, at time: UInt64) { if notes.count < Recorder.maxNotes { notes.append((time, note)) } }
 
-    /// A fault struck; those that show as something else are left out.
+    /// Records a fault, unless it is recorded through its effect, such as a cut or a killed node.
     func note(_ fault: Fault, at time: UInt64) {
         switch fault {
-        case .rotate, .step, .jump, .drift, .burst, .slowLink, .clone, .power, .disk: note(.weather(fault), at: time)
+        case .rotate, .step, .jump, .drift, .burst, .slowLink, .clone, .power, .disk: note(.schedule(fault), at: time)
         case .partition, .oneWay, .bridge, .heal, .crash, .pause, .leave, .join: break
         }
     }
 
-    /// The run is over.
+    /// Records the end of the run and takes a last sample.
     func end(_ cluster: Cluster, _ violation: Violation?) {
-        if let violation, !notes.contains(where: { $0.note == .broken(violation.promise) }) {
-            note(.broken(violation.promise), at: cluster.now)
+        if let violation, !notes.contains(where: { $0.note == .broken(violation.invariant) }) {
+            note(.broken(violation.invariant), at: cluster.now)
         }
         endUs = cluster.now
         sample(cluster, at: cluster.now)
     }
 
-    /// Looks at every node as it stands at `time`.
+    /// Samples every running node.
     func sample(_ cluster: Cluster, at time: UInt64) {
         let nodes = cluster.nodes
         if names.isEmpty {
@@ -123,32 +121,33 @@ final class Recorder {
             Sample(
                 at: time, missing: read.map { $0.map { total - $0 } }, read: read, waitingBytes: waitingBytes,
                 traffic: cluster.traffic))
-        if samples.count >= Recorder.mostSamples {
+        if samples.count >= Recorder.maxSamples {
             samples = stride(from: 0, to: samples.count, by: 2).map { samples[$0] }
             stepUs *= 2
         }
         nextSample = (samples.last?.at ?? time) + stepUs
     }
 
-    /// Notes what one node believes, and returns what it has read.
+    /// Records the changes in one node's membership view, and returns its read position in each log.
     private func look(_ body: [UInt8], _ node: Node, _ nodes: [Node], at time: UInt64) -> [String: Int] {
-        guard let answer = try? JSONReader.parse(body), let own = answer["replica"]?.text,
-            let opinions = try? Eventually.opinions(body)
+        guard let response = try? JSONReader.parse(body), let own = response["replica"]?.text,
+            let memberViews = try? MembershipInvariants.memberViews(body)
         else { return [:] }
         if selves[node.index].life == node.life, selves[node.index].replica != own {
             note(.reborn(node.index), at: time)
         }
         selves[node.index] = (node.life, own)
         for other in nodes where other !== node && other.life > 0 {
-            let current = opinions.first { $0.replica == other.replica.description }
-            let isOutdated = current == nil && opinions.contains { $0.name == "n\(other.index)" && $0.state == "alive" }
+            let current = memberViews.first { $0.replica == other.replica.description }
+            let isOutdated =
+                current == nil && memberViews.contains { $0.name == "n\(other.index)" && $0.state == "alive" }
             let belief = current.map { Belief($0.state) } ?? (isOutdated ? .outdated : .unknown)
-            guard belief != beliefs[node.index][other.index], changes.count < Recorder.mostNotes else { continue }
+            guard belief != beliefs[node.index][other.index], changes.count < Recorder.maxNotes else { continue }
             beliefs[node.index][other.index] = belief
             changes.append(Change(at: time, observer: node.index, about: other.index, belief: belief))
         }
         var read: [String: Int] = [:]
-        for (log, last) in opinions.first(where: { $0.replica == own })?.read ?? [:] {
+        for (log, last) in memberViews.first(where: { $0.replica == own })?.read ?? [:] {
             read[log] = last.number.map { Int($0) } ?? 0
         }
         return read

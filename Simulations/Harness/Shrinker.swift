@@ -1,23 +1,22 @@
-/// Makes a plan that breaks a promise smaller for as long as the same promise stays broken: fewer faults, peers,
-/// agents and options, shorter.
+/// Minimizes a failing plan. It removes faults, peers, agents and options, and shortens durations, as long as the same
+/// invariant is still violated.
 ///
-/// Faults go by delta debugging (Zeller, Hildebrandt: "Simplifying and Isolating Failure-Inducing Input", 2002): halves
-/// first, single ones last. Everything else is tried in a fixed order, and all again until nothing helps.
-/// The work is bounded in replays, not in time, so that the same run shrinks to the same plan on every machine.
+/// Faults are removed by delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input",
+/// 2002), from large chunks down to single faults. The other reductions follow in a fixed order, and all passes repeat
+/// until none succeeds. The budget counts replays instead of time, so a failure shrinks to the same plan on every
+/// machine.
 struct Shrinker {
-    /// The most replays.
+    /// The default limit for the number of replays.
     static let budget = 200
 
-    /// The smallest plan so far that breaks the promise.
+    /// The smallest failing plan found so far.
     private(set) var plan: Plan
-    /// How it breaks it.
     private(set) var violation: Violation
-    /// How often a plan was played.
     private(set) var replays = 0
     private let budget: Int
     private let play: (Plan) -> Violation?
 
-    /// A shrinker for a plan that is known to end in `violation`. `play` plays a plan and says what it broke.
+    /// Creates a shrinker for a plan that is known to end in `violation`. `play` runs a plan and returns its violation.
     init(_ plan: Plan, _ violation: Violation, budget: Int = budget, play: @escaping (Plan) -> Violation?) {
         self.plan = plan
         self.violation = violation
@@ -25,7 +24,7 @@ struct Shrinker {
         self.play = play
     }
 
-    /// Shrinks until nothing helps or the budget is used up.
+    /// Shrinks the plan until no reduction succeeds or the budget is used up.
     mutating func shrink() {
         var last: Plan
         repeat {
@@ -39,12 +38,12 @@ struct Shrinker {
         } while plan != last && replays < budget
     }
 
-    /// Plays a candidate; it is the new plan if it breaks the same promise.
+    /// Runs a candidate, and adopts it if it violates the same invariant.
     @discardableResult
     private mutating func adopt(_ candidate: Plan) -> Bool {
         guard candidate != plan, replays < budget else { return false }
         replays += 1
-        guard let broken = play(candidate), broken.promise == violation.promise else { return false }
+        guard let broken = play(candidate), broken.invariant == violation.invariant else { return false }
         plan = candidate
         violation = broken
         return true
@@ -95,8 +94,8 @@ struct Shrinker {
     private mutating func dropOptions() {
         let plain: [(inout Options) -> Void] = [
             { $0.lossRate = 0 }, { $0.duplicateRate = 0 }, { $0.reorderRate = 0 }, { $0.jitterUs = 0 },
-            { $0.skewMs = 0 }, { $0.brokenClockMs = 0 }, { $0.driftPpm = 0 }, { $0.twinRate = 0 },
-            { $0.conflictRate = 0 }, { $0.filler = 0 }, { $0.hopRate = 0 }, { $0.wanderers = 0 },
+            { $0.skewMs = 0 }, { $0.brokenClockMs = 0 }, { $0.driftPpm = 0 }, { $0.duplicateIDRate = 0 },
+            { $0.conflictRate = 0 }, { $0.filler = 0 }, { $0.hopRate = 0 }, { $0.roamers = 0 },
             { $0.clients = 0 }, { $0.clients = min($0.clients, 1) },
             { $0.subscribersPerNode = 0 }, { $0.bytesPerMs = 12_500 }, { $0.latencyUs = 150 },
             { $0.knowsAll = true }, { $0.disks = 0 }, { $0.disks = Options.allDisks($0.size) },
@@ -109,7 +108,7 @@ struct Shrinker {
     private mutating func shorten() {
         while plan.quietMs >= 200, adopt({ $0.quietMs /= 2 }) {}
         while plan.settleMs >= 200, adopt({ $0.settleMs /= 2 }) {}
-        // The waits between faults.
+        // Halve the intervals between faults.
         for place in plan.faults.indices {
             while adopt({ plan in
                 let gap = plan.faults[place].atMs - (place == 0 ? 0 : plan.faults[place - 1].atMs)
@@ -118,7 +117,7 @@ struct Shrinker {
                 plan.durationMs -= gap / 2
             }) {}
         }
-        // How long each lasts.
+        // Halve the duration of each fault.
         for place in plan.faults.indices {
             while let shorter = plan.faults[place].fault.shorter, adopt({ $0.faults[place].fault = shorter }) {}
         }

@@ -1,41 +1,41 @@
-/// Many runs: the seeds that failed once, every story, and random weather.
+/// `simulate sweep`: runs the pinned seeds, every scenario that is not marked as long, and a number of random runs.
 struct Sweep: Sendable {
-    /// The only story to play; nil for everything.
-    let story: (any Scenario.Type)?
+    /// If set, the sweep runs only this scenario.
+    let scenario: (any Scenario.Type)?
     let count: UInt64
     let from: UInt64
     let jobs: Int
-    /// Whether a failing run is made smaller before it is printed.
+    /// Whether failing runs are minimized before they are printed.
     var shrinks = true
-    /// Where the page about the first failure goes; nil for nowhere.
+    /// The path for the HTML report of the first failure, if any.
     var page: String?
-    /// Where the seeds are kept that failed once: a line each, "story seed" and for weather
-    /// its plan, so that it stays the same when other weather is drawn; and what was wrong behind a #.
+    /// The file of pinned seeds, which are regression tests. Each line has a scenario, a seed, an optional plan, and
+    /// after `#` the bug that it found. A stored plan keeps the run stable when the plan generator changes.
     static let seedsFile = "Simulations/Seeds.txt"
 
-    /// So many failures are reported whole; of the others, how to see them again.
+    /// The number of failures that are reported in full. The others get one line each.
     private static let reported = 5
 
     struct Run: Sendable {
-        let story: String
+        let scenario: String
         let seed: UInt64
         var keep: Plan?
         let why: String
 
         var again: String {
-            let command = "swift run -c release simulate run \(story) --seed \(seed)"
-            return keep.map { "\(command) --keep \($0.text)" } ?? command
+            let command = "swift run -c release simulate run \(scenario) --seed \(seed)"
+            return keep.map { "\(command) --plan \($0.text)" } ?? command
         }
     }
 
-    /// Runs everything, prints a report, and says whether every promise held.
+    /// Executes all runs and prints a summary. Returns true if all passed and the coverage requirements were met.
     func run() async -> Bool {
         let runs: [Run]
         do { runs = try plan() } catch {
-            Terminal.complain("simulate: \(error.text)")
+            Terminal.printError("simulate: \(error.text)")
             return false
         }
-        var tally = Tally()
+        var statistics = Statistics()
         var failed: [Run] = []
         var virtualMs: UInt64 = 0
         var passed: [String: Int] = [:]
@@ -45,64 +45,64 @@ struct Sweep: Sendable {
                 guard next < runs.count else { return }
                 let (place, run) = (next, runs[next])
                 next += 1
-                group.addTask { (place, Outcome.of(Scenarios.named(run.story)!, seed: run.seed, keep: run.keep)) }
+                group.addTask { (place, Outcome.of(Scenarios.named(run.scenario)!, seed: run.seed, keep: run.keep)) }
             }
             for _ in 0..<jobs { start() }
             while let (place, outcome) = await group.next() {
                 start()
-                tally.add(outcome.tally)
+                statistics.add(outcome.statistics)
                 virtualMs += outcome.virtualMs
                 guard let violation = outcome.violation else {
                     passed[runs[place].why, default: 0] += 1
                     continue
                 }
                 failed.append(runs[place])
-                // A sweep takes long, so each failure shows at once.
+                // Print each failure immediately, because a sweep can take hours.
                 defer { Terminal.flush() }
                 guard failed.count <= Sweep.reported else {
-                    print("FAILED: \(outcome.scenario), seed \(outcome.seed): \(violation.promise)")
+                    print("FAILED: \(outcome.scenario), seed \(outcome.seed): \(violation.invariant)")
                     continue
                 }
-                // A run that failed is played again with its trace written down: that costs nothing while all is well.
+                // Only failing runs are replayed with tracing, so passing runs do not pay for it.
                 let explanation = Explanation(outcome, shrinks: shrinks)
                 print(Report.failure(explanation))
                 if failed.count == 1, let page { Report.write(explanation.smallest, to: page) }
             }
         }
-        print(Report.summary(tally, virtualMs: virtualMs))
-        let lacking = Minimums.lacking(tally, seeds: story == nil ? count : 0)
+        print(Report.summary(statistics, virtualMs: virtualMs))
+        let lacking = Minimums.lacking(statistics, seeds: scenario == nil ? count : 0)
         for line in lacking { print(line) }
-        for why in ["seeds that failed once", "stories", "random weather"] {
+        for why in ["pinned seeds", "scenarios", "random runs"] {
             let all = runs.count { $0.why == why }
             if all > 0 { print("\(why): \(passed[why] ?? 0) of \(all) passed") }
         }
         print("\(runs.count - failed.count) passed, \(failed.count) failed")
-        for run in failed.sorted(by: { ($0.story, $0.seed) < ($1.story, $1.seed) }) {
+        for run in failed.sorted(by: { ($0.scenario, $0.seed) < ($1.scenario, $1.seed) }) {
             print("again: \(run.again)")
         }
         return failed.isEmpty && lacking.isEmpty
     }
 
-    func plan() throws(Misunderstood) -> [Run] {
-        if let story {
-            return (from..<from + count).map { Run(story: story.name, seed: $0, why: "stories") }
+    func plan() throws(UsageError) -> [Run] {
+        if let scenario {
+            return (from..<from + count).map { Run(scenario: scenario.name, seed: $0, why: "scenarios") }
         }
         var runs: [Run] = []
         for line in Terminal.lines(of: Sweep.seedsFile) ?? [] {
             let words = line.prefix { $0 != "#" }.split(separator: " ")
             if words.isEmpty { continue }
-            guard 2...3 ~= words.count, let seed = UInt64(words[1]), let story = Scenarios.named(String(words[0])),
-                words.count == 2 || story.init().plan != nil
+            guard 2...3 ~= words.count, let seed = UInt64(words[1]), let scenario = Scenarios.named(String(words[0])),
+                words.count == 2 || scenario.init().plan != nil
             else {
-                throw Misunderstood("\(Sweep.seedsFile): \"\(line)\" should be a story, a seed, and a plan or none")
+                throw UsageError("\(Sweep.seedsFile): \"\(line)\" must have a scenario, a seed and an optional plan")
             }
             let keep = words.count == 3 ? try Plan(text: String(words[2])) : nil
-            runs.append(Run(story: story.name, seed: seed, keep: keep, why: "seeds that failed once"))
+            runs.append(Run(scenario: scenario.name, seed: seed, keep: keep, why: "pinned seeds"))
         }
-        for story in Scenarios.all where story.name != Storm.name && !story.isLong {
-            runs.append(Run(story: story.name, seed: from, why: "stories"))
+        for scenario in Scenarios.all where scenario.name != RandomRun.name && !scenario.isLong {
+            runs.append(Run(scenario: scenario.name, seed: from, why: "scenarios"))
         }
-        for seed in from..<from + count { runs.append(Run(story: Storm.name, seed: seed, why: "random weather")) }
+        for seed in from..<from + count { runs.append(Run(scenario: RandomRun.name, seed: seed, why: "random runs")) }
         return runs
     }
 }

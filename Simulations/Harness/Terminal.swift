@@ -1,23 +1,19 @@
 import Glibc
 
-/// The only place where the simulator meets the machine it runs on: arguments, files, exit. No clock, no dice.
+/// Access to the host's arguments, files and standard streams. It deliberately offers no clock and no randomness.
 enum Terminal {
-    /// Writes out what was printed, also into a file or a pipe.
+    /// Flushes buffered output, which matters when it is redirected to a file or a pipe.
     static func flush() { fflush(nil) }
 
-    /// What was typed behind the command's name.
     static var arguments: [String] { Array(CommandLine.arguments.dropFirst()) }
 
-    /// How many runs fit side by side.
     static var processors: Int { max(1, sysconf(Int32(_SC_NPROCESSORS_ONLN))) }
 
-    /// Ends the process.
     static func exit(_ status: Int32) -> Never { Glibc.exit(status) }
 
-    /// A complaint for the standard error.
-    static func complain(_ text: String) { write(text, to: STDERR_FILENO) }
+    static func printError(_ text: String) { write(text, to: STDERR_FILENO) }
 
-    /// A line for the standard output that is out at once, whatever becomes of this process.
+    /// Writes a line to the standard output without buffering, so that it survives a crash of this process.
     static func say(_ text: String) { write(text, to: STDOUT_FILENO) }
 
     private static func write(_ text: String, to descriptor: Int32) {
@@ -25,15 +21,15 @@ enum Terminal {
         _ = Glibc.write(descriptor, bytes, bytes.count)
     }
 
-    /// Writes a file anew; false when that fails.
+    /// Creates or replaces a file. Returns false on failure.
     static func write(_ text: String, to path: String) -> Bool {
         guard let file = fopen(path, "w") else { return false }
         let bytes = Array(text.utf8)
-        let isWhole = fwrite(bytes, 1, bytes.count, file) == bytes.count
-        return fclose(file) == 0 && isWhole
+        let isComplete = fwrite(bytes, 1, bytes.count, file) == bytes.count
+        return fclose(file) == 0 && isComplete
     }
 
-    /// The lines of a file; nil when it cannot be read.
+    /// The non-empty lines of a file; nil if it cannot be read.
     static func lines(of path: String) -> [String]? {
         text(of: path)?.split(separator: "\n").map(String.init)
     }

@@ -1,34 +1,31 @@
 import CRDT
 import Gossip
 
-/// A running hash over everything that went into a node and came out of one, and the last lines of it for people.
-///
-/// Two runs with the same hash went the same way, byte for byte.
+/// A running hash of all inputs and effects of all nodes, with an optional text log. Two runs with the same hash have
+/// behaved identically, which is how tests check determinism.
 struct Trace {
-    /// The hash so far.
     private(set) var hash: UInt64 = 0
-    /// How much is written down. Only a run that is being explained pays for text.
+    /// The amount of text to record. Formatting is slow, so it is off by default.
     var detail: Detail = .none
-    /// The last lines, oldest first, when `detail` asks for them.
+    /// The most recent lines, oldest first.
     private(set) var lines: [String] = []
-    /// How many lines are kept.
+    /// The number of lines in a failure report.
     static let kept = 200
 
     enum Detail: Sendable {
         case none
         /// The last lines are kept, for the report of a failure.
         case lastLines
-        /// Every line goes to the standard output as well.
+        /// Every line is also printed.
         case everything
     }
 
-    /// Whether lines are wanted.
     var isWritten: Bool { detail != .none }
 
     mutating func fold(_ number: UInt64) { hash = XXH64.avalanche((hash << 7 | hash >> 57) ^ number) }
     mutating func fold(_ bytes: RawSpan) { hash = XXH64.hash(bytes, seed: hash) }
 
-    /// Writes a line if lines are wanted; `text` is not even built otherwise.
+    /// Records a line. `text` is evaluated only if tracing is enabled.
     mutating func line(at time: UInt64, _ text: @autoclosure () -> String) {
         guard detail != .none else { return }
         let moment = Instant(microseconds: time).description

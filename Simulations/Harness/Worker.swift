@@ -2,8 +2,8 @@ import CRDT
 import Engine
 import Gossip
 
-/// Consumes events that are shared with others. It is done with most of them, gives some back, forgets others, and moves
-/// on to other nodes.
+/// A consumer that shares jobs with other consumers. It finishes most jobs, nacks or ignores some, and moves between
+/// nodes.
 final class Worker {
     enum Kind {
         /// A consumer of a queue group, on a WebSocket.
@@ -13,22 +13,21 @@ final class Worker {
         /// A WebSocket or an event stream that a scenario drives by itself.
         case scripted
 
-        /// The events that it shares with all of its kind.
-        var interest: Interest { self == .group ? Crew.jobs : Crew.requests }
+        /// The filter that all workers of this kind share.
+        var interest: Interest { self == .group ? WorkerPool.jobs : WorkerPool.requests }
     }
 
     let number: Int
     let kind: Kind
     var dice: Dice
     var session: Session?
-    /// How often it has connected.
+    /// The number of connections so far, which identifies the current one.
     private(set) var connections = 0
-    /// Its next attempt to connect is due.
+    /// Whether a connection attempt is scheduled.
     var isConnecting = false
-    /// Events that it was given and has not answered: their places in the ledger, and when, in microseconds since the
-    /// world began.
+    /// The unfinished jobs: their ledger indices and their delivery times.
     var held: [(place: Int, at: UInt64)] = []
-    /// When its node last said that a quiet stream lives.
+    /// The time of the last heartbeat on the event stream.
     var heartbeatAt: UInt64 = 0
     /// The frames that a scripted worker has received and its scenario has not yet read.
     var frames: [JSON] = []
@@ -39,7 +38,6 @@ final class Worker {
         self.dice = dice
     }
 
-    /// A number below `bound`.
     func roll(_ bound: Int) -> Int { Int(dice.below(UInt64(bound))) }
 
     func connected(_ session: Session, at now: UInt64) {
@@ -48,7 +46,7 @@ final class Worker {
         heartbeatAt = now
     }
 
-    /// It is connected no longer, and forgets what it held.
+    /// Closes the connection and abandons the unfinished jobs.
     func disconnect() {
         session = nil
         held = []
@@ -69,7 +67,7 @@ struct JobHistory {
     struct Delivery {
         let attempt: Int
         let process: Process
-        /// In microseconds since the world began.
+        /// In microseconds since the start of the run.
         let at: UInt64
     }
 
@@ -82,29 +80,29 @@ struct JobHistory {
     var knownAt: [Int: Acknowledgement] = [:]
 }
 
-/// The workers of a world, with dice of their own, and what became of the events that they share.
-struct Crew {
+/// The workers of a run, and the history of their jobs.
+struct WorkerPool {
     static let name = "crew"
-    /// What the queue group is about, and what the Soorma agent is asked for.
+    /// The filter of the queue group, and the filter of the Soorma agent.
     static let jobs = Interest(topic: "tasks.>")
     static let requests = Interest(topic: "action-requests")
-    /// A consumer of the group holds so many events at once, each for so long, in milliseconds.
-    static let mostHeld = 3
+    /// The `max_in_flight` and the ack deadline of the group's consumers.
+    static let maxInFlight = 3
     static let deadlineMs: UInt64 = 1_000
 
     private(set) var workers: [Worker]
     var dice: Dice
-    /// Nodes that said that events of a kind are shared from now on.
+    /// The confirmed subscriptions of workers. Jobs that are published after one of them must be finished.
     var foundings: [(kind: Worker.Kind, by: Acknowledgement)] = []
     /// The time of the last jump that outlasted the hour for which a Soorma agent's group is kept without a client.
     var soormaExpiredAt: UInt64 = 0
-    /// Events that were handed out, by their places in the ledger.
+    /// The ledger indices of the delivered jobs.
     var handedOut: Set<Int> = []
-    /// Events that a consumer of the group was done with.
+    /// The jobs that a group consumer has acknowledged, or that were dead-lettered.
     var done: Set<Int> = []
-    /// What clients of the Soorma agent answered, and to which request.
-    var answers: [Int: Int] = [:]
-    /// The history of each event of the queue group, by its place in the ledger.
+    /// Maps the ledger index of each Soorma response to that of its request.
+    var responses: [Int: Int] = [:]
+    /// The history of each job of the queue group, by ledger index.
     var histories: [Int: JobHistory] = [:]
     /// The last time at which faults may have separated nodes, in microseconds, and the number of such faults by then.
     var separation: (at: UInt64?, faults: Int) = (nil, 0)

@@ -61,19 +61,19 @@ struct Response {
     let source: Acknowledgement
 
     var isSuccess: Bool { status < 300 }
-    /// Identifies a node's state until it is lost with its memory or its disk is harmed.
+    /// Identifies a node's state until it is lost with its memory or through disk damage.
     var history: [Int] { [source.node, source.history] }
 }
 
 extension Cluster {
     func startWorkloads() {
         workloads.all = WorkloadKind.allCases.filter(options.workloads.contains).map { $0.make(self) }
-        if !workloads.all.isEmpty { agenda.add(.workloads, at: now + 1_000) }
+        if !workloads.all.isEmpty { eventQueue.add(.workloads, at: now + 1_000) }
     }
 
     func stepWorkloads() {
-        guard crowd.isActive, !workloads.isSettled else { return }
-        agenda.add(.workloads, at: now + 500_000)
+        guard clientPool.isActive, !workloads.isSettled else { return }
+        eventQueue.add(.workloads, at: now + 500_000)
         for workload in workloads.all { workload.step() }
     }
 
@@ -82,7 +82,7 @@ extension Cluster {
         guard !workloads.all.isEmpty else { return }
         workloads.isSettled = true
         for workload in workloads.all { try workload.settle() }
-        try becomesWhole(trustMs: 10_000, eventsMs: 30_000 + clockSpreadMs)
+        try awaitConvergence(trustMs: 10_000, eventsMs: 30_000 + clockSpreadMs)
     }
 
     func checkWorkloads() throws(Violation) {
@@ -104,19 +104,19 @@ extension Cluster {
     /// Passes a response to its workload. Returns false if no workload has sent the request.
     func respondToWorkload(_ id: RequestID, _ status: UInt16, _ body: ArraySlice<UInt8>) -> Bool {
         guard let pending = workloads.pending.removeValue(forKey: id.rawValue) else { return false }
-        tally.add(.workloadResponses)
+        statistics.add(.workloadResponses)
         let json = (try? JSONReader.parse(Array(body))) ?? .null
         do throws(Violation) {
             guard status != 400 else { throw Violation("a valid request is accepted", "\(json)") }
             try pending.handle(Response(status: Int(status), json: json, source: pending.source))
-        } catch { fail(error.promise, error.detail) }
+        } catch { fail(error.invariant, error.detail) }
         return true
     }
 
     /// A random node that accepts requests, if there is one.
     func anyNode(_ random: inout Dice) -> Node? { random.pick(nodes.filter(\.takesClients)) }
 
-    /// Introduces an agent at a node. The agent has no skills, so it gets no work of other clients.
+    /// Registers an agent at a node. The agent has no skills, so it gets no work of other clients.
     func introduce(_ agent: String, at node: Node) {
         send(.put("/api/agents/\(agent)"), #"{"status":"active"}"#, to: node)
     }

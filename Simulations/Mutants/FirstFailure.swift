@@ -1,22 +1,22 @@
-/// A sweep for machines: it stops at the first broken promise, and says how each run went as it ends, so that whoever
-/// reads along knows how far it came when the process dies or hangs.
+/// The machine-readable sweep of `--first`. It stops at the first violation, and prints a line after each run, so that
+/// a parent process knows its progress if it crashes or hangs.
 extension Sweep {
-    /// One line of such a sweep; tabs between the fields.
+    /// One line of output, with tab-separated fields.
     enum Line: Equatable {
-        /// So many runs have passed.
+        /// The number of runs that have passed so far.
         case passed(Int)
-        /// This run, counted from 1, broke a promise.
-        case broken(run: Int, story: String, seed: UInt64, promise: String, detail: String)
+        /// A violation in the run with this 1-based number.
+        case broken(run: Int, scenario: String, seed: UInt64, invariant: String, detail: String)
 
         var text: String {
             switch self {
             case .passed(let count): "passed\t\(count)"
-            case .broken(let run, let story, let seed, let promise, let detail):
-                "broken\t\(run)\t\(story)\t\(seed)\t\(Line.flat(promise))\t\(Line.flat(detail))"
+            case .broken(let run, let scenario, let seed, let invariant, let detail):
+                "broken\t\(run)\t\(scenario)\t\(seed)\t\(Line.flat(invariant))\t\(Line.flat(detail))"
             }
         }
 
-        /// Reads `text` back; nil for anything else.
+        /// Parses the format of `text`; returns nil for any other line.
         init?(_ text: String) {
             let words = text.split(separator: "\t", omittingEmptySubsequences: false).map(String.init)
             switch words.first {
@@ -25,7 +25,7 @@ extension Sweep {
                 self = .passed(count)
             case "broken"? where words.count == 6:
                 guard let run = Int(words[1]), let seed = UInt64(words[3]) else { return nil }
-                self = .broken(run: run, story: words[2], seed: seed, promise: words[4], detail: words[5])
+                self = .broken(run: run, scenario: words[2], seed: seed, invariant: words[4], detail: words[5])
             default: return nil
             }
         }
@@ -35,11 +35,11 @@ extension Sweep {
         }
     }
 
-    /// Plays runs until one breaks a promise. Says whether none did.
-    func untilBroken() async throws(Misunderstood) -> Bool {
+    /// Executes runs until one violates an invariant. Returns true if none does.
+    func runUntilViolation() async throws(UsageError) -> Bool {
         let runs = try plan()
         var passed = 0
-        var tally = Tally()
+        var statistics = Statistics()
         var broken: (place: Int, outcome: Outcome)?
         await withTaskGroup(of: (Int, Outcome).self) { group in
             var next = 0
@@ -47,34 +47,36 @@ extension Sweep {
                 guard next < runs.count, broken == nil else { return }
                 let (place, run) = (next, runs[next])
                 next += 1
-                group.addTask { (place, Outcome.of(Scenarios.named(run.story)!, seed: run.seed, keep: run.keep)) }
+                group.addTask { (place, Outcome.of(Scenarios.named(run.scenario)!, seed: run.seed, keep: run.keep)) }
             }
             for _ in 0..<jobs { start() }
             while let (place, outcome) = await group.next() {
-                tally.add(outcome.tally)
+                statistics.add(outcome.statistics)
                 if outcome.violation == nil {
                     passed += 1
                     Terminal.say(Line.passed(passed).text)
                 } else if broken.map({ place < $0.place }) ?? true {
-                    // Of those that were under way together the first counts: the answer does not depend on `jobs`.
+                    // Of several parallel failures, report the earliest, so that the result does not depend on `jobs`.
                     broken = (place, outcome)
                 }
                 start()
             }
         }
         guard let (place, outcome) = broken, let violation = outcome.violation else {
-            // A part of the node that does nothing any more breaks no promise: it is missed here.
-            guard let lacking = Minimums.lacking(tally, seeds: story == nil ? count : 0).first else { return true }
+            // A mutant that disables a mechanism may violate no invariant, but it fails the coverage requirements.
+            guard let lacking = Minimums.lacking(statistics, seeds: scenario == nil ? count : 0).first else {
+                return true
+            }
             Terminal.say(
                 Line.broken(
-                    run: passed, story: "sweep", seed: from, promise: "a sweep has enough of each trouble",
+                    run: passed, scenario: "sweep", seed: from, invariant: "a sweep meets its coverage requirements",
                     detail: lacking
                 ).text)
             return false
         }
         Terminal.say(
             Line.broken(
-                run: place + 1, story: outcome.scenario, seed: outcome.seed, promise: violation.promise,
+                run: place + 1, scenario: outcome.scenario, seed: outcome.seed, invariant: violation.invariant,
                 detail: violation.detail
             ).text)
         return false

@@ -1,33 +1,26 @@
-/// One deliberate fault: a named edit of the source that a sweep must notice.
+/// A deliberate bug, stored as a textual edit of one source file. A sweep must detect it.
 ///
-/// Mutants are kept as text beside this file, so that the program itself has no switches and a reviewer sees what is
-/// broken at a glance:
-///
-///     breaks: one sentence about what is wrong then
-///     file: Sources/…
-///     --- find
-///     text that stands in that file exactly once
-///     --- replace
-///     what stands there instead
+/// Keeping mutants as text means that production code needs no switches for them. A mutant's file has a line `breaks:`
+/// with one sentence about the bug, and a line `file:` with the path. Then follow a line `--- find` with text that
+/// occurs exactly once in that file, and a line `--- replace` with its replacement.
 struct Mutant: Sendable {
-    /// Why a text is no mutant, or does not fit the source any more.
+    /// The reason why a mutant is malformed or no longer matches the source.
     struct Problem: Error, Equatable {
         let text: String
     }
 
-    /// Where the texts are, from the root of the repository.
+    /// The directory of the mutants, relative to the root of the repository.
     static let directory = "Simulations/Mutants/Edits"
 
-    /// The name of its text file, without the ending.
+    /// The file name without its extension.
     let name: String
-    /// What is wrong with the node then, in one sentence.
+    /// A one-sentence description of the bug.
     let breaks: String
-    /// The file that it edits, from the root of the repository.
+    /// The edited file, relative to the root of the repository.
     let file: String
     private let find: [UInt8]
     private let replacement: String
 
-    /// Reads a mutant's text.
     init(name: String, text: String) throws(Problem) {
         func refuse(_ why: String) -> Problem { Problem(text: "\(Mutant.directory)/\(name).txt: \(why)") }
         var lines = text.split(separator: "\n", omittingEmptySubsequences: false)
@@ -46,14 +39,15 @@ struct Mutant: Sendable {
         if Array(replacement.utf8) == self.find { throw refuse("it changes nothing") }
     }
 
-    /// The source with the fault in it; broken unless what it replaces stands there exactly once.
+    /// Returns the mutated source. Throws unless the text to replace occurs exactly once.
     func applied(to source: String) throws(Problem) -> String {
         let text = Array(source.utf8)
         let places = text.indices.filter { text[$0] == find.first && text[$0...].starts(with: find) }
         guard places.count == 1, let place = places.first else {
             throw Problem(
-                text: "\(Mutant.directory)/\(name).txt: what it replaces stands \(places.count) times in \(file); "
-                    + "bring the mutant in line with the source")
+                text:
+                    "\(Mutant.directory)/\(name).txt: the text to replace occurs \(places.count) times in "
+                    + "\(file); update the mutant to match the source")
         }
         return String(decoding: text[..<place] + replacement.utf8 + text[(place + find.count)...], as: UTF8.self)
     }

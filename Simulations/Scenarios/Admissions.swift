@@ -5,10 +5,10 @@ import JSON
 import NodeCore
 import Tasks
 
-/// Eleven voters are cut six to five. Two nodes join the five before these suspect anybody.
+/// Eleven voters are split six to five. Two nodes join the five before those suspect any peer.
 struct JoinAtTheCut: Scenario {
     static let name = "join-at-the-cut"
-    static let promise = "Nodes that join a minority of a large cluster right after the cut do not vote."
+    static let invariant = "Nodes that join a minority of a large cluster right after the cut do not vote."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 13, hasDisks: true, &dice)
@@ -19,10 +19,10 @@ struct JoinAtTheCut: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         for node in 0..<11 { cluster.start(node) }
         try cluster.expectVoters(withinMs: 20_000)
-        for what in Society.founding { try cluster.act(what, at: 0) }
+        for operation in Collaboration.setup { try cluster.act(operation, at: 0) }
         let task = #"{"id":"wire","created_by":"agent-0","description":"d","strict":true}"#
         try cluster.expect(201..<202, "a task is posted", .post("/api/tasks"), Array(task.utf8), at: 0)
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         cluster.cut(Cut.between(Array(0..<6), Array(6..<13)))
         cluster.startAll()
         try cluster.run(milliseconds: 90_000)
@@ -34,7 +34,7 @@ struct JoinAtTheCut: Scenario {
             try cluster.run(milliseconds: 5_000)
         }
         guard granted == [0] else { throw Violation("only the majority grants a strict claim", "nodes \(granted)") }
-        try cluster.reunite()
+        try cluster.healAndConverge()
         try cluster.expectVoters(withinMs: 10_000)
     }
 }
@@ -42,7 +42,7 @@ struct JoinAtTheCut: Scenario {
 /// Five voters are cut three to two, and two nodes join the two. Writes wait for a majority before and after that.
 struct CopiesAtTheCut: Scenario {
     static let name = "copies-at-the-cut"
-    static let promise = "Copies at pending nodes do not make a minority acknowledge `ack=majority`."
+    static let invariant = "Copies at pending nodes do not make a minority acknowledge `ack=majority`."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 7, hasDisks: true, &dice)
@@ -60,7 +60,7 @@ struct CopiesAtTheCut: Scenario {
             if round == 1 { cluster.startAll() }
             for node in [0, 3] {
                 cluster.send(
-                    .put("/api/context/\(SocialAct.namespace)/\("k\(round)")"), #"{"value":1}"#, ack: .majority,
+                    .put("/api/context/\(AgentAction.namespace)/\("k\(round)")"), #"{"value":1}"#, ack: .majority,
                     to: cluster.nodes[node]
                 ) { if $0.isSuccess { acknowledged.insert(node) } }
             }
@@ -73,11 +73,11 @@ struct CopiesAtTheCut: Scenario {
 /// Fifty nodes start together in a large cluster, and ten follow one by one.
 struct ManyAdmissions: Scenario {
     static let name = "many-admissions"
-    static let promise = "New nodes of a large cluster vote within seconds, without a link to each voter."
+    static let invariant = "New nodes of a large cluster vote within seconds, without a link to each voter."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 60, hasDisks: dice.oneIn(2), &dice)
-        (options.meshLimit, options.knowsAll, options.subscribersPerNode, options.isSocial) = (8, false, 0, false)
+        (options.meshLimit, options.knowsAll, options.subscribersPerNode, options.usesServices) = (8, false, 0, false)
         options.isSealed = dice.oneIn(2)
         return options
     }

@@ -4,11 +4,11 @@ import Gossip
 import JSON
 import NodeCore
 
-/// A node reads a backlog from its only peer, whose reports wait behind it. Meanwhile a third node restarts, writes,
-/// dies and is forgotten. Its client resumes at the first node, which has never heard of that log.
+/// A node reads a backlog from its only peer, whose progress reports are queued after that backlog. Meanwhile a third
+/// node restarts, writes, dies and is forgotten. Its client resumes at the first node, which does not know that log.
 struct BackloggedPeer: Scenario {
     static let name = "backlogged-peer"
-    static let promise = "A node that is behind its peer calls no log lost."
+    static let invariant = "A node that lags behind its peer reports no log as lost."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, &dice)
@@ -27,7 +27,7 @@ struct BackloggedPeer: Scenario {
         try cluster.run(milliseconds: 5_000)
         let body = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
         for _ in 0..<200 {
-            let request = Request.put("/api/context/\(SocialAct.namespace)/padding")
+            let request = Request.put("/api/context/\(AgentAction.namespace)/padding")
             try cluster.expect(200..<300, "a key is written", request, body, at: 0)
         }
         try cluster.run(milliseconds: 12_000)
@@ -48,7 +48,7 @@ struct BackloggedPeer: Scenario {
         let after = subscribe(at: 1, cursor: cursor)
         try cluster.run(milliseconds: 100)
         guard after.frames.first?["gaps"] == .array([]) else {
-            throw Violation("a log that a linked peer has is not called lost", "\(after.frames)")
+            throw Violation("a log that a linked peer has is not reported as lost", "\(after.frames)")
         }
     }
 }

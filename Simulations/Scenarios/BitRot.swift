@@ -3,40 +3,41 @@ import Gossip
 import JSON
 import NodeCore
 
-/// Three durable peers. Bits flip in the files of one while it is down; then it has them all again from the others.
+/// Bits flip in the files of one of three durable nodes while it is down. It then repairs its data from its peers.
 struct BitRot: Scenario {
     static let name = "bit-rot"
-    static let promise =
-        "A peer whose files were damaged says so, reads what it lost from its peers, and has everything."
+    static let invariant =
+        "A node with damaged files recovers the lost data from its peers."
 
     func options(_ dice: inout Dice) -> Options { .durable(3, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        cluster.startCrowd()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        cluster.startClientPool()
         for _ in 0..<3 {
             try cluster.run(milliseconds: 6_000)
-            // The others have by then what only this one had.
+            // By now the peers have replicated the victim's earlier writes.
             let victim = Int(cluster.faults.below(3))
-            cluster.strike(.rot(bits: 1 + cluster.faults.below(50), downMs: 2_000), cluster.nodes[victim])
+            cluster.inject(.rot(bits: 1 + cluster.faults.below(50), downMs: 2_000), cluster.nodes[victim])
             try cluster.run(milliseconds: 3_000)
             try cluster.eventually("a damaged peer serves again", withinMs: 20_000) { (cluster) throws(Violation) in
                 let (status, body) = try cluster.ask(cluster.nodes[victim], .get("/health"))
                 return status == 200 ? nil : String(decoding: body, as: UTF8.self)
             }
         }
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 20_000, eventsMs: 20_000)
-        try cluster.finally()
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 20_000, eventsMs: 20_000)
+        try cluster.checkFinalState()
     }
 }
 
-/// The same for one peer alone: nobody has what it lost, and nobody but its owner can say that this does not matter.
+/// Bits flip in the files of a single node. No peer has the lost data, so an operator must accept the loss.
 struct BitRotAlone: Scenario {
     static let name = "bit-rot-alone"
-    static let promise =
-        "A lone peer whose files were damaged does not start by itself, and told to, serves what is left."
+    static let invariant =
+        "A single node with damaged files starts only with --accept-loss, and then serves the remaining "
+        + "data."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.durable(1, &dice)
@@ -46,27 +47,27 @@ struct BitRotAlone: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        cluster.startCrowd()
+        cluster.startClientPool()
         try cluster.run(milliseconds: 10_000)
-        let before = cluster.nodes[0].witness.shown.count
+        let before = cluster.nodes[0].observer.shown.count
         let bits = 5 + cluster.faults.below(50)
-        cluster.strike(.rot(bits: bits, downMs: 1_000), cluster.nodes[0])
+        cluster.inject(.rot(bits: bits, downMs: 1_000), cluster.nodes[0])
         try cluster.run(milliseconds: 2_000)
-        // Damage in the last commit looks as if the end of the process had broken off the write.
-        if cluster.complaints.contains(where: { $0.contains("an incomplete commit") }) { return }
-        try check(cluster, "a lone peer that lost something does not start by itself") { $0.tally[.refusedStarts] == 1 }
-        try check(cluster, "what can still be read is there") { (cluster) throws(Violation) in
-            let left = cluster.nodes[0].witness.shown.count
+        // Damage in the last commit is indistinguishable from a torn write.
+        if cluster.warnings.contains(where: { $0.contains("an incomplete commit") }) { return }
+        try check(cluster, "a single node that has lost data refuses to start") { $0.statistics[.refusedStarts] == 1 }
+        try check(cluster, "the undamaged events are recovered") { (cluster) throws(Violation) in
+            let left = cluster.nodes[0].observer.shown.count
             return before - Int(bits) * 20 <= left
         }
         try cluster.run(milliseconds: 10_000)
-        // The damage is accepted: nobody has to say so twice.
+        // The loss has to be accepted only once.
         cluster.crash(0)
         cluster.start(0)
         try cluster.run(milliseconds: 5_000)
-        try check(cluster, "whose loss was accepted starts by itself") { $0.tally[.refusedStarts] == 1 }
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 5_000)
-        try cluster.finally()
+        try check(cluster, "a node starts normally after its loss was accepted") { $0.statistics[.refusedStarts] == 1 }
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 5_000)
+        try cluster.checkFinalState()
     }
 }

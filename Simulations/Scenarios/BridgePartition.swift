@@ -1,12 +1,13 @@
 import Gossip
 
-/// A and C cannot reach each other; B reaches both, first well, then over a network that loses 5 % of its packets.
+/// Nodes A and C cannot reach each other, but both reach B: first reliably, and then with 5 % packet loss.
 ///
-/// Without loss B's word is always heard, and nobody is even suspected. With it a suspicion begins now and then; whoever
-/// is suspected then hears of it through B and contradicts through B, whatever is lost on the way.
+/// Without loss, indirect probes through B always succeed and no node is suspected. With loss, a node is occasionally
+/// suspected, and must learn of that and refute it through B in time.
 struct BridgePartition: Scenario {
     static let name = "bridge-partition"
-    static let promise = "Through the one peer that both sides reach, everybody gets everything, and nobody is dead."
+    static let invariant =
+        "A node that reaches both sides of a partition relays all events, and no node is declared dead."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -16,25 +17,25 @@ struct BridgePartition: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        cluster.startCrowd()
-        try cluster.runCalm(milliseconds: 5_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        cluster.startClientPool()
+        try cluster.runWithoutFaults(milliseconds: 5_000)
 
         cluster.cut(Cut.between([0], [2]))
-        cluster.tally.add(.bridges)
-        try cluster.runTrusting(milliseconds: 30_000)
+        cluster.statistics.add(.bridges)
+        try cluster.runWithoutSuspicions(milliseconds: 30_000)
         cluster.network.lossRate = 0.05
-        // Five times the longest suspicion among three.
+        // This is five times the longest suspicion timeout in a cluster of three.
         try cluster.runWithoutDeaths(milliseconds: 120_000)
         cluster.network.lossRate = 0
-        cluster.stopCrowd()
+        cluster.stopClientPool()
         try cluster.eventually("B carries everything between A and C", withinMs: 15_000) {
             (cluster) throws(Violation) in try cluster.disagreement()
         }
-        try cluster.finally()
+        try cluster.checkFinalState()
 
         cluster.heal()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 5_000)
-        try cluster.finally()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 5_000)
+        try cluster.checkFinalState()
     }
 }

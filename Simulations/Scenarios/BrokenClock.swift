@@ -1,9 +1,9 @@
 import Gossip
 
-/// Four right clocks and one that is wrong by up to a day, either way.
+/// Four nodes have correct clocks, and the fifth is wrong by up to a day in either direction.
 struct BrokenClock: Scenario {
     static let name = "broken-clock"
-    static let promise = "One broken clock is set to its peers' and disturbs nobody; no event is dropped for it."
+    static let invariant = "A node with a wrong clock adopts the time of its peers, and no event is lost."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -16,14 +16,14 @@ struct BrokenClock: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.eventually("the broken clock is set right", withinMs: 10_000) { (cluster) throws(Violation) in
-            let corrections = try cluster.testimony(of: cluster.nodes[4]).metrics["hypha_clock_corrections_total"] ?? 0
+        try cluster.eventually("the wrong clock is corrected", withinMs: 10_000) { (cluster) throws(Violation) in
+            let corrections = try cluster.finalState(of: cluster.nodes[4]).metrics["hypha_clock_corrections_total"] ?? 0
             return corrections > 0 ? nil : "it was corrected \(corrections) times"
         }
-        cluster.startCrowd()
+        cluster.startClientPool()
         try cluster.run(milliseconds: 30_000)
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 1_000, eventsMs: 5_000)
-        try cluster.finally()
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 1_000, eventsMs: 5_000)
+        try cluster.checkFinalState()
     }
 }

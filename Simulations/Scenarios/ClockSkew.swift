@@ -1,9 +1,10 @@
 import Gossip
 
-/// Five peers whose wall clocks differ by up to 1.9 s and whose quartz runs fast or slow.
+/// Five nodes have wall clocks that differ by up to 1.9 s, and monotonic clocks that drift.
 struct ClockSkew: Scenario {
     static let name = "clock-skew"
-    static let promise = "Clocks within --max-skew delay nothing, and the signals are still those of one broker."
+    static let invariant =
+        "Clock differences within --max-skew cause no repairs, and signals equal those of a single broker."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -16,11 +17,11 @@ struct ClockSkew: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        cluster.startCrowd()
-        try cluster.runCalm(milliseconds: 90_000)
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 1_000, eventsMs: 3_000)
-        try cluster.finally()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        cluster.startClientPool()
+        try cluster.runWithoutFaults(milliseconds: 90_000)
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 1_000, eventsMs: 3_000)
+        try cluster.checkFinalState()
     }
 }

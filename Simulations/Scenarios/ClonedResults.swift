@@ -3,10 +3,10 @@ import JSON
 import NodeCore
 import Workflows
 
-/// An agent completes its steps at one node. Later, an image of that node's disk is told that they have failed.
+/// An agent completes its steps at one node. Later it reports the same steps as failed to a clone of that node.
 struct ClonedResults: Scenario {
     static let name = "cloned-results"
-    static let promise = "A disk image does not overwrite the results that its original has accepted."
+    static let invariant = "A disk image does not overwrite the results that its original has accepted."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
 
@@ -32,12 +32,12 @@ struct ClonedResults: Scenario {
         try cluster.run(milliseconds: 1_000)
         let first = try claim()
         cluster.cut(Cut.between([0, 1], [2]))
-        cluster.strike(.clone(of: 0, on: 2))
+        cluster.inject(.clone(of: 0, on: 2))
         try report(first, fails: false, at: 0)
         for _ in 0..<10 { try report(try claim(), fails: false, at: 0) }
         try report(first, fails: true, at: 2)
         cluster.heal()
-        try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
+        try cluster.awaitConvergence(trustMs: 60_000, eventsMs: 30_000)
         try cluster.everywhere("an execution keeps the results of its steps", .get("/api/executions/run0")) {
             workflow.isCompleted($1)
         }

@@ -9,28 +9,28 @@ import Workflows
 /// Two nodes restart, and their new logs grow longer than their first ones, which have the ids of the nodes.
 struct RestartedCoordinator: Scenario {
     static let name = "restarted-coordinator"
-    static let promise = "Restarted nodes forward requests to each other without waiting for a timeout."
+    static let invariant = "Restarted nodes forward requests to each other without waiting for a timeout."
 
     func options(_ dice: inout Dice) -> Options { .threeWithDisks(&dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         try cluster.act(.post(task: "task-1"), at: 1)
-        // Of several mailboxes, some have another coordinator than node 2.
-        let takes = Society.agents.map { SocialAct.What.take($0, most: 1) }
+        // Use several mailboxes, so that some have a coordinator other than node 2.
+        let takes = Collaboration.agents.map { AgentAction.Kind.take($0, most: 1) }
         for take in takes { try cluster.act(take, at: 1) }
         for node in 1...2 {
             try cluster.act(.context(key: 0), at: node)
             cluster.crash(node)
             cluster.start(node)
-            try cluster.becomesWhole(trustMs: 30_000, eventsMs: 3_000)
+            try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 3_000)
             for _ in 0..<30 { try cluster.act(.context(key: 0), at: node) }
         }
-        for what in [SocialAct.What.claim(task: "task-1", 1)] + takes {
-            let (act, sentAt) = (SocialAct(what: what), cluster.now)
-            let (status, json) = try cluster.answer(act.request, act.body(0), at: 2)
+        for operation in [AgentAction.Kind.claim(task: "task-1", 1)] + takes {
+            let (act, sentAt) = (AgentAction(operation: operation), cluster.now)
+            let (status, json) = try cluster.response(act.request, act.body(0), at: 2)
             guard status == 200, cluster.now - sentAt < Cluster.ackTimeoutMs * 900 else {
-                throw Violation("a forwarded request succeeds before its timeout", "\(what): \(status) \(json)")
+                throw Violation("a forwarded request succeeds before its timeout", "\(operation): \(status) \(json)")
             }
         }
     }
@@ -39,23 +39,23 @@ struct RestartedCoordinator: Scenario {
 /// The disk of a coordinator stops completing writes, while the node keeps answering probes.
 struct StuckCoordinator: Scenario {
     static let name = "stuck-coordinator"
-    static let promise = "Healthy nodes take over the tasks, turns and mailboxes of a node whose disk is stuck."
+    static let invariant = "Healthy nodes take over the tasks, turns and mailboxes of a node whose disk is stuck."
 
     func options(_ dice: inout Dice) -> Options { .threeWithDisks(&dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         try ProgressWorkload(cluster, cluster.faults)
             .replaceCoordinator(cluster.nodes[0], after: .disk(0, .stuck(ms: 600_000)))
         cluster.calm()
-        try cluster.becomesWhole(trustMs: 30_000, eventsMs: 10_000)
+        try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 10_000)
     }
 }
 
 /// The coordinator of a strict task is cut off from the majority of seven nodes.
 struct CutOffCoordinator: Scenario {
     static let name = "cut-off-coordinator"
-    static let promise = "A minority stops granting strict requests before the majority takes over."
+    static let invariant = "A minority stops granting strict requests before the majority takes over."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.twoSides(&dice)
@@ -64,15 +64,15 @@ struct CutOffCoordinator: Scenario {
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         cluster.createTaskAndChat("wire", isStrict: true, slotMs: 1_000, at: cluster.nodes[0]) { _ in }
         func isGranted(at node: Int) throws(Violation) -> Bool {
-            try cluster.answer(.post("/api/tasks/wire/claim"), Array(#"{"agent_id":"wire"}"#.utf8), at: node).0 == 200
+            try cluster.response(.post("/api/tasks/wire/claim"), Array(#"{"agent_id":"wire"}"#.utf8), at: node).0 == 200
         }
         for round in 0..<6 {
             cluster.heal()
-            try cluster.becomesWhole(trustMs: 30_000, eventsMs: 10_000)
-            try cluster.eventually("a whole cluster grants strict requests", withinMs: 10_000) {
+            try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 10_000)
+            try cluster.eventually("a connected cluster grants strict requests", withinMs: 10_000) {
                 (_) throws(Violation) in
                 try isGranted(at: 0) ? nil : "node 0 refuses the claim"
             }
@@ -89,7 +89,7 @@ struct CutOffCoordinator: Scenario {
 /// Agents request strict work from a coordinator right around the moment at which it is cut off.
 struct StrictAtTheCut: Scenario {
     static let name = "strict-at-the-cut"
-    static let promise =
+    static let invariant =
         "A strict task, turn or step goes to one agent, wherever a partition falls between its messages."
 
     func options(_ dice: inout Dice) -> Options {
@@ -100,7 +100,7 @@ struct StrictAtTheCut: Scenario {
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         let (first, last) = (cluster.nodes[0], cluster.nodes[cluster.nodes.count - 1])
         for round in 0..<4 {
             let name = "wire\(round)"
@@ -132,7 +132,7 @@ struct StrictAtTheCut: Scenario {
                 throw Violation("the majority grants strict requests", "\(grants.holders)")
             }
             cluster.heal()
-            try cluster.becomesWhole(trustMs: 30_000, eventsMs: 10_000)
+            try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 10_000)
             grants.request(as: round == 0 ? name : "other", at: first)
             try cluster.run(milliseconds: 10_000)
         }
@@ -155,7 +155,7 @@ struct StrictAtTheCut: Scenario {
                 [self] (response) throws(Violation) in
                 if response.json["granted"] == .bool(true) { try note("turn", agent) }
             }
-            // This agent has not introduced itself, so it gets no posted tasks.
+            // This agent is not registered, so it gets no posted tasks.
             let poll = #"{"agent_id":"worker","max":9,"wait_ms":5000}"#
             cluster.send(.post("/api/tasks/claim"), poll, to: node) { [self] (response) throws(Violation) in
                 for task in response.json.array ?? [] where task["step"]?.text == name {

@@ -1,9 +1,9 @@
 import Gossip
 
-/// Three peers under load; one is killed, stays away or comes straight back, empty, on the same address.
+/// One of three in-memory nodes is killed under load, and restarts empty at the same address after up to 40 s.
 struct CrashRestart: Scenario {
     static let name = "crash-restart"
-    static let promise = "What survivors acknowledged is kept; the killed peer comes back empty and holds everything."
+    static let invariant = "No event that a survivor acknowledged is lost, and the restarted node catches up."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -15,9 +15,9 @@ struct CrashRestart: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        cluster.startCrowd()
-        try cluster.runCalm(milliseconds: 10_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        cluster.startClientPool()
+        try cluster.runWithoutFaults(milliseconds: 10_000)
 
         let victim = Int(cluster.faults.below(3))
         cluster.crash(victim)
@@ -25,8 +25,8 @@ struct CrashRestart: Scenario {
         cluster.start(victim)
         try cluster.run(milliseconds: 10_000)
 
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 10_000)
-        try cluster.finally()
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 10_000)
+        try cluster.checkFinalState()
     }
 }

@@ -8,45 +8,45 @@ import Tasks
 /// Grants and transfers are repeated, a node leaves with a share, and two nodes race for the share of a removed one.
 struct CreditShares: Scenario {
     static let name = "credit-shares"
-    static let promise = "A repeated request moves credits once, and each share passes to exactly one other node."
+    static let invariant = "A repeated request moves credits once, and each share passes to exactly one other node."
 
     func options(_ dice: inout Dice) -> Options { .credits(size: 4, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         let (grant, transfer) = (EventKey(&cluster.faults).text, EventKey(&cluster.faults).text)
         for node in [3, 3, 0] {
             try cluster.act(.grant(0, id: grant), at: node)
             try cluster.act(.pay(0, 1, amount: 5, id: transfer), at: node)
-            try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
-            try cluster.expectBalances([Society.grant - 5, 5], "a repeated grant or transfer moves credits once")
+            try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+            try cluster.expectBalances([Collaboration.grant - 5, 5], "a repeated grant or transfer moves credits once")
         }
 
         cluster.leave(3)
         try cluster.run(milliseconds: 20_000)
         cluster.pay(from: 1, to: 0, amount: 5, at: 2)
         try cluster.run(milliseconds: 3_000)
-        try cluster.expectBalances([Society.grant, 0], "a node that leaves gives its shares away")
+        try cluster.expectBalances([Collaboration.grant, 0], "a node that leaves gives its shares away")
 
         // Received credits go into the share of the node that makes the transfer.
-        try cluster.act(.pay(0, 1, amount: Society.grant, id: EventKey(&cluster.faults).text), at: 2)
+        try cluster.act(.pay(0, 1, amount: Collaboration.grant, id: EventKey(&cluster.faults).text), at: 2)
         cluster.start(3)
-        try cluster.becomesWhole(trustMs: 30_000, eventsMs: 3_000)
+        try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 3_000)
         cluster.crash(2)
         try cluster.run(milliseconds: 30_000)
         cluster.send(.delete("/api/cluster/members/n2"), to: cluster.nodes[0])
         try cluster.run(milliseconds: 5_000)
-        for node in [0, 1, 3] { cluster.pay(from: 1, to: 2, amount: Society.grant, at: node) }
+        for node in [0, 1, 3] { cluster.pay(from: 1, to: 2, amount: Collaboration.grant, at: node) }
         try cluster.run(milliseconds: 3_000)
-        try cluster.expectBalances([0, 0, Society.grant], "the share of a removed node has one heir")
+        try cluster.expectBalances([0, 0, Collaboration.grant], "the share of a removed node has one heir")
     }
 }
 
-/// A node leaves during a partition, and its peer spends the shares that it was given. The other side learns of the leave
-/// by gossip before it reads those entries.
+/// A node leaves during a partition, and its peer spends the shares that it was given. The other side learns of the
+/// leave by gossip before it reads those entries.
 struct ShareOfALeaver: Scenario {
     static let name = "share-of-a-leaver"
-    static let promise = "No node inherits a share that its owner has given away."
+    static let invariant = "No node inherits a share that its owner has given away."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, &dice)
@@ -55,66 +55,66 @@ struct ShareOfALeaver: Scenario {
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         for agent in 0..<3 { try cluster.act(.grant(agent, id: EventKey(&cluster.faults).text), at: 1) }
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
-        try cluster.part([0])
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.isolate([0])
         try cluster.run(milliseconds: 300_000)
         for number in 0..<200 { try cluster.writeKey("filler", number, at: 2) }
         cluster.leave(1)
         try cluster.run(milliseconds: 20_000)
-        for agent in 0..<3 { cluster.pay(from: agent, to: 3, amount: Society.grant, at: 2) }
+        for agent in 0..<3 { cluster.pay(from: agent, to: 3, amount: Collaboration.grant, at: 2) }
         try cluster.run(milliseconds: 1_000)
         cluster.heal()
         for _ in 0..<300 {
-            for agent in 0..<3 { cluster.pay(from: agent, to: 3, amount: Society.grant, at: 0) }
+            for agent in 0..<3 { cluster.pay(from: agent, to: 3, amount: Collaboration.grant, at: 0) }
             try cluster.run(milliseconds: 100)
         }
-        try cluster.expectBalances([0, 0, 0, 3 * Society.grant], "a share is spent once")
+        try cluster.expectBalances([0, 0, 0, 3 * Collaboration.grant], "a share is spent once")
     }
 }
 
 /// A node and an image of its disk spend the same share on two sides of a partition.
 struct ClonedShare: Scenario {
     static let name = "cloned-share"
-    static let promise = "A disk image can overdraw an account, but it creates no credits and loses no transfer."
+    static let invariant = "A disk image can overdraw an account, but it creates no credits and loses no transfer."
 
     func options(_ dice: inout Dice) -> Options { .credits(size: 3, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         try cluster.act(.grant(0, id: EventKey(&cluster.faults).text), at: 0)
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         cluster.cut(Cut.between([0, 1], [2]))
-        cluster.strike(.clone(of: 0, on: 2))
+        cluster.inject(.clone(of: 0, on: 2))
         try cluster.run(milliseconds: 10_000)
         cluster.pay(from: 0, to: 1, amount: 15, at: 0)
         cluster.pay(from: 0, to: 2, amount: 10, at: 2)
         try cluster.run(milliseconds: 1_000)
         cluster.heal()
-        try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
-        try cluster.expectBalances([Society.grant - 25, 15, 10], "both copies of a node keep their transfers")
+        try cluster.awaitConvergence(trustMs: 60_000, eventsMs: 30_000)
+        try cluster.expectBalances([Collaboration.grant - 25, 15, 10], "both copies of a node keep their transfers")
     }
 }
 
 /// A node and an image of its disk pay the same reward to different agents.
 struct ClonedReward: Scenario {
     static let name = "cloned-reward"
-    static let promise = "A reward that is paid twice creates no credits."
+    static let invariant = "A reward that is paid twice creates no credits."
 
     func options(_ dice: inout Dice) -> Options { .credits(size: 2, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        let task = Society.paid + "0"
-        try cluster.found()
+        let task = Collaboration.paid + "0"
+        try cluster.setUpAgents()
         try cluster.act(.grant(0, id: EventKey(&cluster.faults).text), at: 0)
         try cluster.act(.post(task: task), at: 0)
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         cluster.cut(Cut.between([0], [1]))
-        cluster.strike(.clone(of: 0, on: 1))
+        cluster.inject(.clone(of: 0, on: 1))
         try cluster.run(milliseconds: 60_000)
         for node in 0..<2 {
-            let agent = SocialAct.name(node + 1)
+            let agent = AgentAction.name(node + 1)
             cluster.send(.post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(agent)"}"#, to: cluster.nodes[node]) {
                 response in
                 let body = #"{"agent_id":"\#(agent)","token":\#(Int(response.json["token"]?.number ?? 0)),"result":1}"#
@@ -122,21 +122,23 @@ struct ClonedReward: Scenario {
             }
         }
         try cluster.run(milliseconds: 3_000)
-        try cluster.reunite()
-        try cluster.expectBalances([Society.grant - 2 * Society.reward, Society.reward, Society.reward], Self.promise)
+        try cluster.healAndConverge()
+        try cluster.expectBalances(
+            [Collaboration.grant - 2 * Collaboration.reward, Collaboration.reward, Collaboration.reward], Self.invariant
+        )
     }
 }
 
 extension Cluster {
     fileprivate func pay(from payer: Int, to payee: Int, amount: Int, at node: Int) {
-        let body = #"{"to":"\#(SocialAct.name(payee))","amount":\#(amount)}"#
-        send(.post("/api/accounts/\(SocialAct.name(payer))/transfers"), body, to: nodes[node])
+        let body = #"{"to":"\#(AgentAction.name(payee))","amount":\#(amount)}"#
+        send(.post("/api/accounts/\(AgentAction.name(payer))/transfers"), body, to: nodes[node])
     }
 
     /// Checks the balances of the first agents at every running node.
     fileprivate func expectBalances(_ balances: [Int], _ invariant: String) throws(Violation) {
         for (agent, balance) in balances.enumerated() {
-            try everywhere(invariant, .get("/api/accounts/\(SocialAct.name(agent))")) {
+            try everywhere(invariant, .get("/api/accounts/\(AgentAction.name(agent))")) {
                 $1["balance"] == .number(Double(balance))
             }
         }

@@ -5,7 +5,7 @@ import Gossip
 /// A client resumes at a node that is cut off and has forgotten all other members.
 struct ForgottenHolder: Scenario {
     static let name = "forgotten-holder"
-    static let promise = "A node waits for a forgotten member before it tells a client that a log is lost."
+    static let invariant = "A node waits for a forgotten member before it reports a log as lost."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 2, &dice)
@@ -15,7 +15,7 @@ struct ForgottenHolder: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        try cluster.part([0])
+        try cluster.isolate([0])
         try cluster.restartNow(1)
         try cluster.writeKey("key", 1, at: 1)
         let cursor = try cluster.latestCursor(at: 1)
@@ -31,7 +31,7 @@ struct ForgottenHolder: Scenario {
 /// A client resumes at a node whose peers' last reports are older than the cursor. Later a log is really lost.
 struct StaleReports: Scenario {
     static let name = "stale-reports"
-    static let promise = "A client is told that a log is lost once the peers have confirmed it, and not before."
+    static let invariant = "A log is reported as lost only after the peers have confirmed that they lack it."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
 
@@ -43,12 +43,12 @@ struct StaleReports: Scenario {
         }
         try cluster.startTogether()
         try cluster.run(milliseconds: 10_000)
-        cluster.strike(.partition([0]))
+        cluster.inject(.partition([0]))
         let early = cluster.openSubscriber(at: 0, cursor: try cursorOfNewLog())
-        try cluster.reunite()
+        try cluster.healAndConverge()
         try check(cluster, "a log that a peer has is not lost") { _ in early.gaps.isEmpty }
 
-        cluster.strike(.partition([1]))
+        cluster.inject(.partition([1]))
         let cursor = try cursorOfNewLog()
         cluster.crash(1)
         cluster.heal()
@@ -61,11 +61,11 @@ struct StaleReports: Scenario {
     }
 }
 
-/// In a large cluster, the surveys come from a new node. It does not wait for a member that is cut off, but an older node
-/// still does. A client moves from the older node to that member.
+/// In a large cluster, the surveys come from a new node. It does not wait for a member that is cut off, but an older
+/// node still does. A client moves from the older node to that member.
 struct PartialSurvey: Scenario {
     static let name = "partial-survey"
-    static let promise = "A cursor names a retired log until every member of the roster has read the retirement."
+    static let invariant = "A cursor names a retired log until every member of the roster has read the retirement."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 4, &dice)
@@ -77,7 +77,7 @@ struct PartialSurvey: Scenario {
         try cluster.startTogether()
         let log = cluster.nodes[0].replica
         try cluster.overflowLog(at: 0)
-        try cluster.part([3])
+        try cluster.isolate([3])
         // The first write after a start retires the node's earlier log.
         try cluster.restartNow(0)
         try cluster.writeKey("key", 1, at: 0)
@@ -89,7 +89,7 @@ struct PartialSurvey: Scenario {
         try cluster.run(milliseconds: 90_000)
         let client = cluster.openSubscriber(at: 3, cursor: try cluster.latestCursor(at: 0))
         try cluster.run(milliseconds: 100)
-        try check(cluster, "a gap names only what was not seen") { _ in
+        try check(cluster, "a gap contains no delivered event") { _ in
             !client.gaps.contains { $0["replica"]?.text == log.description }
         }
     }
@@ -98,7 +98,7 @@ struct PartialSurvey: Scenario {
 /// A lone node is restored from a backup, so it has a new id. A client resumes with a cursor from after the backup.
 struct CursorAfterRestore: Scenario {
     static let name = "cursor-after-restore"
-    static let promise = "A client that is ahead of a restored node gets the new events of that node."
+    static let invariant = "A client that is ahead of a restored node gets the new events of that node."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 1, hasDisks: true, &dice) }
 
@@ -108,10 +108,10 @@ struct CursorAfterRestore: Scenario {
         cluster.images.append(cluster.takeImage(of: cluster.nodes[0]))
         try cluster.writeKey("key", 2, at: 0)
         let cursor = try cluster.latestCursor(at: 0)
-        cluster.setBack(cluster.nodes[0], to: cluster.images.count - 1, downMs: 100, isTold: true)
+        cluster.setBack(cluster.nodes[0], to: cluster.images.count - 1, downMs: 100, isReported: true)
         try cluster.run(milliseconds: 500)
         let client = cluster.openSubscriber(at: 0, cursor: cursor)
-        try cluster.expectJobs([cluster.publishJob(at: 0)], at: [client], Self.promise)
+        try cluster.expectJobs([cluster.publishJob(at: 0)], at: [client], Self.invariant)
     }
 }
 
@@ -120,7 +120,7 @@ extension Cluster {
         openSocket(at: node, #"{"type":"subscribe","filter":{"topic":"tasks.>"},"cursor":"\#(cursor)"}"#)
     }
 
-    /// The cursor of a client that has seen everything at a node.
+    /// Returns the cursor of a client that has received all events of a node.
     fileprivate func latestCursor(at node: Int) throws(Violation) -> String {
         let client = openSubscriber(at: node, cursor: "")
         try run(milliseconds: 100)

@@ -5,10 +5,11 @@ import Gossip
 import JSON
 import NodeCore
 
-/// A node passes its last entries to one peer and is replaced. The third node hears of the replacement before it reads them.
+/// A node passes its last entries to one peer and is replaced. The third node learns of the replacement before it reads
+/// those entries.
 struct ReplacedWriter: Scenario {
     static let name = "replaced-writer"
-    static let promise = "Nodes do not compact past the entries of a replaced member that a peer still holds."
+    static let invariant = "Nodes do not compact past the entries of a replaced member that a peer still holds."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, hasDisks: true, &dice)
@@ -18,26 +19,26 @@ struct ReplacedWriter: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.writeBacklog(at: 2)
         for node in [2, 1] { try cluster.reward(at: node) }
         try cluster.run(milliseconds: 15_000)
         cluster.cut(Cut.between([1], [0, 2]))
         try cluster.run(milliseconds: 40_000)
         cluster.crash(0)
-        cluster.strike(.wipe(downMs: 100), cluster.nodes[2])
+        cluster.inject(.wipe(downMs: 100), cluster.nodes[2])
         cluster.heal()
         try cluster.run(milliseconds: 20_000)
         cluster.start(0)
-        try cluster.reunite()
-        try cluster.expectZero(Finally.approximations)
+        try cluster.healAndConverge()
+        try cluster.expectZero(FinalStateInvariants.approximations)
     }
 }
 
 /// All machines lose power. Two nodes without disks start first and meet, and the node with the disk follows.
 struct LateDisk: Scenario {
     static let name = "late-disk"
-    static let promise = "New nodes do not compact while they still look for an existing cluster."
+    static let invariant = "New nodes do not compact while they still look for an existing cluster."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, &dice)
@@ -52,15 +53,15 @@ struct LateDisk: Scenario {
         for node in 0..<2 { cluster.start(node) }
         for _ in 0..<28 { try cluster.reward(at: 0) }
         cluster.start(2)
-        try cluster.reunite()
-        try cluster.expectZero(Finally.approximations)
+        try cluster.healAndConverge()
+        try cluster.expectZero(FinalStateInvariants.approximations)
     }
 }
 
 /// A node returns from a partition over a slow link. Its peer has read more of a dead node's log, and has retired it.
 struct RetiredWhileAway: Scenario {
     static let name = "retired-while-away"
-    static let promise = "A node that is catching up calls no write lost that its peer holds in a retired log."
+    static let invariant = "A node that is catching up reports no write as lost that its peer holds in a retired log."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, &dice)
@@ -73,7 +74,7 @@ struct RetiredWhileAway: Scenario {
         try cluster.writeKey("first", 1, at: 2)
         try cluster.run(milliseconds: 1_000)
         cluster.cut(Cut.between([1], [0, 2]))
-        cluster.tally.add(.partitions)
+        cluster.statistics.add(.partitions)
         try cluster.writeBacklog(at: 2)
         let clock = CompactVector(cluster.nodes[2].read)
         try cluster.run(milliseconds: 20_000)
@@ -92,7 +93,7 @@ struct RetiredWhileAway: Scenario {
 /// A large cluster retires the log of a member that is only cut off. The member returns, and its snapshot is slow.
 struct DistantReturn: Scenario {
     static let name = "distant-return"
-    static let promise = "A node in a large cluster calls no write lost that a returning member holds."
+    static let invariant = "A node in a large cluster reports no write as lost that a returning member holds."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 7, &dice)
@@ -104,14 +105,15 @@ struct DistantReturn: Scenario {
         try cluster.startTogether()
         try cluster.writeKey("first", 1, at: 6)
         try cluster.run(milliseconds: 5_000)
-        try cluster.part([6])
+        try cluster.isolate([6])
         try cluster.run(milliseconds: 60_000)
         try cluster.overflowLog(at: 6)
         try cluster.writeBacklog(at: 6)
         let clock = CompactVector(cluster.nodes[6].read)
         cluster.heal()
-        try cluster.eventually("everybody trusts everybody", withinMs: 60_000) { (cluster) throws(Violation) in
-            try cluster.distrust()
+        try cluster.eventually("all running nodes see each other as alive", withinMs: 60_000) {
+            (cluster) throws(Violation) in
+            try cluster.membershipMismatch()
         }
         for _ in 0..<20 {
             for node in 0..<6 { try cluster.reward(at: node, after: clock) }
@@ -124,7 +126,7 @@ struct DistantReturn: Scenario {
 /// A disk in a large cluster loses a write. The only other copy is at a member that has just been cut off.
 struct DistantCopy: Scenario {
     static let name = "distant-copy"
-    static let promise = "A damaged node in a large cluster asks every member before it gives up an entry."
+    static let invariant = "A damaged node in a large cluster queries every member before it gives up an entry."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 4, hasDisks: true, &dice)
@@ -140,14 +142,14 @@ struct DistantCopy: Scenario {
         }!.index
         let others = (1..<4).filter { $0 != holder }
         cluster.cut(Cut.between([0, holder], others))
-        cluster.tally.add(.partitions)
+        cluster.statistics.add(.partitions)
         for key in ["first", "damaged-key", "third", "fourth"] { try cluster.writeKey(key, 1, at: 0) }
         try cluster.run(milliseconds: 2_500)
         cluster.damage("damaged-key", at: 0)
         cluster.cut(Cut.between([holder], [0] + others))
         cluster.start(0)
         try cluster.run(milliseconds: 10_000)
-        try cluster.reunite()
+        try cluster.healAndConverge()
         try cluster.expectZero("hypha_log_lost_total")
     }
 }
@@ -157,8 +159,8 @@ extension Cluster {
     fileprivate func writeBacklog(at node: Int) throws(Violation) {
         let body = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
         for _ in 0..<50 {
-            let request = Request.put("/api/context/\(SocialAct.namespace)/padding")
-            try expect(200..<300, "a partition stops no write", request, body, at: node)
+            let request = Request.put("/api/context/\(AgentAction.namespace)/padding")
+            try expect(200..<300, "writes succeed during a partition", request, body, at: node)
         }
     }
 

@@ -12,7 +12,7 @@ private let dayMs: UInt64 = 86_400_000
 /// before its network is up, and creates all four again.
 struct FinishedWhileOff: Scenario {
     static let name = "finished-while-off"
-    static let promise = "Finished work is forgotten only when no member can start it again."
+    static let invariant = "Finished work is forgotten only when no member can start it again."
 
     func options(_ dice: inout Dice) -> Options {
         dice.oneIn(2) ? .longAbsence(size: 3, &dice) : .scripted(size: 3, hasDisks: true, &dice)
@@ -46,11 +46,11 @@ struct FinishedWhileOff: Scenario {
         cluster.start(2)
         try cluster.run(milliseconds: 10_000)
         try post(at: 2)
-        try cluster.reunite()
-        guard try cluster.completeSteps() == 0 else { throw Violation(Self.promise, "a step is handed out again") }
+        try cluster.healAndConverge()
+        guard try cluster.completeSteps() == 0 else { throw Violation(Self.invariant, "a step is handed out again") }
         let requests: [Request] = [.get("/api/tasks/t"), .get("/api/votes/v")]
         for request in requests {
-            try cluster.everywhere(Self.promise, request) { $1["status"] == .string("cancelled") }
+            try cluster.everywhere(Self.invariant, request) { $1["status"] == .string("cancelled") }
         }
 
         try cluster.submit(.delete("/api/schedules/pay"), "")
@@ -65,7 +65,9 @@ struct FinishedWhileOff: Scenario {
 /// A node stays away while its peers finish more tasks than they can keep for it.
 struct FinishedAtTheLimit: Scenario {
     static let name = "finished-at-the-limit"
-    static let promise = "An absent member holds finished work only up to a memory limit, and the oldest goes first."
+    static let invariant =
+        "Finished work is kept for an absent member only up to a memory limit, and the oldest is dropped "
+        + "first."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, hasDisks: true, &dice)
@@ -85,7 +87,8 @@ struct FinishedAtTheLimit: Scenario {
         }
         for _ in 0..<3 { try cluster.pass(days: 4) }
         for (number, expected) in [(0, 404), (7, 404), (12, 200), (19, 200)] {
-            try cluster.everywhere(Self.promise, .get("/api/tasks/\("t\(number)")")) { status, _ in status == expected }
+            try cluster.everywhere(Self.invariant, .get("/api/tasks/\("t\(number)")")) { status, _ in status == expected
+            }
         }
     }
 }
@@ -93,7 +96,7 @@ struct FinishedAtTheLimit: Scenario {
 /// Both sides of a partition have read the end of a task. A client posts its id again as soon as one side accepts it.
 struct ReusedTaskID: Scenario {
     static let name = "reused-task-id"
-    static let promise = "A node that was away does not delete a new task because an old one had its id."
+    static let invariant = "A node that was away does not delete a new task because an old one had its id."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
 
@@ -105,21 +108,21 @@ struct ReusedTaskID: Scenario {
         cluster.crash(2)
         for _ in 0..<2 { try cluster.pass(days: 4) }
         let body = Array(#"{"id":"t","created_by":"ada","description":"new"}"#.utf8)
-        let isAccepted = try cluster.answer(.post("/api/tasks"), body, at: 0).0 == 201
+        let isAccepted = try cluster.response(.post("/api/tasks"), body, at: 0).0 == 201
         cluster.cut(Cut.between([0, 1], [2]))
         cluster.start(2)
         try cluster.pass(days: 1)
         try cluster.run(milliseconds: 60_000)
-        try cluster.reunite()
+        try cluster.healAndConverge()
         try cluster.run(milliseconds: 60_000)
-        try cluster.everywhere(Self.promise, .get("/api/tasks/t")) { status, _ in status == (isAccepted ? 200 : 404) }
+        try cluster.everywhere(Self.invariant, .get("/api/tasks/t")) { status, _ in status == (isAccepted ? 200 : 404) }
     }
 }
 
 /// One side of a partition deletes a schedule, and the other side, which has no agent, keeps starting its runs.
 struct DeletedSchedule: Scenario {
     static let name = "deleted-schedule"
-    static let promise = "A run that was due after its schedule's deletion is cancelled, unless its work has begun."
+    static let invariant = "A run that was due after its schedule's deletion is cancelled, unless its work has begun."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
 
@@ -129,15 +132,15 @@ struct DeletedSchedule: Scenario {
         try cluster.submit(
             .put("/api/schedules/pay"), #"{"workflow":"pay","every_ms":\#(dayMs),"overlap":"allow"}"#)
         try cluster.run(milliseconds: 3_000)
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.pass(days: 1)
         let due = try cluster.executions(at: 0).count
         try cluster.submit(.delete("/api/schedules/pay"), "")
         for _ in 0..<3 { try cluster.pass(days: 1) }
-        try cluster.reunite()
+        try cluster.healAndConverge()
         let (done, all) = (try cluster.completeSteps(), try cluster.executions(at: 0))
         guard due > 0, done == due, all.count(where: { $0["status"] == .string("cancelled") }) >= 3 else {
-            throw Violation(Self.promise, "\(done) steps for \(due) runs: \(all)")
+            throw Violation(Self.invariant, "\(done) steps for \(due) runs: \(all)")
         }
     }
 }
@@ -145,13 +148,13 @@ struct DeletedSchedule: Scenario {
 /// The first run of a daily schedule finds no agent for five days.
 struct OverlappingRuns: Scenario {
     static let name = "overlapping-runs"
-    static let promise = "With `overlap: skip`, a schedule starts no run until its last one has ended."
+    static let invariant = "With `overlap: skip`, a schedule starts no run until its last one has ended."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 2, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func expectRuns(_ count: Int) throws(Violation) {
-            try cluster.everywhere(Self.promise, Cluster.allExecutions) { $1.array?.count == count }
+            try cluster.everywhere(Self.invariant, Cluster.allExecutions) { $1.array?.count == count }
         }
         try cluster.startTogether()
         try cluster.submit(.put("/api/workflows/pay"), Cluster.oneStep)
@@ -180,7 +183,7 @@ extension Cluster {
     }
 
     fileprivate func executions(at node: Int) throws(Violation) -> [JSON] {
-        try answer(Self.allExecutions, at: node).1.array ?? []
+        try response(Self.allExecutions, at: node).1.array ?? []
     }
 
     /// Completes the steps that node 0 hands out, and returns their number.

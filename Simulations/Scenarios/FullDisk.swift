@@ -6,23 +6,24 @@ import JSON
 import Kit
 import NodeCore
 
-/// Three durable peers under load; the disk of one gets full, and has room again later.
+/// The disk of one of three durable nodes fills up under load, and later gets free space again.
 struct FullDisk: Scenario {
     static let name = "full-disk"
-    static let promise =
-        "A peer whose disk is full says so, serves no stale reads, loses nothing, and recovers by itself."
+    static let invariant =
+        "A node with a full disk reports it, serves no stale reads, loses nothing, and recovers "
+        + "automatically."
 
     func options(_ dice: inout Dice) -> Options { .durable(3, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        cluster.startCrowd()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        cluster.startClientPool()
         try cluster.run(milliseconds: 5_000)
         let victim = cluster.nodes[Int(cluster.faults.below(3))]
-        cluster.strike(.full(leftBytes: cluster.faults.below(20_000), ms: 90_000), victim)
+        cluster.inject(.full(leftBytes: cluster.faults.below(20_000), ms: 90_000), victim)
         try cluster.eventually("a full disk refuses writes", withinMs: 60_000) { (cluster) throws(Violation) in
-            cluster.tally[.refusedFull] > 0 ? nil : "nobody was refused"
+            cluster.statistics[.refusedFull] > 0 ? nil : "no write was refused"
         }
         try cluster.run(milliseconds: 5_000)
         for _ in 0..<10 {
@@ -34,17 +35,17 @@ struct FullDisk: Scenario {
                 return events == 503 && health == 503
             }
         }
-        try check(cluster, "its peers do not call it dead") { (cluster) throws(Violation) in
+        try check(cluster, "its peers still see it as alive") { (cluster) throws(Violation) in
             let others = cluster.nodes.indices.filter { $0 != victim.index }
             return try cluster.all(others, take: [victim.index], for: "alive")
         }
-        cluster.makeRoom(victim)
+        cluster.freeSpace(victim)
         try cluster.run(milliseconds: 6_000)
-        let refused = cluster.tally[.refusedFull]
+        let refused = cluster.statistics[.refusedFull]
         try cluster.run(milliseconds: 10_000)
-        try check(cluster, "once there is room it takes writes") { $0.tally[.refusedFull] == refused }
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 1_000, eventsMs: 10_000)
-        try cluster.finally()
+        try check(cluster, "it accepts writes once it has free space") { $0.statistics[.refusedFull] == refused }
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 1_000, eventsMs: 10_000)
+        try cluster.checkFinalState()
     }
 }

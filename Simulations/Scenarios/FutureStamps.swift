@@ -2,11 +2,11 @@ import Engine
 import Gossip
 import NodeCore
 
-/// One clock of four is ahead by ten to thirty seconds, and agents write there before its peers set it right.
+/// One of four clocks is ten to thirty seconds ahead, and agents write at that node before its peers correct it.
 struct FutureStamps: Scenario {
     static let name = "future-stamps"
-    static let promise = "A write from a clock that is ahead is applied at once, and no wall clock follows it."
-    /// `--max-skew`, and what right clocks may add to it here.
+    static let invariant = "A write from a clock that is ahead is applied at once, and no wall clock follows it."
+    /// `--max-skew`, plus a margin for the skew of the correct clocks.
     private static let allowedMs: UInt64 = 2_000 + 200
 
     func options(_ dice: inout Dice) -> Options {
@@ -19,7 +19,7 @@ struct FutureStamps: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        cluster.startCrowd()
+        cluster.startClientPool()
         for _ in 0..<10 {
             try cluster.run(milliseconds: 500)
             try check(cluster, "no wall clock follows a stamp from the future") { (cluster) throws(Violation) in
@@ -28,9 +28,9 @@ struct FutureStamps: Scenario {
                 }
             }
         }
-        cluster.stopCrowd()
-        // The stamps are still ahead when this time has passed.
-        try cluster.becomesWhole(trustMs: 1_000, eventsMs: 2_000)
-        try cluster.finally()
+        cluster.stopClientPool()
+        // The nodes must converge while the stamps are still in the future.
+        try cluster.awaitConvergence(trustMs: 1_000, eventsMs: 2_000)
+        try cluster.checkFinalState()
     }
 }

@@ -1,12 +1,13 @@
 import CRDT
 import Gossip
 
-/// Four peers and a dozen clients with cursors that hop between them, quick and slow, while peers are cut off, killed and
-/// sent away; in every third world logs are short, in every second one there are disks.
+/// Twelve resuming clients, some of them slow, move between four nodes that are partitioned, killed and shut down. A
+/// third of the runs have short retention, and half have disks.
 struct HoppingClients: Scenario {
     static let name = "hopping-clients"
-    static let promise =
-        "A client that goes on at another peer with its cursor misses nothing unsaid and sees nothing twice."
+    static let invariant =
+        "A client that resumes at another node gets no duplicates, and misses no event without a reported "
+        + "gap."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -14,7 +15,7 @@ struct HoppingClients: Scenario {
         options.clients = 12
         options.agents = 8
         options.postIntervalMs = 150 + dice.below(200)
-        options.twinRate = 0.1
+        options.duplicateIDRate = 0.1
         options.keptEntries = dice.below(3) == 0 ? 100 : 0
         options.disks = dice.below(2) == 0 ? Options.allDisks(4) : 0
         return options
@@ -22,27 +23,27 @@ struct HoppingClients: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        cluster.startCrowd()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        cluster.startClientPool()
         try cluster.run(milliseconds: 5_000)
         for _ in 0..<3 {
             let side = Int(cluster.faults.below(4))
-            cluster.strike(.partition([side]))
+            cluster.inject(.partition([side]))
             try cluster.run(milliseconds: 1_000 + cluster.faults.below(8_000))
             cluster.heal()
             try cluster.run(milliseconds: cluster.faults.below(4_000))
-            cluster.strike(.crash(Int(cluster.faults.below(4)), downMs: 200 + cluster.faults.below(4_000)))
+            cluster.inject(.crash(Int(cluster.faults.below(4)), downMs: 200 + cluster.faults.below(4_000)))
             try cluster.run(milliseconds: 1_000 + cluster.faults.below(6_000))
-            cluster.strike(.leave(Int(cluster.faults.below(4)), awayMs: 500 + cluster.faults.below(4_000)))
+            cluster.inject(.leave(Int(cluster.faults.below(4)), awayMs: 500 + cluster.faults.below(4_000)))
             try cluster.run(milliseconds: 2_000 + cluster.faults.below(6_000))
         }
         try cluster.run(milliseconds: 10_000)
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 20_000, eventsMs: 15_000)
-        try check(cluster, "clients went on elsewhere, some ahead of their peer") {
-            $0.tally[.resumes] >= 40 && $0.tally[.aheadResumes] >= 1
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 20_000, eventsMs: 15_000)
+        try check(cluster, "clients have resumed, some at a node that was behind them") {
+            $0.statistics[.resumes] >= 40 && $0.statistics[.aheadResumes] >= 1
         }
-        try cluster.finally()
+        try cluster.checkFinalState()
     }
 }
 
@@ -50,7 +51,7 @@ struct HoppingClients: Scenario {
 /// when that has read only a part of the retired log, which the cursor does not name.
 struct ResumeAtNewcomer: Scenario {
     static let name = "resume-at-newcomer"
-    static let promise = "A node that has not read a retirement yet shows no event of the retired log again."
+    static let invariant = "A node that has not read a retirement yet does not redeliver the events of the retired log."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, &dice)
@@ -60,9 +61,9 @@ struct ResumeAtNewcomer: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         let client = Client(number: 0, dice: Dice(seed: 0), interests: [.events, .bus], budget: nil, wantsAll: true)
-        cluster.crowd.clients = [client]
+        cluster.clientPool.clients = [client]
         func connect(at node: Int) throws(Violation) {
-            client.advice = [node]
+            client.suggestedNodes = [node]
             cluster.connect(client.number)
             try cluster.run(milliseconds: 100)
         }
@@ -70,7 +71,8 @@ struct ResumeAtNewcomer: Scenario {
         cluster.publishJob(at: 0)
         let padding = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
         for _ in 0..<8 {
-            try cluster.expect(200..<300, "a key is written", SocialAct(what: .context(key: 0)).request, padding, at: 0)
+            try cluster.expect(
+                200..<300, "a key is written", AgentAction(operation: .context(key: 0)).request, padding, at: 0)
         }
         try cluster.restartNow(0)
         cluster.publishJob(at: 0)
@@ -95,7 +97,7 @@ struct ResumeAtNewcomer: Scenario {
             $0.nodes[2].read[retired] < $0.nodes[0].read[retired]
         }
         try connect(at: 2)
-        try cluster.becomesWhole(trustMs: 20_000, eventsMs: 20_000)
-        try cluster.everyClientHasAll()
+        try cluster.awaitConvergence(trustMs: 20_000, eventsMs: 20_000)
+        try cluster.checkResumingClients()
     }
 }

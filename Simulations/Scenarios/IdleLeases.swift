@@ -24,7 +24,7 @@ extension Cluster {
 /// An agent renews its claims on one side of a partition. The other side has no clients and sees the leases run out.
 struct RenewedLeases: Scenario {
     static let name = "renewed-leases"
-    static let promise = "A side that has missed a renewal, a claim or a cancellation does not undo it by its timers."
+    static let invariant = "A side that has missed a renewal, a claim or a cancellation does not undo it by its timers."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.twoSides(&dice)
@@ -33,7 +33,7 @@ struct RenewedLeases: Scenario {
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         let terms = [
             ("strict-once", #""strict":true,"max_attempts":1"#), ("strict", #""strict":true"#),
             ("once", #""max_attempts":1"#), ("plain", #""strict":false"#),
@@ -44,18 +44,18 @@ struct RenewedLeases: Scenario {
         let held = terms.map(\.0)
         try cluster.renew(held + ["cancelled"], at: 0)
         try cluster.run(milliseconds: 2_000)
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.expect(200..<300, "a task is cancelled", .delete("/api/tasks/cancelled"), Array("{}".utf8), at: 0)
         var tokens = try cluster.renew(held, at: 0)
         for _ in 0..<2 {
             try cluster.run(milliseconds: 30_000)
             tokens = try cluster.renew(held + ["auction"], at: 0)
         }
-        let late = SocialAct(what: .complete(task: "strict", 1, token: tokens[1]))
+        let late = AgentAction(operation: .complete(task: "strict", 1, token: tokens[1]))
         try cluster.expect(
             409..<504, "a minority accepts no result after a strict lease", late.request, late.body(0), at: 2)
 
-        try cluster.becomeOne()
+        try cluster.healAndCheck()
         for (task, token) in zip(held + ["auction"], tokens) {
             try cluster.everywhere("a renewed claim survives the heal", .get("/api/tasks/\(task)")) { _, task in
                 task["status"]?.text == "claimed" && task["token"] == .number(Double(token))
@@ -65,17 +65,20 @@ struct RenewedLeases: Scenario {
         try cluster.everywhere("a cancelled task stays cancelled", .get("/api/tasks/cancelled")) { _, task in
             task["status"]?.text == "cancelled"
         }
-        try cluster.everywhere("a renewed lease is no failure", .get("/api/agents/\(SocialAct.name(1))/reputation")) {
+        try cluster.everywhere(
+            "a renewed lease does not count as a failure", .get("/api/agents/\(AgentAction.name(1))/reputation")
+        ) {
             _, counts in
             counts["failed"] == .number(0)
         }
     }
 }
 
-/// A strict lease runs out at a coordinator that has not needed its majority for a while, and then at one that is alone.
+/// A strict lease expires at a coordinator that has not contacted its majority for a while, and then at an isolated
+/// one.
 struct LapsedStrictLease: Scenario {
     static let name = "lapsed-strict-lease"
-    static let promise = "A strict lease that has run out ends as soon as its coordinator has a majority."
+    static let invariant = "A strict lease that has run out ends as soon as its coordinator has a majority."
 
     func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
 
@@ -83,18 +86,18 @@ struct LapsedStrictLease: Scenario {
         func expect(_ status: String, _ guarantee: String) throws(Violation) {
             try cluster.everywhere(guarantee, .get("/api/tasks/one")) { _, task in task["status"]?.text == status }
         }
-        try cluster.found()
+        try cluster.setUpAgents()
         try cluster.postLeasedTask("one", #""strict":true,"retry_ms":0"#)
         try cluster.renew(["one"], at: 0)
         try cluster.run(milliseconds: 93_000)
-        try expect("open", "a strict lease ends with its time")
+        try expect("open", "a strict lease expires on time")
 
         try cluster.renew(["one"], at: 0)
         try cluster.run(milliseconds: 2_000)
         cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
         try cluster.run(milliseconds: 95_000)
         try expect("claimed", "no strict lease ends without a majority")
-        try cluster.becomeOne()
+        try cluster.healAndCheck()
         try expect("open", "an overdue strict lease ends after the heal")
     }
 }
@@ -102,33 +105,33 @@ struct LapsedStrictLease: Scenario {
 /// One side renews a claim. The other sees it run out and gives the task to another agent.
 struct RenewedAndClaimed: Scenario {
     static let name = "renewed-and-claimed"
-    static let promise = "A renewal that loses to a claim of the other side is reported as a conflict."
+    static let invariant = "A renewal that loses to a claim of the other side is reported as a conflict."
 
     func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         try cluster.postLeasedTask("one", #""strict":false"#)
         try cluster.renew(["one"], at: 0)
         try cluster.run(milliseconds: 2_000)
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.renew(["one"], at: 0)
         try cluster.run(milliseconds: 35_000)
         try cluster.act(.claim(task: "one", 2), at: 2)
-        try cluster.becomeOne()
-        try cluster.isTold("double_claim", of: "one")
+        try cluster.healAndCheck()
+        try cluster.expectConflict("double_claim", of: "one")
     }
 }
 
-/// The majority passes a turn on. The node that is cut off sees the old turn run out, or is told to release it.
+/// The majority passes a turn to the next agent. At the isolated node, the old turn expires or is released.
 struct PassedTurn: Scenario {
     static let name = "passed-turn"
-    static let promise = "The end of a turn on one side does not end the next turn, which the other side has granted."
+    static let invariant = "The end of a turn on one side does not end the next turn, which the other side has granted."
 
     func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         let chats = ["lab", "court"]
         for chat in chats {
             let rules = Array(#"{"slot_ms":90000,"strict":true}"#.utf8)
@@ -136,51 +139,51 @@ struct PassedTurn: Scenario {
             for agent in 1...2 { try cluster.act(.ask(chat: chat, agent), at: 0) }
         }
         try cluster.run(milliseconds: 2_000)
-        try cluster.part([2])
+        try cluster.isolate([2])
         for chat in chats { try cluster.act(.release(chat: chat, 1), at: 0) }
         try cluster.act(.release(chat: "lab", 1), at: 2)
         try cluster.run(milliseconds: 35_000)
-        try cluster.becomeOne()
+        try cluster.healAndCheck()
         for chat in chats {
             try cluster.everywhere("a granted turn survives the heal", .get("/api/chats/\(chat)/speaker")) {
                 _, speaker in
-                speaker["current_speaker"] == .string(SocialAct.name(2))
+                speaker["current_speaker"] == .string(AgentAction.name(2))
             }
         }
     }
 }
 
-/// A successor proposes a claim and is cut off before anybody stores it. The first coordinator returns and goes on in its
-/// old term.
+/// A successor proposes a claim and is cut off before any peer stores it. The first coordinator returns and continues
+/// in its old term.
 struct StrandedProposal: Scenario {
     static let name = "stranded-proposal"
-    static let promise = "A proposal that no majority had stored does not replace a later grant of an earlier term."
+    static let invariant = "A proposal that no majority had stored does not replace a later grant of an earlier term."
 
     func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         for (task, proposedAgent) in [("claimed", 2), ("renewed", 1)] {
             let terms = #"{"id":"\#(task)","created_by":"agent-0","description":"d","lease_ms":600000,"strict":true}"#
             try cluster.expect(201..<202, "a task is posted", .post("/api/tasks"), Array(terms.utf8), at: 0)
             if proposedAgent == 1 { try cluster.renew([task], at: 0) }
             try cluster.run(milliseconds: 2_000)
             let successor = try strandProposal(for: proposedAgent, task, cluster)
-            try cluster.part([successor])
+            try cluster.isolate([successor])
             let token = try cluster.renew([task], at: 0)[0]
-            try cluster.becomeOne()
+            try cluster.healAndCheck()
             try cluster.everywhere("an acknowledged claim survives the heal", .get("/api/tasks/\(task)")) { _, task in
                 task["status"]?.text == "claimed" && task["token"] == .number(Double(token))
             }
             try cluster.act(.complete(task: task, 1, token: token), at: successor)
         }
 
-        // If nobody has decided meanwhile, the proposal is confirmed. Only then can its lease end.
+        // If no node has decided in the meantime, the proposal is confirmed. Only then can its lease end.
         let terms = #"{"id":"kept","created_by":"agent-0","description":"d","lease_ms":200000,"strict":true}"#
         try cluster.expect(201..<202, "a task is posted", .post("/api/tasks"), Array(terms.utf8), at: 0)
         try cluster.run(milliseconds: 2_000)
         _ = try strandProposal(for: 2, "kept", cluster)
-        try cluster.becomeOne()
+        try cluster.healAndCheck()
         for status in ["claimed", "open"] {
             try cluster.everywhere("another node's proposal is confirmed", .get("/api/tasks/kept")) { _, task in
                 task["status"]?.text == status
@@ -197,7 +200,8 @@ struct StrandedProposal: Scenario {
         var successor: Int?
         for node in 1...2 {
             cluster.send(
-                .post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(SocialAct.name(agent))"}"#, to: cluster.nodes[node]
+                .post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(AgentAction.name(agent))"}"#,
+                to: cluster.nodes[node]
             ) {
                 if "\($0.json)".split(separator: " ").contains("stored") { successor = node }
             }
@@ -211,30 +215,30 @@ struct StrandedProposal: Scenario {
 /// A cut-off node ends two auctions with the bids that it has, and gives a third task to an agent.
 struct IdleAuction: Scenario {
     static let name = "idle-auction"
-    static let promise = "An award yields to a claim on the other side, and every claim yields to a cancellation."
+    static let invariant = "An award yields to a claim on the other side, and every claim yields to a cancellation."
 
     func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func bid(_ task: String, by agent: Int, price: Int) throws(Violation) {
-            let body = #"{"agent_id":"\#(SocialAct.name(agent))","price":\#(price)}"#
+            let body = #"{"agent_id":"\#(AgentAction.name(agent))","price":\#(price)}"#
             try cluster.expect(200..<300, "an agent bids", .post("/api/tasks/\(task)/bids"), Array(body.utf8), at: 0)
         }
-        try cluster.found()
+        try cluster.setUpAgents()
         for task in ["cancelled", "won"] {
             try cluster.postLeasedTask(task, #""choose":"bids","bid_ms":70000"#)
             try bid(task, by: 2, price: 0)
         }
         try cluster.postLeasedTask("claimed", #""strict":false"#)
         try cluster.run(milliseconds: 2_000)
-        try cluster.part([2])
+        try cluster.isolate([2])
         for task in ["cancelled", "claimed"] {
             try cluster.expect(200..<300, "a task is cancelled", .delete("/api/tasks/\(task)"), Array("{}".utf8), at: 0)
         }
         try cluster.run(milliseconds: 15_000)
         try cluster.renew(["claimed"], at: 2)
         let token = Int(try cluster.act(.claim(task: "won", 2), at: 0)["token"]?.number ?? 0)
-        try cluster.becomeOne()
+        try cluster.healAndCheck()
         for task in ["cancelled", "claimed"] {
             try cluster.everywhere("a cancelled task stays cancelled", .get("/api/tasks/\(task)")) { _, task in
                 task["status"]?.text == "cancelled"

@@ -6,7 +6,8 @@ import NodeCore
 import Votes
 import Workflows
 
-/// Node 2 has no clients and is cut off, so its timers end although everything is done in time at the other nodes.
+/// A scenario in which node 2 has no clients and is cut off. Its timers expire, although the work is done in time at
+/// the other nodes.
 protocol IdleSide: Scenario {
     func play(_ cluster: Cluster) throws(Violation)
 }
@@ -23,7 +24,7 @@ extension IdleSide {
 private let nextStep = #"{"id":"t","agent_id":"later","depends_on":["s"]}"#
 
 private func payment(withinMs: Int = 90_000) -> String {
-    #"{"id":"s","wait":{"topic":"\#(Crowd.topics[0])","correlation_id":"o1","within_ms":\#(withinMs)}}"#
+    #"{"id":"s","wait":{"topic":"\#(ClientPool.topics[0])","correlation_id":"o1","within_ms":\#(withinMs)}}"#
 }
 
 private func approval(else otherwise: String) -> String {
@@ -44,20 +45,20 @@ extension Cluster {
     }
 
     fileprivate func execute(_ id: String, _ steps: String...) throws(Violation) {
-        let body = #"{"id":"\#(id)","name":"\#(Crowd.idleWorkflow)","steps":[\#(steps.joined(separator: ","))]}"#
+        let body = #"{"id":"\#(id)","name":"\#(ClientPool.idleWorkflow)","steps":[\#(steps.joined(separator: ","))]}"#
         try perform(.post("/api/executions?wait_ms=0"), body)
     }
 
     fileprivate func postPayment(at node: Int) throws(Violation) {
-        let (key, topic) = (EventKey(&faults), Crowd.topics[0])
+        let (key, topic) = (EventKey(&faults), ClientPool.topics[0])
         let body =
             #"{"id":"\#(key.text)","topic":"\#(topic)","type":"done","source":"agent-0","correlation_id":"o1","data":{}}"#
         _ = ledger.add(
-            Posting(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: Traits(topic, "done", 0)))
+            PostedEvent(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: Traits(topic, "done", 0)))
         try perform(.postEvent, body, at: node)
     }
 
-    /// Claims steps, and fails unless the agent gets so many.
+    /// Claims steps, and throws unless the agent gets exactly `count`.
     @discardableResult
     fileprivate func claim(_ count: Int, as agent: String, at node: Int = 0) throws(Violation) -> [JSON] {
         var tasks: [JSON] = []
@@ -79,7 +80,7 @@ extension Cluster {
         }
     }
 
-    /// Lets the timers of both sides end, and heals the partition.
+    /// Lets the timers of both sides expire, and heals the partition.
     fileprivate func outlastTimers() throws(Violation) {
         try run(milliseconds: 45_000)
         try healAndWait()
@@ -87,7 +88,7 @@ extension Cluster {
 
     fileprivate func healAndWait() throws(Violation) {
         heal()
-        try becomesWhole(trustMs: 20_000, eventsMs: 10_000)
+        try awaitConvergence(trustMs: 20_000, eventsMs: 10_000)
         try run(milliseconds: 10_000)
     }
 
@@ -102,30 +103,30 @@ extension Cluster {
 
 struct IdleSideEnding: IdleSide {
     static let name = "idle-side-ending"
-    static let promise = "A completed execution stays completed although a cut-off node has timed out its step."
+    static let invariant = "A completed execution stays completed although a cut-off node has timed out its step."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.execute("e", singleAttempt(by: "x"), nextStep)
         let tasks = try cluster.claim(1, as: "x")
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.report(tasks, as: "x")
         try cluster.run(milliseconds: 45_000)
         try cluster.report(try cluster.claim(1, as: "later"), as: "later")
         try cluster.healAndWait()
         try cluster.expectStatus("completed", of: "e")
-        try cluster.isTold("overruled_timeout", of: "e")
+        try cluster.expectConflict("overruled_timeout", of: "e")
     }
 }
 
 struct StepAfterConflict: IdleSide {
     static let name = "step-after-conflict"
-    static let promise = "A step that one side has done is not repeated because both sides did the step before it."
+    static let invariant = "A step that one side has done is not repeated because both sides did the step before it."
 
     func play(_ cluster: Cluster) throws(Violation) {
         let each = #"{"id":"t","agent_id":"later","for_each":"{{s.output.list}}","input":"{{s.output.side}}"}"#
         try cluster.execute("e", singleAttempt(by: "x"), each)
         let tasks = try cluster.claim(1, as: "x")
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.report(tasks, as: "x", "complete", #""result":{"list":[1],"side":2}"#, at: 2)
         try cluster.run(milliseconds: 1_000)
         try cluster.report(tasks, as: "x", "complete", #""result":{"list":[1],"side":0}"#)
@@ -133,25 +134,25 @@ struct StepAfterConflict: IdleSide {
         try cluster.healAndWait()
         try cluster.claim(0, as: "later")
         try cluster.expectStatus("completed", of: "e")
-        try cluster.isTold("double_execution", of: "e")
+        try cluster.expectConflict("double_execution", of: "e")
     }
 }
 
 struct IdleSideTimeouts: IdleSide {
     static let name = "idle-side-timeouts"
-    static let promise = "Executions continue after a partition if their steps were done in time on one side."
+    static let invariant = "Executions continue after a partition if their steps were done in time on one side."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.execute("strict", singleAttempt(by: "x", #","strict":true"#), nextStep)
         try cluster.execute("approved", approval(else: "reject"), nextStep)
         try cluster.execute("event", payment(), nextStep)
         let tasks = try cluster.claim(1, as: "x")
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.report(tasks, as: "x")
         try cluster.perform(.post("/api/executions/approved/steps/s/answer"), #"{"approved":true}"#)
         try cluster.postPayment(at: 0)
         try cluster.run(milliseconds: 45_000)
-        let strict = try cluster.answer(.get("/api/executions/strict"), at: 2).1
+        let strict = try cluster.response(.get("/api/executions/strict"), at: 2).1
         try cluster.healAndWait()
         try cluster.expectStatus("running", of: "approved", "event", "strict")
         guard strict["status"]?.text == "running" else {
@@ -165,7 +166,8 @@ struct IdleSideTimeouts: IdleSide {
 
 struct IdleSideChildren: IdleSide {
     static let name = "idle-side-children"
-    static let promise = "Workflows that a cut-off node started after a timeout are cancelled if the step was rejected."
+    static let invariant =
+        "Workflows that a cut-off node started after a timeout are cancelled if the step was rejected."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.define("idle-grandchild", #"{"id":"k","agent_id":"publisher"}"#)
@@ -173,7 +175,7 @@ struct IdleSideChildren: IdleSide {
             "idle-child", #"{"id":"k","agent_id":"publisher"}"#, #"{"id":"g","workflow":"idle-grandchild"}"#)
         try cluster.execute("e", approval(else: "approve"), #"{"id":"t","workflow":"idle-child","depends_on":["s"]}"#)
         try cluster.run(milliseconds: 1_000)
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.perform(.post("/api/executions/e/steps/s/answer"), #"{"approved":false}"#)
         try cluster.outlastTimers()
         try cluster.expectStatus("failed", of: "e")
@@ -185,7 +187,7 @@ struct IdleSideChildren: IdleSide {
 
 struct IdleSideParents: IdleSide {
     static let name = "idle-side-parents"
-    static let promise = "A parent follows its child when the child's ending was based on an overruled timeout."
+    static let invariant = "A parent follows its child when the child's ending was based on an overruled timeout."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.define("idle-fails", singleAttempt(by: "x"), nextStep)
@@ -196,8 +198,8 @@ struct IdleSideParents: IdleSide {
         try cluster.report(try cluster.claim(1, as: "hotel"), as: "hotel")
         let tasks = try cluster.claim(1, as: "x")
         let children = Request.get("/api/executions?workflow=idle-passes&limit=1")
-        let child = try cluster.answer(children, at: 0).1.array?.first?["id"]?.text ?? ""
-        try cluster.part([2])
+        let child = try cluster.response(children, at: 0).1.array?.first?["id"]?.text ?? ""
+        try cluster.isolate([2])
         try cluster.report(tasks, as: "x")
         try cluster.perform(.post("/api/executions/\(child)/steps/s/answer"), #"{"approved":false}"#)
         try cluster.outlastTimers()
@@ -212,13 +214,13 @@ struct IdleSideParents: IdleSide {
 
 struct IdleSideClaims: IdleSide {
     static let name = "idle-side-claims"
-    static let promise = "A timeout on a cut-off node replaces neither a later attempt nor a final failure."
+    static let invariant = "A timeout on a cut-off node replaces neither a later attempt nor a final failure."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.execute("again", singleAttempt(by: "x"))
         try cluster.execute("final", #"{"id":"s","agent_id":"y","timeout_ms":90000}"#)
         let (lost, refused) = (try cluster.claim(1, as: "x"), try cluster.claim(1, as: "y"))
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.report(refused, as: "y", "fail", #""retry":false"#)
         try cluster.report(lost, as: "x", "fail", #""lost":true"#)
         let tasks = try cluster.claim(1, as: "x")
@@ -233,10 +235,10 @@ struct IdleSideClaims: IdleSide {
 
 struct IdleSideEvent: IdleSide {
     static let name = "idle-side-event"
-    static let promise = "An event counts if it was posted in time at a node that did not know the waiting execution."
+    static let invariant = "An event counts if it was posted in time at a node that did not know the waiting execution."
 
     func play(_ cluster: Cluster) throws(Violation) {
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.execute("early", payment())
         try cluster.execute("late", payment(withinMs: 5_000))
         try cluster.run(milliseconds: 60_000)
@@ -249,7 +251,8 @@ struct IdleSideEvent: IdleSide {
 
 struct IdleSideVote: IdleSide {
     static let name = "idle-side-vote"
-    static let promise = "A vote counts every ballot that was cast before its deadline, on either side of a partition."
+    static let invariant =
+        "A vote counts every ballot that was cast before its deadline, on either side of a partition."
 
     func play(_ cluster: Cluster) throws(Violation) {
         func cast(_ option: String, by agent: String, at node: Int) throws(Violation) {
@@ -262,7 +265,7 @@ struct IdleSideVote: IdleSide {
             .post("/api/votes"), #"{"id":"v","question":"?","options":["yes","no"],"closes_in_ms":90000}"#)
         try cast("yes", by: "ada", at: 0)
         try cluster.run(milliseconds: 1_000)
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cast("no", by: "ada", at: 0)
         try cast("no", by: "bob", at: 2)
         try cluster.outlastTimers()
@@ -272,10 +275,10 @@ struct IdleSideVote: IdleSide {
     }
 }
 
-/// As `stranded-proposal`, for a workflow step. Either of the two other nodes may be the successor.
+/// Like `stranded-proposal`, but for a workflow step. Either of the two other nodes may be the successor.
 struct StrandedStep: IdleSide {
     static let name = "stranded-step"
-    static let promise = "A proposal that no majority had stored does not replace the claim of a strict step."
+    static let invariant = "A proposal that no majority had stored does not replace the claim of a strict step."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.execute("e", #"{"id":"s","agent_id":"x","timeout_ms":900000,"strict":true}"#)
@@ -291,13 +294,13 @@ struct StrandedStep: IdleSide {
         }
         try cluster.run(milliseconds: 30_000)
         func hasProposal(_ node: Int) throws(Violation) -> Bool {
-            try cluster.answer(.get("/api/executions/e"), at: node).1["steps"]?.array?.first?["attempt"] == .number(2)
+            try cluster.response(.get("/api/executions/e"), at: node).1["steps"]?.array?.first?["attempt"] == .number(2)
         }
         let successor = try hasProposal(1) ? 1 : 2
         guard try hasProposal(successor) else { throw Violation("a successor makes a proposal", "neither has one") }
-        try cluster.part([successor])
+        try cluster.isolate([successor])
         let tasks = try cluster.claim(1, as: "x")
-        let granted = try cluster.answer(.get("/api/executions/e"), at: 0).1["steps"]
+        let granted = try cluster.response(.get("/api/executions/e"), at: 0).1["steps"]
         try cluster.healAndWait()
         try cluster.everywhere("an acknowledged claim survives the heal", .get("/api/executions/e")) {
             $1["steps"] == granted
@@ -311,14 +314,14 @@ struct StrandedStep: IdleSide {
 
 struct IdleSideCancellation: IdleSide {
     static let name = "idle-side-cancellation"
-    static let promise = "A child that a cut-off node has started is cancelled if its parent was."
+    static let invariant = "A child that a cut-off node has started is cancelled if its parent was."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.define("idle-child", #"{"id":"k","agent_id":"publisher"}"#)
         try cluster.execute(
             "e", #"{"id":"s","wait":{"for_ms":90000}}"#, #"{"id":"t","workflow":"idle-child","depends_on":["s"]}"#)
         try cluster.run(milliseconds: 1_000)
-        try cluster.part([2])
+        try cluster.isolate([2])
         try cluster.perform(.post("/api/executions/e/cancel"), "{}")
         try cluster.outlastTimers()
         try cluster.expectStatus("cancelled", of: "e")
@@ -328,7 +331,7 @@ struct IdleSideCancellation: IdleSide {
 
 struct LateResult: IdleSide {
     static let name = "late-result"
-    static let promise = "A result after the last timeout does not revive an execution that is being undone."
+    static let invariant = "A result after the last timeout does not revive an execution that is being undone."
 
     func play(_ cluster: Cluster) throws(Violation) {
         let reserve = #"{"id":"r","agent_id":"hotel","undo":{"agent_id":"hotel"}}"#

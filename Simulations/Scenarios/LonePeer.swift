@@ -1,9 +1,9 @@
 import Gossip
 
-/// One peer whose seeds never answer, and then a second one that does.
+/// A node runs for a minute while its only seed is down. Then the seed starts.
 struct LonePeer: Scenario {
     static let name = "lone-peer"
-    static let promise = "A peer alone takes every write and accuses nobody; whoever joins later gets everything."
+    static let invariant = "A single node accepts all writes, and a node that joins later receives all of them."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -14,14 +14,14 @@ struct LonePeer: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.start(0)
-        cluster.startCrowd()
-        try cluster.runCalm(milliseconds: 60_000)
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 100, eventsMs: 60_000)
-        try cluster.finally()
+        cluster.startClientPool()
+        try cluster.runWithoutFaults(milliseconds: 60_000)
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 100, eventsMs: 60_000)
+        try cluster.checkFinalState()
 
         cluster.start(1)
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 10_000)
-        try cluster.finally()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 10_000)
+        try cluster.checkFinalState()
     }
 }

@@ -1,9 +1,9 @@
 import Gossip
 
-/// Five peers on a network that loses, repeats and shuffles a good part of its packets.
+/// Five nodes run on a network that loses 2 to 7 % of its packets, and duplicates and reorders others.
 struct LossyLAN: Scenario {
     static let name = "lossy-lan"
-    static let promise = "Loss, duplicates and disorder break nothing, and nobody is called dead for them."
+    static let invariant = "Packet loss, duplication and reordering violate no invariant and cause no false death."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -18,11 +18,11 @@ struct LossyLAN: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
         try cluster.run(milliseconds: 10_000)
-        cluster.startCrowd()
+        cluster.startClientPool()
         try cluster.runWithoutDeaths(milliseconds: 90_000)
         cluster.calm()
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 15_000, eventsMs: 10_000)
-        try cluster.finally()
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 15_000, eventsMs: 10_000)
+        try cluster.checkFinalState()
     }
 }

@@ -3,7 +3,7 @@ import Gossip
 /// One agent takes its messages at several nodes, one request after the other. Then its mailbox overflows.
 struct MailboxOrder: Scenario {
     static let name = "mailbox-order"
-    static let promise = "Messages are taken once, by priority and then by age. A full mailbox drops the oldest."
+    static let invariant = "Messages are taken once, by priority and then by age. A full mailbox drops the oldest."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
 
@@ -31,7 +31,7 @@ struct MailboxOrder: Scenario {
 /// Clients of one agent take messages at three nodes at once, disconnect while they wait, and take right after sending.
 struct MailboxReceivers: Scenario {
     static let name = "mailbox-receivers"
-    static let promise = "Receivers at different nodes get each message exactly once."
+    static let invariant = "Receivers at different nodes get each message exactly once."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
 
@@ -75,7 +75,7 @@ struct MailboxReceivers: Scenario {
 /// coordinates the mailbox.
 struct MailboxHandover: Scenario {
     static let name = "mailbox-handover"
-    static let promise = "After a partition, taken messages stay taken, and the others are taken once."
+    static let invariant = "After a partition, taken messages stay taken, and the others are taken once."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
 
@@ -86,13 +86,13 @@ struct MailboxHandover: Scenario {
         receivers += (1..<3).map { cluster.openReceiver(at: $0) }
         let (first, second) = (try cluster.sendMail(at: 0), try cluster.sendMail(at: 0))
         try cluster.run(milliseconds: 1_000)
-        try cluster.part([2])
-        try cluster.expectMail([first], by: receivers[2], most: 1, "a partition stops no receiver")
+        try cluster.isolate([2])
+        try cluster.expectMail([first], by: receivers[2], most: 1, "messages can be taken during a partition")
         // The copy with the lower stamp is the one that is not taken.
         let twin = try cluster.sendMail(at: 2, priority: 9)
         try cluster.run(milliseconds: 2_000)
         try cluster.sendMail(at: 0, id: twin, priority: 9)
-        try cluster.expectMail([twin], by: receivers[0], most: 1, "a partition stops no receiver")
+        try cluster.expectMail([twin], by: receivers[0], most: 1, "messages can be taken during a partition")
 
         cluster.cut(Cut.between([1], [2]))
         try cluster.eventually("a taken message is gone on both sides", withinMs: 30_000) {
@@ -105,18 +105,18 @@ struct MailboxHandover: Scenario {
             cluster.requestMail(by: receiver, most: 10)
             try cluster.run(milliseconds: 20)
         }
-        try cluster.reunite()
+        try cluster.healAndConverge()
         let taken = receivers.flatMap { $0.takeMail().joined() }
         guard taken == [second] else { throw Violation("a message is taken once after a partition", "\(taken)") }
         try cluster.expectWaitingMail([], "a message that was taken does not come back")
     }
 }
 
-/// A node keeps more entries than its peer. A merge moves the floor of the peer's log past a message that the node still
-/// holds. That message is taken together with a later one of the same log.
+/// A node keeps more entries than its peer. A merge moves the floor of the peer's log past a message that the node
+/// still holds. That message is taken together with a later one of the same log.
 struct MailBelowFloor: Scenario {
     static let name = "mail-below-floor"
-    static let promise = "A message from before a merge is taken once."
+    static let invariant = "A message from before a merge is taken once."
 
     func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
 
@@ -127,12 +127,12 @@ struct MailBelowFloor: Scenario {
         try cluster.startTogether()
         let early = try cluster.sendMail(at: 1)
         try cluster.run(milliseconds: 1_000)
-        try cluster.part([0])
+        try cluster.isolate([0])
         for _ in 0..<2 { try cluster.overflowLog(at: 1) }
-        try cluster.reunite()
+        try cluster.healAndConverge()
         let late = try cluster.sendMail(at: 1)
         try cluster.run(milliseconds: 1_000)
         try cluster.expectMail([early, late], by: receiver, "a message waits until it is taken")
-        try cluster.expectMail([], by: receiver, Self.promise)
+        try cluster.expectMail([], by: receiver, Self.invariant)
     }
 }

@@ -1,9 +1,10 @@
 import Gossip
 
-/// Twenty-four peers that all start at once; three are killed, then a third is cut off.
+/// Twenty-four nodes start at once. Three are killed, and then a third of the cluster is cut off.
 struct ManyPeers: Scenario {
     static let name = "many-peers"
-    static let promise = "Twenty-four peers find each other, agree on who died, and heal as fast as five."
+    static let invariant =
+        "Twenty-four nodes form a cluster, agree on which nodes died, and converge after a partition."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -16,22 +17,22 @@ struct ManyPeers: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 15_000, eventsMs: 1_000)
-        cluster.startCrowd()
-        try cluster.runCalm(milliseconds: 10_000)
+        try cluster.awaitConvergence(trustMs: 15_000, eventsMs: 1_000)
+        cluster.startClientPool()
+        try cluster.runWithoutFaults(milliseconds: 10_000)
 
         for victim in 5..<8 { cluster.crash(victim) }
-        try cluster.eventually("everybody knows who died", withinMs: 40_000) { (cluster) throws(Violation) in
-            try cluster.distrust()
+        try cluster.eventually("all nodes detect the deaths", withinMs: 40_000) { (cluster) throws(Violation) in
+            try cluster.membershipMismatch()
         }
         cluster.cut(Cut.between(Array(0..<8), Array(8..<24)))
-        cluster.tally.add(.partitions)
+        cluster.statistics.add(.partitions)
         try cluster.run(milliseconds: 60_000)
 
         cluster.heal()
         for victim in 5..<8 { cluster.start(victim) }
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 15_000, eventsMs: 10_000)
-        try cluster.finally()
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 15_000, eventsMs: 10_000)
+        try cluster.checkFinalState()
     }
 }

@@ -9,10 +9,10 @@ import Mailboxes
 import NodeCore
 import Queues
 
-/// A node reads megabytes of batches over a slow link, and a client reads there all the while.
+/// A node catches up on many large batches over a slow link, while a client keeps reading from it.
 struct BatchCatchUp: Scenario {
     static let name = "batch-catch-up"
-    static let promise = "A node that is catching up shows each batch completely or not at all."
+    static let invariant = "A node that is catching up shows each batch completely or not at all."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 2, &dice)
@@ -25,20 +25,20 @@ struct BatchCatchUp: Scenario {
             #"{"context":{"namespace":"\#(namespace)","key":"\#(key)","value":\#(value)}}"#
         }
         try cluster.startTogether()
-        try cluster.part([1])
-        // Most bytes are in the middle of a batch, so that is where a frame fills up.
-        let padding = write(SocialAct.namespace, "padding", "\"\(String(repeating: "x", count: 20_000))\"")
+        try cluster.isolate([1])
+        // Put most bytes in the middle of each batch, so that frames are likely to end there.
+        let padding = write(AgentAction.namespace, "padding", "\"\(String(repeating: "x", count: 20_000))\"")
         for number in 0..<40 {
-            let pair = SocialAct.pair.map { write(SocialAct.pairs, $0, "\(number)") }
+            let pair = AgentAction.pair.map { write(AgentAction.pairs, $0, "\(number)") }
             let body = Array(#"{"writes":[\#(pair[0]),\#(padding),\#(pair[1])]}"#.utf8)
             try cluster.expect(200..<300, "a batch is written", .post("/api/batch"), body, at: 0)
         }
         cluster.heal()
         for _ in 0..<1_000 {
             try cluster.run(milliseconds: 10)
-            if let broken = cluster.isHalfABatch(cluster.nodes[1]) { throw broken }
+            if let broken = cluster.partialBatchViolation(cluster.nodes[1]) { throw broken }
         }
-        try cluster.becomesWhole(trustMs: 1_000, eventsMs: 0)
+        try cluster.awaitConvergence(trustMs: 1_000, eventsMs: 0)
     }
 }
 
@@ -46,7 +46,7 @@ struct BatchCatchUp: Scenario {
 /// partition and merge their states. Then one restarts without its peer.
 struct MergedDocuments: Scenario {
     static let name = "merged-documents"
-    static let promise = "A merge keeps the creations and deletions of both sides, and its result survives a restart."
+    static let invariant = "A merge keeps the creations and deletions of both sides, and its result survives a restart."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 2, &dice)
@@ -59,12 +59,14 @@ struct MergedDocuments: Scenario {
         func create(at node: Int) throws(Violation) -> String {
             let id = EventKey(&cluster.faults).text
             let body = Array(#"{"id":"\#(id)","type":"idea","data":{}}"#.utf8)
-            try cluster.expect(201..<202, "a partition stops no write", .post("/api/graph/nodes"), body, at: node)
+            try cluster.expect(
+                201..<202, "writes succeed during a partition", .post("/api/graph/nodes"), body, at: node)
             exists[id] = true
             return id
         }
         func delete(_ id: String, at node: Int) throws(Violation) {
-            try cluster.expect(204..<205, "a partition stops no write", .delete("/api/graph/nodes/\(id)"), [], at: node)
+            try cluster.expect(
+                204..<205, "writes succeed during a partition", .delete("/api/graph/nodes/\(id)"), [], at: node)
             exists[id] = false
         }
         func expectGraph(_ guarantee: String) throws(Violation) {
@@ -82,13 +84,13 @@ struct MergedDocuments: Scenario {
         try cluster.expect(204..<205, "a mailbox is closed", .delete("/api/bus/mailbox/agent-1"), [], at: 0)
         try delete(old, at: 0)
         try cluster.run(milliseconds: 60_000)
-        try cluster.part([1])
+        try cluster.isolate([1])
         try cluster.restart(1, from: backup)
         for node in 0..<2 {
             _ = try create(at: node)
             try cluster.overflowLog(at: node)
         }
-        try cluster.reunite()
+        try cluster.healAndConverge()
         try expectGraph("a merge keeps creations and deletions")
         let message = try cluster.sendMail(at: 1)
         try cluster.run(milliseconds: 1_000)
@@ -103,38 +105,39 @@ struct MergedDocuments: Scenario {
 /// One side of a long partition changes a document. Later, the other side removes it and creates it again.
 struct MergedRemoval: Scenario {
     static let name = "merged-removal"
-    static let promise = "A removal hides the earlier writes of the other side as soon as a node has merged it."
+    static let invariant = "A removal hides the earlier writes of the other side as soon as a node has merged it."
 
     func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         let id = EventKey(&cluster.faults).text
         func write(_ request: Request, _ body: String, at node: Int) throws(Violation) {
-            try cluster.expect(200..<300, "a partition stops no write", request, Array(body.utf8), at: node)
+            try cluster.expect(200..<300, "writes succeed during a partition", request, Array(body.utf8), at: node)
         }
         let idea = #"{"id":"\#(id)","type":"idea","data":{}}"#
         try cluster.startTogether()
         try write(.post("/api/graph/nodes"), idea, at: 0)
         try cluster.run(milliseconds: 1_000)
-        try cluster.part([1])
+        try cluster.isolate([1])
         try write(.patch("/api/graph/nodes/\(id)"), #"{"data":{"note":1}}"#, at: 1)
         try cluster.run(milliseconds: 5_000)
         try write(.delete("/api/graph/nodes/\(id)"), "", at: 0)
         try write(.post("/api/graph/nodes"), idea, at: 0)
         try cluster.overflowLog(at: 0)
-        try cluster.reunite()
-        try cluster.everywhere(Self.promise, .get("/api/graph/nodes/\(id)")) { $1["data"] == .object([:]) }
+        try cluster.healAndConverge()
+        try cluster.everywhere(Self.invariant, .get("/api/graph/nodes/\(id)")) { $1["data"] == .object([:]) }
         for node in cluster.nodes {
-            try Finally.allHonest(try cluster.testimony(of: node), excused: cluster.excusedCounters)
+            try FinalStateInvariants.checkErrorCounters(
+                try cluster.finalState(of: node), excused: cluster.excusedCounters)
         }
     }
 }
 
-/// A node learns two keys only by a merge, deletes them, drops the tombstones and restarts. Then it meets an old backup of
-/// their writer.
+/// A node learns two keys only by a merge, deletes them, drops the tombstones and restarts. Then it meets an old backup
+/// of their writer.
 struct RelayedDeletion: Scenario {
     static let name = "relayed-deletion"
-    static let promise = "A deletion stays although the deleting node has never read the entry that wrote the key."
+    static let invariant = "A deletion stays although the deleting node has never read the entry that wrote the key."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 3, &dice)
@@ -144,7 +147,7 @@ struct RelayedDeletion: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        try cluster.part([2])
+        try cluster.isolate([2])
         // One key is in a log that has ended, and one in a log that has not.
         try cluster.writeKey("ended", 1, at: 0)
         try cluster.restartNow(0)
@@ -176,7 +179,7 @@ struct RelayedDeletion: Scenario {
 /// Both sides of a partition reward one signal. Later one node returns with a backup that lacks compacted rewards.
 struct MergedSignals: Scenario {
     static let name = "merged-signals"
-    static let promise = "A merge keeps the rewards of both sides, also those that were compacted into a checkpoint."
+    static let invariant = "A merge keeps the rewards of both sides, also those that were compacted into a checkpoint."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 2, &dice)
@@ -185,9 +188,9 @@ struct MergedSignals: Scenario {
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        // A merge takes less than two minutes, in which a signal loses less than this share.
+        // A merge takes less than two minutes, in which a signal decays by less than the tolerance of 20 %.
         func merge(keeping expected: Double, _ guarantee: String) throws(Violation) {
-            try cluster.reunite()
+            try cluster.healAndConverge()
             for node in 0..<2 {
                 let found = try cluster.strength(at: node)
                 guard abs(found - expected) > 0.2 * expected else { continue }
@@ -195,7 +198,7 @@ struct MergedSignals: Scenario {
             }
         }
         try cluster.startTogether()
-        try cluster.part([1])
+        try cluster.isolate([1])
         for node in 0..<2 {
             try cluster.reward(at: node)
             try cluster.overflowLog(at: node)
@@ -217,7 +220,8 @@ struct MergedSignals: Scenario {
 /// A new node merges a state whose log has dropped one event and still holds another.
 struct MergedHistory: Scenario {
     static let name = "merged-history"
-    static let promise = "A merge brings the events that the peer holds, and the ids of those that it has just dropped."
+    static let invariant =
+        "A merge brings the events that the peer holds, and the ids of those that it has just dropped."
 
     func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
 
@@ -237,11 +241,11 @@ struct MergedHistory: Scenario {
     }
 }
 
-/// A machine whose clock is three days ahead writes once and stops. The others write on, and a new node merges their
-/// state.
+/// A machine whose clock is three days ahead writes once and stops. Another node keeps writing, and a new node merges
+/// its state.
 struct MergedDates: Scenario {
     static let name = "merged-dates"
-    static let promise = "A write after a stamp from the future has the right date, also at a node that merges it."
+    static let invariant = "A write after a stamp from the future has the right date, also at a node that merges it."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 3, &dice)
@@ -251,7 +255,7 @@ struct MergedDates: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         func created(at node: Int) throws(Violation) -> String {
-            try cluster.answer(.get("/api/groups/\(Crew.name)"), at: node).1["created_at"]?.text ?? "none"
+            try cluster.response(.get("/api/groups/\(WorkerPool.name)"), at: node).1["created_at"]?.text ?? "none"
         }
         for node in [0, 2] { cluster.start(node) }
         try cluster.writeKey("before", 1, at: 0)
@@ -262,7 +266,7 @@ struct MergedDates: Scenario {
         try cluster.createGroup()
         try cluster.overflowLog(at: 0)
         cluster.start(1)
-        try cluster.becomesWhole(trustMs: 60_000, eventsMs: 10_000)
+        try cluster.awaitConvergence(trustMs: 60_000, eventsMs: 10_000)
         let today = try cluster.readKey("before", at: 0).json["updated_at"]?.text ?? ""
         let dates = [today, try created(at: 0), try created(at: 1)]
         if dates[0].prefix(10) != dates[1].prefix(10) { throw Violation("a write has its true date", "\(dates)") }
@@ -270,11 +274,11 @@ struct MergedDates: Scenario {
     }
 }
 
-/// Both sides of a partition accept one reward under the same id. A third node reads both copies, and forgets the id before
-/// the writer of the later copy returns.
+/// Both sides of a partition accept one reward under the same id. A third node reads both copies, and forgets the id
+/// before the writer of the later copy returns.
 struct MergedCopies: Scenario {
     static let name = "merged-copies"
-    static let promise = "A reward that two nodes accepted counts once, also after its id is forgotten."
+    static let invariant = "A reward that two nodes accepted counts once, also after its id is forgotten."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 3, &dice)
@@ -284,7 +288,7 @@ struct MergedCopies: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        try cluster.part([0])
+        try cluster.isolate([0])
         let reward = try cluster.reward(at: 0)
         cluster.begin(.event(reward, other: false), agent: 0, at: 1, level: .local)
         try cluster.run(milliseconds: 1_000)
@@ -306,14 +310,15 @@ struct MergedCopies: Scenario {
 }
 
 extension Cluster {
-    /// Posts a reward of 0.2, and returns its place in the ledger.
+    /// Posts a reward of 0.2, and returns its ledger index.
     @discardableResult func reward(at node: Int, after clock: CompactVector? = nil) throws(Violation) -> Int {
-        let (key, scope) = (EventKey(&faults), Crowd.scopes[0])
+        let (key, scope) = (EventKey(&faults), ClientPool.scopes[0])
         let body =
             #"{"id":"\#(key.text)","type":"reward","scope":"\#(scope)","trace_id":"t","agent_id":"agent-0","#
             + #""parent_ids":[],"payload":{"value":0.2,"alpha":1,"pattern":"refactor"}}"#
         let place = ledger.add(
-            Posting(key: key, scope: scope, parents: [], body: Array(body.utf8), traits: Traits(scope, "reward", 0)))
+            PostedEvent(key: key, scope: scope, parents: [], body: Array(body.utf8), traits: Traits(scope, "reward", 0))
+        )
         begin(.event(place, other: false), agent: 0, at: node, clock: clock, level: .local)
         try run(milliseconds: 100)
         return place
@@ -321,6 +326,6 @@ extension Cluster {
 
     /// The strength of the only signal.
     fileprivate func strength(at node: Int) throws(Violation) -> Double {
-        return try answer(.get("/api/signals"), at: node).1.array?.first?["strength"]?.number ?? 0
+        return try response(.get("/api/signals"), at: node).1.array?.first?["strength"]?.number ?? 0
     }
 }

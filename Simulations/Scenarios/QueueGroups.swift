@@ -8,7 +8,7 @@ import Queues
 /// coordinator holds at once.
 struct GroupBacklog: Scenario {
     static let name = "group-backlog"
-    static let promise = "Every event that was published without a consumer is delivered once when one connects."
+    static let invariant = "Every event that was published without a consumer is delivered once when one connects."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 2, hasDisks: true, &dice) }
 
@@ -42,7 +42,8 @@ struct GroupBacklog: Scenario {
 /// Consumers miss a deadline, return an event, leave and are full. Then the group is re-created with another filter.
 struct GroupRetries: Scenario {
     static let name = "group-retries"
-    static let promise = "An event returns with a higher attempt when it is due, and only to a consumer with capacity."
+    static let invariant =
+        "An event returns with a higher attempt when it is due, and only to a consumer with capacity."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
 
@@ -76,12 +77,12 @@ struct GroupRetries: Scenario {
         let twin = cluster.publishJob(at: 0)
         cluster.begin(.event(cluster.ledger.postings.count - 1, other: false), agent: 0, at: 1, level: .local)
         try cluster.run(milliseconds: 1_000)
-        cluster.network.quickenAll()
+        cluster.network.restoreAllSpeeds()
         both.frames = []
         cluster.settleJob(twin, by: both)
         try cluster.expectJobs([], at: [both], afterMs: 25_000, "an ack counts for all copies of an id")
 
-        try cluster.expect(204..<205, "a group is deleted", .delete("/api/groups/\(Crew.name)"), [], at: 0)
+        try cluster.expect(204..<205, "a group is deleted", .delete("/api/groups/\(WorkerPool.name)"), [], at: 0)
         try cluster.run(milliseconds: 1_000)
         let third = cluster.openConsumer(at: 1, topic: "news")
         try cluster.run(milliseconds: 1_000)
@@ -94,7 +95,8 @@ struct GroupRetries: Scenario {
 /// A consumer's node is unreachable for a while. Later a coordinator dies with one open and one untried event.
 struct GroupTakeover: Scenario {
     static let name = "group-takeover"
-    static let promise = "One survivor delivers the events of a dead node, and consumers get events after a partition."
+    static let invariant =
+        "One survivor delivers the events of a dead node, and consumers get events after a partition."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 4, &dice) }
 
@@ -102,10 +104,10 @@ struct GroupTakeover: Scenario {
         try cluster.startTogether()
         try cluster.createGroup()
         let remote = cluster.openConsumer(at: 3)
-        try cluster.part([3])
+        try cluster.isolate([3])
         let waiting = cluster.publishJob(at: 0)
         try cluster.run(milliseconds: 1_000)
-        try cluster.reunite()
+        try cluster.healAndConverge()
         try cluster.drainJobs([waiting], by: remote, "a consumer gets events again after a partition")
         cluster.closeSocket(remote)
 
@@ -127,10 +129,11 @@ struct GroupTakeover: Scenario {
     }
 }
 
-/// A node starts from a disk image, and later reads two of its own logs in one turn: the rest of a known one, and a new one.
+/// A node starts from a disk image, and later reads two of its own logs in one turn: the rest of a known one, and a new
+/// one.
 struct GroupCatchUp: Scenario {
     static let name = "group-catch-up"
-    static let promise = "A coordinator that reads several logs at once delivers the events of all of them."
+    static let invariant = "A coordinator that reads several logs at once delivers the events of all of them."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
 
@@ -138,7 +141,7 @@ struct GroupCatchUp: Scenario {
         try cluster.startTogether()
         try cluster.createGroup()
         let image = cluster.nodes[0].disk!.image()
-        try cluster.part([2])
+        try cluster.isolate([2])
         var ids = [cluster.publishJob(at: 0)]
         try cluster.run(milliseconds: 1_000)
         try cluster.restartNow(0)
@@ -149,15 +152,16 @@ struct GroupCatchUp: Scenario {
         cluster.cut(Cut.between([1], [0, 2]))
         try cluster.restart(0, from: image)
         try cluster.run(milliseconds: 30_000)
-        try cluster.reunite()
+        try cluster.healAndConverge()
         try cluster.drainJobs(ids, by: cluster.openConsumer(at: 0), "no event of a repair is skipped")
     }
 }
 
-/// In a large cluster, a node starts from a disk image and gets a consumer. Then it learns that it has run in later epochs.
+/// In a large cluster, a node starts from a disk image and gets a consumer. Then it learns that it has run in later
+/// epochs.
 struct ConsumerInOldEpoch: Scenario {
     static let name = "consumer-in-old-epoch"
-    static let promise = "Peers know the consumers of a node that has moved to a later epoch."
+    static let invariant = "Peers know the consumers of a node that has moved to a later epoch."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, hasDisks: true, &dice)
@@ -173,10 +177,10 @@ struct ConsumerInOldEpoch: Scenario {
         try cluster.startTogether()
         _ = cluster.openConsumer(at: 1)
         try cluster.run(milliseconds: 1_000)
-        try cluster.part([1])
+        try cluster.isolate([1])
         try cluster.restart(1, from: image)
         let consumer = cluster.openConsumer(at: 1)
-        try cluster.reunite()
+        try cluster.healAndConverge()
         let ids = [0, 2].map { cluster.publishJob(at: $0) }
         try cluster.drainJobs(ids, by: consumer, "a consumer gets the events of other nodes")
     }
@@ -185,7 +189,7 @@ struct ConsumerInOldEpoch: Scenario {
 /// Two nodes accept one request, and assign their copies to the same client of a Soorma agent. That client disconnects.
 struct SoormaCopies: Scenario {
     static let name = "soorma-copies"
-    static let promise = "A request that two nodes accepted goes to another client if the first one disconnects."
+    static let invariant = "A request that two nodes accepted goes to another client if the first one disconnects."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, &dice)
@@ -216,7 +220,7 @@ struct SoormaCopies: Scenario {
 /// A node of a large cluster is set back to the disk from before its last start, so it starts in the same epoch again.
 struct ConsumerInSameEpoch: Scenario {
     static let name = "consumer-in-same-epoch"
-    static let promise = "Peers know the consumers of a node that repeats an epoch."
+    static let invariant = "Peers know the consumers of a node that repeats an epoch."
 
     func options(_ dice: inout Dice) -> Options { ConsumerInOldEpoch().options(&dice) }
 
@@ -234,7 +238,7 @@ struct ConsumerInSameEpoch: Scenario {
         }
         try cluster.restart(1, from: image)
         let consumer = cluster.openConsumer(at: 1)
-        try cluster.reunite()
+        try cluster.healAndConverge()
         let ids = [0, 2].map { cluster.publishJob(at: $0) }
         try cluster.drainJobs(ids, by: consumer, "a consumer gets the events of other nodes")
     }

@@ -1,9 +1,10 @@
 import Gossip
 
-/// Nobody writes any more when the last peer comes: what it is sent is the history, and nothing else.
+/// A node joins an idle cluster, so all entries that it receives come from the initial repair.
 struct QuietNewcomer: Scenario {
     static let name = "quiet-newcomer"
-    static let promise = "Whoever comes to a quiet cluster asks once, at once, and gets each entry once, causes first."
+    static let invariant =
+        "A node that joins an idle cluster needs one repair, and receives each entry once, in causal order."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -17,25 +18,25 @@ struct QuietNewcomer: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         for node in 0..<3 { cluster.start(node) }
-        cluster.startCrowd()
+        cluster.startClientPool()
         try cluster.run(milliseconds: 15_000)
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 5_000)
-        // Until all have told each other how far they read, so that the newcomer is the only news.
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 5_000)
+        // Wait until the nodes have exchanged their read positions, so that the links are idle.
         try cluster.run(milliseconds: 5_000)
-        let frames = cluster.tally[.framesSent]
+        let frames = cluster.statistics[.framesSent]
         try cluster.run(milliseconds: 10_000)
-        try check(cluster, "a quiet cluster sends nothing over its links") { $0.tally[.framesSent] == frames }
+        try check(cluster, "a quiet cluster sends nothing over its links") { $0.statistics[.framesSent] == frames }
 
-        let links = cluster.tally[.linksOpened]
+        let links = cluster.statistics[.linksOpened]
         cluster.start(3)
         try cluster.eventually("a newcomer has the history", withinMs: 1_000) { (cluster) throws(Violation) in
             try cluster.disagreement()
         }
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 100)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 100)
         let metrics = try cluster.metrics(of: cluster.nodes[3])
-        // If two nodes dial each other at once, one link replaces the other, and a repair over that one begins again.
-        let spareLinks = cluster.tally[.linksOpened] - links - 3
+        // If two nodes dial each other at once, one link replaces the other, and a repair on the old link restarts.
+        let spareLinks = cluster.statistics[.linksOpened] - links - 3
         for (name, allowed) in [
             ("hypha_repairs_total", 1...1 + max(0, spareLinks)), ("hypha_replicated_duplicates_total", 0...0),
             ("hypha_replicated_waited_total", 0...0),
@@ -46,6 +47,6 @@ struct QuietNewcomer: Scenario {
                 _ in allowed.contains(metrics[name] ?? -1)
             }
         }
-        try cluster.finally()
+        try cluster.checkFinalState()
     }
 }

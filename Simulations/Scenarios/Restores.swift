@@ -6,7 +6,8 @@ import NodeCore
 /// copy is unreachable.
 struct LostWrite: Scenario {
     static let name = "lost-write"
-    static let promise = "A write that one disk has lost returns from another disk, and is not taken for a deletion."
+    static let invariant =
+        "A write that one disk has lost is repaired from another, and is not mistaken for a deletion."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, hasDisks: true, &dice)
@@ -16,17 +17,17 @@ struct LostWrite: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        try cluster.part([2])
+        try cluster.isolate([2])
         let keys = ["first", "second", "damaged-key", "fourth", "fifth"]
         for key in keys { try cluster.writeKey(key, 1, at: 0) }
         try cluster.run(milliseconds: 1_000)
         cluster.damage("damaged-key", at: 0)
-        cluster.nodes[0].harm.isAccepted = true
+        cluster.nodes[0].diskDamage.isAccepted = true
         cluster.cut(Cut.between([1], [0, 2]))
         cluster.start(0)
         try cluster.run(milliseconds: 60_000)
         try cluster.expectKey("fifth", 1, at: [0], "a damaged node serves its remaining writes")
-        try cluster.reunite()
+        try cluster.healAndConverge()
         for key in keys { try cluster.expectKey(key, 1, at: [0, 1, 2], "an acknowledged write stays") }
     }
 }
@@ -34,7 +35,7 @@ struct LostWrite: Scenario {
 /// A disk loses an entry that came with a merge. Its node starts, saves a snapshot, and starts again without its peer.
 struct DamagedHistory: Scenario {
     static let name = "damaged-history"
-    static let promise = "A node that has recovered from damage does not find that damage again at its next start."
+    static let invariant = "A node that has recovered from damage does not find that damage again at its next start."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 2, &dice)
@@ -44,30 +45,31 @@ struct DamagedHistory: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        try cluster.part([0])
+        try cluster.isolate([0])
         try cluster.overflowLog(at: 1)
         cluster.publishJob(at: 1, topic: "tasks.test.done")
         try cluster.run(milliseconds: 1_000)
-        try cluster.reunite()
+        try cluster.healAndConverge()
         cluster.damage("tasks.test.done", at: 0)
         try cluster.startTogether()
         let padding = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
         for _ in 0..<4 {
-            try cluster.expect(200..<300, "a key is written", SocialAct(what: .context(key: 0)).request, padding, at: 0)
+            try cluster.expect(
+                200..<300, "a key is written", AgentAction(operation: .context(key: 0)).request, padding, at: 0)
         }
         try cluster.writeKey("last", 1, at: 0)
         try cluster.run(milliseconds: 1_000)
         cluster.crash(1)
         try cluster.restartNow(0)
-        try cluster.expectKey("last", 1, at: [0], Self.promise)
+        try cluster.expectKey("last", 1, at: [0], Self.invariant)
     }
 }
 
-/// A backup holds a waiting job and a waiting message. Both are finished, and their receipts expire with their log. Then
-/// the backup is started with a longer retention, so it still holds them after the merge.
+/// A backup holds a waiting job and a waiting message. Both are finished, and their receipts expire with their log.
+/// Then the backup is started with a longer retention, so it still holds them after the merge.
 struct OldBackup: Scenario {
     static let name = "old-backup"
-    static let promise = "An old backup delivers no job and no message again that was finished after it was made."
+    static let invariant = "An old backup does not redeliver jobs or messages that were finished after it was made."
 
     func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
 
@@ -96,19 +98,20 @@ struct OldBackup: Scenario {
 
         // Otherwise the consumer's node would repeat its last acknowledgements.
         try cluster.restartNow(1)
-        try cluster.part([0])
+        try cluster.isolate([0])
         cluster.nodes[0].keptEntries = 10_000
         try cluster.restart(0, from: backup)
-        try cluster.reunite()
+        try cluster.healAndConverge()
         try cluster.expectWaitingMail([], "a message that was taken does not come back")
         try cluster.expectJobs([], at: [cluster.openConsumer(at: 0)], "finished work is not delivered again")
     }
 }
 
-/// A node starts with an accepted loss in a log that is retired. The lost entries include the retirement of an older log.
+/// A node starts with an accepted loss in a log that is retired. The lost entries include the retirement of an older
+/// log.
 struct HoleInRetiredLog: Scenario {
     static let name = "hole-in-retired-log"
-    static let promise = "A node gets the state of a peer that has the lost entries of a retired log."
+    static let invariant = "A node gets the state of a peer that has the lost entries of a retired log."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 2, hasDisks: true, &dice)
@@ -124,15 +127,15 @@ struct HoleInRetiredLog: Scenario {
             try cluster.writeKey(key == "damaged-key" ? "later" : key, 1, at: 1)
             try cluster.run(milliseconds: 10_000)
             try cluster.restartNow(1)
-            try cluster.reunite()
+            try cluster.healAndConverge()
         }
         cluster.damage("damaged-key", at: 0)
-        cluster.nodes[0].harm.isAccepted = true
+        cluster.nodes[0].diskDamage.isAccepted = true
         cluster.cut(Cut.between([0], [1]))
         cluster.start(0)
         try cluster.run(milliseconds: 10_000)
-        try cluster.reunite()
-        try cluster.expectKey("damaged-key", 1, at: [0, 1], Self.promise)
+        try cluster.healAndConverge()
+        try cluster.expectKey("damaged-key", 1, at: [0, 1], Self.invariant)
     }
 }
 
@@ -146,8 +149,8 @@ extension Cluster {
                 node.disk!.flip(file, at: at, bit: 0)
             }
         }
-        tally.add(.rottenDisks)
+        statistics.add(.rottenDisks)
         noteDamage(node)
-        harm(node)
+        markDamaged(node)
     }
 }

@@ -7,7 +7,7 @@ import NodeCore
 /// A token is revoked while a node that has accepted it is cut off. Retention drops the entry before the node returns.
 struct RevokedDuringAbsence: Scenario {
     static let name = "revoked-during-absence"
-    static let promise = "A revocation that arrives only in a merged state takes effect."
+    static let invariant = "A revocation that arrives only in a merged state takes effect."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.twoSides(&dice)
@@ -18,19 +18,19 @@ struct RevokedDuringAbsence: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         let token = NewToken(id: "t1", text: "hyt_t1_secret", digest: [UInt8](repeating: 7, count: 32))
         let claim = Claim(nil, .token(token.id, digest: token.digest))
-        try cluster.found()
+        try cluster.setUpAgents()
         cluster.send(.post("/api/access/tokens").attaching(token), #"{"subject":"ada"}"#, to: cluster.nodes[0])
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         try cluster.everywhere("a valid token works at every node", .get("/api/access/me"), by: claim) { status, _ in
             status == 200
         }
-        try cluster.part([2])
+        try cluster.isolate([2])
         cluster.send(.delete("/api/access/tokens/\(token.id)"), to: cluster.nodes[0])
         for _ in 0..<4 * cluster.options.keptEntries { try cluster.act(.context(key: 0), at: 0) }
         cluster.jump(milliseconds: 86_400_000)
         try cluster.run(milliseconds: 60_000)
         cluster.heal()
-        try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
+        try cluster.awaitConvergence(trustMs: 60_000, eventsMs: 30_000)
         try cluster.everywhere("a revoked token stays revoked", .get("/api/access/me"), by: claim) { status, _ in
             status == 401
         }
@@ -40,7 +40,7 @@ struct RevokedDuringAbsence: Scenario {
 /// A node starts after ten days, and its peer's snapshot takes longer than its search for peers.
 struct RevokedWhileOff: Scenario {
     static let name = "revoked-while-off"
-    static let promise = "A node that returns to its peers never accepts a token that was revoked during its absence."
+    static let invariant = "A node that returns to its peers never accepts a token that was revoked during its absence."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 2, &dice)
@@ -59,11 +59,11 @@ struct RevokedWhileOff: Scenario {
         cluster.jump(milliseconds: 10 * 86_400_000)
         cluster.start(1)
         try cluster.eventually("a revoked token stays revoked", withinMs: 60_000) { (cluster) throws(Violation) in
-            let status = try cluster.answer(
+            let status = try cluster.response(
                 .get("/api/access/me"), by: Claim(nil, .token(token.id, digest: token.digest)), at: 1
             )
             .0
-            guard status != 200 else { throw Violation(Self.promise, "200 at node 1") }
+            guard status != 200 else { throw Violation(Self.invariant, "200 at node 1") }
             return status == 401 ? nil : "\(status)"
         }
     }

@@ -4,15 +4,15 @@ import Gossip
 import JSON
 import NodeCore
 
-/// One side of a partition revokes a token. The other side cannot know, and goes on.
+/// One side of a partition revokes a token. The other side keeps accepting it until the partition heals.
 struct RevokedOnOneSide: Scenario {
     static let name = "revoked-on-one-side"
-    static let promise = "A revoked token is refused where that is known, and everywhere once the network is whole."
+    static let invariant = "A revoked token is refused on the revoking side at once, and everywhere after the heal."
 
     func options(_ dice: inout Dice) -> Options { .twoSides(&dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         let digest = [UInt8](repeating: 7, count: 32)
         let minority = cluster.drawMinority()
         let (one, other) = Cluster.ends(minority, of: cluster.nodes.count)
@@ -21,10 +21,10 @@ struct RevokedOnOneSide: Scenario {
             return try cluster.ask(node, .get("/api/access/me"), by: caller).status
         }
         func operate(_ request: Request, _ wanted: UInt16, _ body: String = "") throws(Violation) {
-            let answer = try cluster.ask(
+            let response = try cluster.ask(
                 cluster.nodes[one], request, by: cluster.nodes[one].operatorClaim, Array(body.utf8))
-            guard answer.status == wanted else {
-                throw Violation("a valid request is accepted", "\(request): \(answer.status)")
+            guard response.status == wanted else {
+                throw Violation("a valid request is accepted", "\(request): \(response.status)")
             }
         }
         let token = NewToken(id: "t1", text: "hyt_t1_secret", digest: digest)
@@ -33,19 +33,20 @@ struct RevokedOnOneSide: Scenario {
             for node in cluster.running where try status(node) != 200 { return "node \(node.index) refuses it" }
             return nil
         }
-        try cluster.part(minority)
+        try cluster.isolate(minority)
         try operate(.delete("/api/access/tokens/t1"), 204)
         try cluster.run(milliseconds: 2_000)
         let found = (try status(cluster.nodes[one]), try status(cluster.nodes[other]))
         guard found == (401, 200) else {
-            throw Violation("a revoked token is refused where that is known", "\(found.0) there, \(found.1) elsewhere")
+            throw Violation(
+                "a revoked token is refused only on the revoking side", "\(found.0) there, \(found.1) elsewhere")
         }
-        try cluster.becomeOne()
+        try cluster.healAndCheck()
         for node in cluster.running {
             let found = try status(node)
             guard found == 401 else {
                 throw Violation(
-                    "a revoked token is refused everywhere once the network is whole", "node \(node.index): \(found)")
+                    "a revoked token is refused everywhere after the heal", "node \(node.index): \(found)")
             }
         }
     }

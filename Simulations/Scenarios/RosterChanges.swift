@@ -7,7 +7,7 @@ import Tasks
 /// Three nodes have a disk and two have none. Nodes are cut off, replaced, shut down and removed.
 struct RosterChanges: Scenario {
     static let name = "roster-changes"
-    static let promise = "A majority counts the nodes with a disk until they are replaced or removed."
+    static let invariant = "A majority counts the nodes with a disk until they are replaced or removed."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 5, &dice)
@@ -27,15 +27,15 @@ struct RosterChanges: Scenario {
                 hasMajority ? 200..<201 : 503..<504, guarantee, .post("/api/tasks/\("t\(count)")/claim"), claim,
                 at: node)
         }
-        try cluster.found()
+        try cluster.setUpAgents()
         try cluster.run(milliseconds: 20_000)
-        try cluster.part([0, 1])
+        try cluster.isolate([0, 1])
         try expectMajority(false, at: 2, "nodes without a disk do not vote")
         try expectMajority(true, at: 0, "two of three voters are a majority")
-        try cluster.reunite()
+        try cluster.healAndConverge()
 
         for node in [1, 2] {
-            cluster.strike(.wipe(downMs: 1_000), cluster.nodes[node])
+            cluster.inject(.wipe(downMs: 1_000), cluster.nodes[node])
             try cluster.run(milliseconds: 60_000)
         }
         cluster.leave(2)
@@ -45,7 +45,7 @@ struct RosterChanges: Scenario {
         try cluster.run(milliseconds: 30_000)
         try expectMajority(false, at: 0, "a node that was shut down still counts")
         try cluster.passAYear()
-        try expectMajority(false, at: 0, "time makes no majority")
+        try expectMajority(false, at: 0, "a long absence does not create a majority")
         for name in ["n1", "n2"] {
             try cluster.expect(
                 204..<205, "an operator removes a node", .delete("/api/cluster/members/\(name)"),
@@ -61,7 +61,7 @@ struct RosterChanges: Scenario {
 /// The disk fills up at the node that coordinates a mailbox and a waiting job.
 struct FullCoordinator: Scenario {
     static let name = "full-coordinator"
-    static let promise = "Healthy nodes deliver the messages and jobs of a node whose disk is full."
+    static let invariant = "Healthy nodes deliver the messages and jobs of a node whose disk is full."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
 
@@ -72,12 +72,12 @@ struct FullCoordinator: Scenario {
         try cluster.createGroup()
         let job = cluster.publishJob(at: 0)
         try cluster.run(milliseconds: 1_000)
-        cluster.strike(.full(leftBytes: 0, ms: 600_000), cluster.nodes[0])
+        cluster.inject(.full(leftBytes: 0, ms: 600_000), cluster.nodes[0])
         // The writes of a peer use up the space that the node has reserved.
         for number in 0..<300 { try cluster.writeKey("filler", number, at: 1) }
         try cluster.run(milliseconds: 10_000)
         try check(cluster, "a node with a full disk is not healthy") { (cluster) throws(Violation) in
-            try cluster.answer(.get("/health"), at: 0).0 == 503
+            try cluster.response(.get("/health"), at: 0).0 == 503
         }
         try cluster.expectMail([message], by: cluster.openReceiver(at: 1), "a full disk blocks no mailbox")
         try cluster.drainJobs([job], by: cluster.openConsumer(at: 1), "a full disk blocks no queue group")
@@ -92,7 +92,7 @@ struct FullCoordinator: Scenario {
 /// remembers a member which is down.
 struct RosterOfStrangers: Scenario {
     static let name = "roster-of-strangers"
-    static let promise = "When two large clusters meet, all nodes learn of the members that are away."
+    static let invariant = "When two large clusters meet, all nodes learn of the members that are away."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 5, &dice)

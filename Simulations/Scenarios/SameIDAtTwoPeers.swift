@@ -1,15 +1,16 @@
 import Gossip
 
-/// Every second event is posted at two peers at once under one id, some of them with different bodies; a split makes
-/// sure that the copies meet late.
+/// Half of all events are posted at two nodes with the same id, some with different bodies. A partition delays the
+/// meeting of the copies.
 struct SameIDAtTwoPeers: Scenario {
     static let name = "same-id-at-two-peers"
-    static let promise = "One id is one event: shown once, listed once, folded once, the lowest stamp everywhere."
+    static let invariant =
+        "An id is delivered, listed and applied once, and all nodes choose the copy with the lowest stamp."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
         options.size = 3
-        options.twinRate = 0.5
+        options.duplicateIDRate = 0.5
         options.conflictRate = 0.2
         options.skewMs = 500
         return options
@@ -17,18 +18,18 @@ struct SameIDAtTwoPeers: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        cluster.startCrowd()
-        try cluster.runCalm(milliseconds: 20_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        cluster.startClientPool()
+        try cluster.runWithoutFaults(milliseconds: 20_000)
 
         cluster.cut(Cut.between([0], [1, 2]))
-        cluster.tally.add(.partitions)
+        cluster.statistics.add(.partitions)
         try cluster.run(milliseconds: 30_000)
 
         cluster.heal()
         try cluster.run(milliseconds: 5_000)
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 10_000)
-        try cluster.finally()
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 10_000)
+        try cluster.checkFinalState()
     }
 }

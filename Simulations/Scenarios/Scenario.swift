@@ -1,21 +1,22 @@
 import Gossip
 
-/// A story: the weather, step by step, and what is promised to hold in it.
+/// A simulated test case: the options of a cluster, a sequence of faults and requests, and the invariant that must
+/// hold. To add one, implement this protocol and list the type in `Scenarios.all`.
 protocol Scenario: SendableMetatype {
-    /// What to type.
+    /// The name on the command line.
     static var name: String { get }
-    /// What holds, in one sentence.
-    static var promise: String { get }
-    /// Too long for every sweep: played when it is asked for by name.
+    /// The guarantee that the scenario tests, in one sentence.
+    static var invariant: String { get }
+    /// Whether the scenario is too slow for a sweep, and runs only when it is requested by name.
     static var isLong: Bool { get }
     init()
-    /// Draws from the seed what is decided before the world begins, or takes `keep` for it; most stories draw nothing.
+    /// Generates the plan from the seed, or adopts `keep`. Scripted scenarios do nothing here.
     mutating func prepare(seed: UInt64, keep: Plan?)
-    /// The weather, where it is drawn and can be made smaller; nil for a story told by hand.
+    /// The generated fault schedule, which can be shrunk; nil for a scripted scenario.
     var plan: Plan? { get }
-    /// The world it plays in; may draw from the seed.
+    /// Chooses the options of the cluster.
     func options(_ dice: inout Dice) -> Options
-    /// The story. Safety is checked all the while by `Always`.
+    /// Runs the scenario. The harness checks the safety invariants, such as `DeliveryInvariants`, throughout.
     func run(_ cluster: Cluster) throws(Violation)
 }
 
@@ -25,7 +26,7 @@ extension Scenario {
     var plan: Plan? { nil }
 }
 
-/// Every story there is.
+/// The registry of all scenarios.
 enum Scenarios {
     static let all: [any Scenario.Type] = [
         ValuesMerge.self,
@@ -36,7 +37,7 @@ enum Scenarios {
         BridgePartition.self,
         LostSeed.self,
         CrashRestart.self,
-        FullHands.self,
+        LeaveWithBacklog.self,
         RollingRestart.self,
         GracefulLeave.self,
         LateJoiner.self,
@@ -86,11 +87,11 @@ enum Scenarios {
         TurnOnBothSides.self,
         TaskOnBothSides.self,
         RetiredAndChatting.self,
-        ThrownOut.self,
+        EvictedNode.self,
         KeyAmongNeighbours.self,
         WithheldDatagrams.self,
         RevokedOnOneSide.self,
-        ExecutionsInWeather.self,
+        ExecutionsUnderFaults.self,
         IdleSideEnding.self,
         StepAfterConflict.self,
         StrandedStep.self,
@@ -103,7 +104,7 @@ enum Scenarios {
         IdleSideClaims.self,
         IdleSideEvent.self,
         IdleSideVote.self,
-        NeighboursInWeather.self,
+        RandomPartialMesh.self,
         LongAbsence.self,
         LoneMajority.self,
         WaitingShare.self,
@@ -151,7 +152,7 @@ enum Scenarios {
         StaleReports.self,
         PartialSurvey.self,
         CursorAfterRestore.self,
-        Storm.self,
+        RandomRun.self,
     ]
 
     static func named(_ name: String) -> (any Scenario.Type)? { all.first { $0.name == name } }

@@ -3,23 +3,24 @@ import Gossip
 import JSON
 import NodeCore
 
-/// Three durable peers under load. One comes back with a copy of its disk made a while ago, once told that it is one and
-/// once not, and once with an empty disk.
+/// One of three durable nodes under load restarts from a restored backup, then from an undeclared old image, and then
+/// with an empty disk.
 struct SetBack: Scenario {
     static let name = "set-back"
-    static let promise =
-        "A peer that comes back with an old disk, or an empty one, has everything that the others have."
+    static let invariant =
+        "A node that restarts with an old or empty disk catches up with its peers."
 
     func options(_ dice: inout Dice) -> Options { .durable(3, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        cluster.startCrowd()
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        cluster.startClientPool()
         let victim = cluster.nodes[Int(cluster.faults.below(3))]
-        for isTold in [true, false] {
+        for isReported in [true, false] {
             let before = victim.replica
-            cluster.strike(.stale(afterMs: 4_000 + cluster.faults.below(4_000), downMs: 1_500, isTold: isTold), victim)
+            cluster.inject(
+                .stale(afterMs: 4_000 + cluster.faults.below(4_000), downMs: 1_500, isReported: isReported), victim)
             try cluster.run(milliseconds: 10_000)
             try cluster.eventually("a peer with an old disk serves again", withinMs: 30_000) {
                 (cluster) throws(Violation) in
@@ -27,12 +28,12 @@ struct SetBack: Scenario {
                 return status == 200 ? nil : String(decoding: body, as: UTF8.self)
             }
             try cluster.run(milliseconds: 5_000)
-            try check(cluster, "only a restored backup makes a new node") { _ in (victim.replica != before) == isTold }
+            try check(cluster, "only a restored backup gets a new id") { _ in (victim.replica != before) == isReported }
         }
-        cluster.strike(.wipe(downMs: 1_000), victim)
+        cluster.inject(.wipe(downMs: 1_000), victim)
         try cluster.run(milliseconds: 10_000)
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 20_000, eventsMs: 20_000)
-        try cluster.finally()
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 20_000, eventsMs: 20_000)
+        try cluster.checkFinalState()
     }
 }

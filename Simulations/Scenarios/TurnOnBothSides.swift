@@ -4,78 +4,79 @@ import Gossip
 import JSON
 import NodeCore
 
-/// Both sides of a partition grant the turn in one chat; in another one, whose turns are strict, only the larger may.
+/// Both sides of a partition grant the turn in one chat. In a second chat with strict turns, only the majority may.
 struct TurnOnBothSides: Scenario {
     static let name = "turn-on-both-sides"
-    static let promise =
-        "Of two turns granted on two sides the higher token stays and the other is revoked, told; strict chats grant on the "
-        + "larger side alone."
+    static let invariant =
+        "Of two turns, the higher token wins and the conflict is reported. Only a majority grants strict "
+        + "turns."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.twoSides(&dice)
-        // An odd number has a larger side.
+        // An odd cluster size guarantees that one side is a majority.
         options.size = 3 + 2 * Int(dice.below(2))
         return options
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
+        try cluster.setUpAgents()
         for (chat, rules) in [("lab", #"{"slot_ms":900000}"#), ("court", #"{"slot_ms":900000,"strict":true}"#)] {
-            let (status, answer) = try cluster.answer(
+            let (status, response) = try cluster.response(
                 .patch("/api/chats/\(chat)/speaker"), Array(rules.utf8), at: 0)
-            guard status == 200 else { throw Violation("rules are set", "\(status) \(answer)") }
+            guard status == 200 else { throw Violation("rules are set", "\(status) \(response)") }
         }
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         let minority = cluster.drawMinority()
         let (one, other) = Cluster.ends(minority, of: cluster.nodes.count)
-        try cluster.part(minority)
+        try cluster.isolate(minority)
 
         let mine = try cluster.act(.ask(chat: "lab", 1), at: one)
         try cluster.run(milliseconds: 2_000)
         let theirs = try cluster.act(.ask(chat: "lab", 2), at: other)
-        guard mine["current_speaker"] == .string(SocialAct.name(1)),
-            theirs["current_speaker"] == .string(SocialAct.name(2)), let low = mine["token"]?.number,
+        guard mine["current_speaker"] == .string(AgentAction.name(1)),
+            theirs["current_speaker"] == .string(AgentAction.name(2)), let low = mine["token"]?.number,
             let high = theirs["token"]?.number
-        else { throw Violation("each side grants by itself", "\(mine) \(theirs)") }
-        let refused = SocialAct(what: .ask(chat: "court", 1))
-        let (status, answer) = try cluster.answer(refused.request, refused.body(0), at: one)
-        guard status == 503, answer["message"]?.text?.contains("strict") == true else {
-            throw Violation("a strict chat grants no turn on the smaller side, and says why", "\(status) \(answer)")
+        else { throw Violation("each side grants the turn independently", "\(mine) \(theirs)") }
+        let refused = AgentAction(operation: .ask(chat: "court", 1))
+        let (status, response) = try cluster.response(refused.request, refused.body(0), at: one)
+        guard status == 503, response["message"]?.text?.contains("strict") == true else {
+            throw Violation("a minority refuses a strict turn with an explanation", "\(status) \(response)")
         }
         let granted = try cluster.act(.ask(chat: "court", 2), at: other)
-        guard granted["current_speaker"] == .string(SocialAct.name(2)) else {
-            throw Violation("a strict chat grants on the larger side", "\(granted)")
+        guard granted["current_speaker"] == .string(AgentAction.name(2)) else {
+            throw Violation("a majority grants a strict turn", "\(granted)")
         }
 
-        try cluster.becomeOne()
+        try cluster.healAndCheck()
         try cluster.everywhere(
-            "of two turns the one with the higher token stays", .get("/api/chats/lab/speaker")
+            "the turn with the higher token wins", .get("/api/chats/lab/speaker")
         ) { _, speaker in
             guard low != high else { return speaker["current_speaker"]?.text != nil }
-            return speaker["current_speaker"] == .string(SocialAct.name(low < high ? 2 : 1))
+            return speaker["current_speaker"] == .string(AgentAction.name(low < high ? 2 : 1))
                 && speaker["token"] == .number(max(low, high))
         }
-        try cluster.isTold("double_grant", of: "lab")
+        try cluster.expectConflict("double_grant", of: "lab")
     }
 }
 
-/// A node grants turns and claims. An image of its disk, which knows none of them, then grants one of each under a later stamp.
+/// A node grants turns and claims. An image of its disk, which knows none of them, then grants one of each under a
+/// later stamp.
 struct ClonedGrants: Scenario {
     static let name = "cloned-grants"
-    static let promise = "A disk image does not set back the fencing tokens that its original has issued."
+    static let invariant = "A disk image does not set back the fencing tokens that its original has issued."
 
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         // The image replaces node 2, which may be the chat's coordinator. Requests time out until it is declared dead.
-        func token(_ what: SocialAct.What, at node: Int) throws(Violation) -> Double {
-            let act = SocialAct(what: what)
+        func token(_ operation: AgentAction.Kind, at node: Int) throws(Violation) -> Double {
+            let act = AgentAction(operation: operation)
             for _ in 0..<30 {
-                let (status, answer) = try cluster.answer(act.request, act.body(0), at: node)
-                if status < 300 { return answer["token"]?.number ?? 0 }
+                let (status, response) = try cluster.response(act.request, act.body(0), at: node)
+                if status < 300 { return response["token"]?.number ?? 0 }
                 if status != 503 { break }
             }
-            return try cluster.act(what, at: node)["token"]?.number ?? 0
+            return try cluster.act(operation, at: node)["token"]?.number ?? 0
         }
         func grant(at node: Int) throws(Violation) -> (turn: Double, claim: Double) {
             let turn = try token(.ask(chat: "lab", 1), at: node)
@@ -84,16 +85,16 @@ struct ClonedGrants: Scenario {
             try cluster.run(milliseconds: 10_000)
             return (turn, claim)
         }
-        try cluster.found()
+        try cluster.setUpAgents()
         try cluster.act(.post(task: "one"), at: 0)
         _ = try grant(at: 0)
         cluster.cut(Cut.between([0, 1], [2]))
-        cluster.strike(.clone(of: 0, on: 2))
+        cluster.inject(.clone(of: 0, on: 2))
         _ = try grant(at: 0)
         let before = try grant(at: 0)
         _ = try grant(at: 2)
         cluster.heal()
-        try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
+        try cluster.awaitConvergence(trustMs: 60_000, eventsMs: 30_000)
         let after = try grant(at: 0)
         guard after.turn > before.turn, after.claim > before.claim else {
             throw Violation("a node issues no fencing token twice", "\(after) after \(before)")

@@ -1,9 +1,10 @@
 import Gossip
 
-/// Two peers and nobody to ask for a second opinion: a cut, writes on both sides, a heal.
+/// Two nodes, with no third for indirect probes, are partitioned, accept writes, and are reconnected.
 struct TwoPeers: Scenario {
     static let name = "two-peers"
-    static let promise = "Two peers condemn each other across a cut, keep taking writes, and are equal after it."
+    static let invariant =
+        "Two partitioned nodes declare each other dead, keep accepting writes, and converge after the heal."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options()
@@ -14,23 +15,24 @@ struct TwoPeers: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        cluster.startCrowd()
-        try cluster.runCalm(milliseconds: 10_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        cluster.startClientPool()
+        try cluster.runWithoutFaults(milliseconds: 10_000)
 
         cluster.cut(Cut.between([0], [1]))
-        cluster.tally.add(.partitions)
-        try cluster.eventually("each condemns the other", withinMs: 15_000) { (cluster) throws(Violation) in
-            try cluster.mutuallyDead([0], [1]) ? nil : "one still trusts the other"
+        cluster.statistics.add(.partitions)
+        try cluster.eventually("each node declares the other dead", withinMs: 15_000) { (cluster) throws(Violation) in
+            try cluster.mutuallyDead([0], [1]) ? nil : "one node has not declared the other dead"
         }
         try cluster.run(milliseconds: 20_000)
 
         cluster.heal()
-        try cluster.eventually("everybody trusts everybody", withinMs: 10_000) { (cluster) throws(Violation) in
-            try cluster.distrust()
+        try cluster.eventually("all running nodes see each other as alive", withinMs: 10_000) {
+            (cluster) throws(Violation) in
+            try cluster.membershipMismatch()
         }
-        cluster.stopCrowd()
-        try cluster.becomesWhole(trustMs: 1_000, eventsMs: 10_000)
-        try cluster.finally()
+        cluster.stopClientPool()
+        try cluster.awaitConvergence(trustMs: 1_000, eventsMs: 10_000)
+        try cluster.checkFinalState()
     }
 }

@@ -6,80 +6,80 @@ import JSON
 import Kit
 import NodeCore
 
-/// What the stories of two sides have in common: agents and chats, a cut of which both sides are sure, and the heal.
+/// Building blocks for scenarios with a partition: set up agents and chats, isolate some nodes, heal, and check.
 extension Cluster {
-    /// Everybody is introduced and both chats are made, and all nodes know.
-    func found() throws(Violation) {
+    /// Starts all nodes, creates the agents and chats, and waits until all nodes have them.
+    func setUpAgents() throws(Violation) {
         startAll()
-        try becomesWhole(trustMs: 10_000, eventsMs: 1_000)
-        for what in Society.founding { try act(what, at: 0) }
-        try becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        try awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        for operation in Collaboration.setup { try act(operation, at: 0) }
+        try awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
     }
 
-    /// Cuts some nodes off for so long that both sides believe the other dead.
-    func part(_ minority: [Int]) throws(Violation) {
+    /// Partitions these nodes from the rest for 60 s, and checks that each side has declared the other dead.
+    func isolate(_ minority: [Int]) throws(Violation) {
         cut(Cut.between(minority, nodes.indices.filter { !minority.contains($0) }))
-        tally.add(.partitions)
+        statistics.add(.partitions)
         try run(milliseconds: 60_000)
-        try check(self, "each side condemns the other") { (cluster) throws(Violation) in
+        try check(self, "each side declares the other dead") { (cluster) throws(Violation) in
             try cluster.mutuallyDead(minority, cluster.nodes.indices.filter { !minority.contains($0) })
         }
     }
 
-    /// The network heals, all become equal, and somebody has told of it.
-    func becomeOne() throws(Violation) {
+    /// Heals the network, waits for convergence and for the `cluster.healed` event, and runs the final checks.
+    func healAndCheck() throws(Violation) {
         heal()
-        try becomesWhole(trustMs: 20_000, eventsMs: 10_000)
+        try awaitConvergence(trustMs: 20_000, eventsMs: 10_000)
         try run(milliseconds: 10_000)
-        try becomesWhole(trustMs: 10_000, eventsMs: 3_000)
-        try finally()
+        try awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
+        try checkFinalState()
     }
 
-    /// Does something at a node, which says yes.
+    /// Performs an action at a node, and throws unless it succeeds.
     @discardableResult
-    func act(_ what: SocialAct.What, at node: Int, place: Int = 0) throws(Violation) -> JSON {
-        let act = SocialAct(what: what)
-        let (status, answer) = try answer(act.request, act.body(place), at: node)
-        guard status < 300 else { throw Violation("\(what) is done at node \(node)", "\(status) \(answer)") }
-        return answer
+    func act(_ operation: AgentAction.Kind, at node: Int, place: Int = 0) throws(Violation) -> JSON {
+        let act = AgentAction(operation: operation)
+        let (status, response) = try response(act.request, act.body(place), at: node)
+        guard status < 300 else { throw Violation("\(operation) succeeds at node \(node)", "\(status) \(response)") }
+        return response
     }
 
-    /// Asks a node whatever it is.
-    func answer(
+    /// Sends a request to a node, and returns the status and the parsed body.
+    func response(
         _ request: Request, by caller: Claim = .local, _ body: [UInt8] = [], at node: Int
     ) throws(Violation) -> (Int, JSON) {
         let (status, bytes) = try ask(nodes[node], request, by: caller, body)
         return (Int(status), (try? JSONReader.parse(bytes)) ?? .null)
     }
 
-    /// Every node answers a request so.
+    /// Sends a request to every running node, and throws unless each response satisfies `isRight`.
     func everywhere(
-        _ promise: String, _ request: Request, by caller: Claim = .local, _ isRight: (Int, JSON) -> Bool
+        _ invariant: String, _ request: Request, by caller: Claim = .local, _ isRight: (Int, JSON) -> Bool
     ) throws(Violation) {
         for node in running {
-            let (status, json) = try answer(request, by: caller, at: node.index)
-            guard isRight(status, json) else { throw Violation(promise, "node \(node.index): \(status) \(json)") }
+            let (status, json) = try response(request, by: caller, at: node.index)
+            guard isRight(status, json) else { throw Violation(invariant, "node \(node.index): \(status) \(json)") }
         }
     }
 
-    /// A `cluster.healed` event tells of a conflict of this kind.
-    func isTold(_ kind: String, of subject: String) throws(Violation) {
-        let (_, events) = try answer(.get("/api/events/topic/hypha.cluster?limit=100"), at: 0)
+    /// Checks that a `cluster.healed` event reports a conflict of this kind.
+    func expectConflict(_ kind: String, of subject: String) throws(Violation) {
+        let (_, events) = try response(.get("/api/events/topic/hypha.cluster?limit=100"), at: 0)
         let conflicts = (events.array ?? []).flatMap { $0["data"]?["conflicts"]?.array ?? [] }
         let isThere = conflicts.contains {
             $0["kind"]?.text == kind && ($0["subject"]?.text ?? "").hasSuffix(subject)
         }
         if !isThere {
-            throw Violation("a cluster.healed event tells what conflicted", "\(kind) of \(subject): \(conflicts)")
+            throw Violation("a cluster.healed event reports the conflict", "\(kind) of \(subject): \(conflicts)")
         }
     }
 
-    /// The first node of either side.
+    /// The first node of each side.
     static func ends(_ minority: [Int], of size: Int) -> (one: Int, other: Int) {
         (minority[0], (0..<size).first { !minority.contains($0) } ?? 0)
     }
 
-    /// A minority of these nodes, drawn.
+    /// Chooses a random minority of the nodes.
     func drawMinority() -> [Int] {
         var left = Array(nodes.indices)
         var minority: [Int] = []
@@ -90,16 +90,16 @@ extension Cluster {
     }
 }
 
-/// The world of a story of two sides: nothing but agents and a cut.
+/// Options for partition scenarios: three to five nodes, and no roaming or resuming clients.
 extension Options {
     static func twoSides(_ dice: inout Dice) -> Options {
         var options = Options()
         options.size = 3 + Int(dice.below(3))
         options.agents = 1
-        options.wanderers = 0
+        options.roamers = 0
         options.clients = 0
         options.skewMs = dice.below(400)
-        options.isSocial = true
+        options.usesServices = true
         return options
     }
 }

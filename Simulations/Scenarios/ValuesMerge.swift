@@ -1,14 +1,14 @@
 import Gossip
 
-/// No nodes, no network: the replicated values alone, in every order that the dice come up with.
+/// Runs the property tests of the CRDTs, without any nodes.
 struct ValuesMerge: Scenario {
     static let name = "values-merge"
-    static let promise = "Documents, tallies and vectors are the same in whatever order their writes come."
+    static let invariant = "Documents, counters, signals and version vectors converge in any order of writes."
 
     func options(_ dice: inout Dice) -> Options { Options() }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        var laws = Laws(seed: cluster.seed)
+        var laws = CRDTLaws(seed: cluster.seed)
         try laws.check(histories: 2_000)
     }
 }

@@ -1,10 +1,10 @@
 import Gossip
 
-/// An attacker records the datagrams that a cut-off node sends in vain, and delivers them after that node was replaced
-/// and forgotten. The receivers have never read them, so only their age shows that they are recordings.
+/// An attacker records the datagrams of a partitioned node, and delivers them after that node was replaced and
+/// forgotten. The receivers have never seen these datagrams, so only their age reveals the replay.
 struct WithheldDatagrams: Scenario {
     static let name = "withheld-datagrams"
-    static let promise = "A sealed datagram that is delivered minutes late does not bring back a former member."
+    static let invariant = "A sealed datagram that is delivered minutes late does not bring back a former member."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.scripted(size: 3, &dice)
@@ -14,18 +14,20 @@ struct WithheldDatagrams: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        cluster.strike(.partition([2]))
+        cluster.inject(.partition([2]))
         try cluster.run(milliseconds: 40_000)
         let withheld = cluster.recorded.filter { $0.from == 2 }
         cluster.crash(2)
         cluster.heal()
         cluster.start(2)
         try cluster.run(milliseconds: 330_000)
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         for (from, to, bytes) in withheld {
-            cluster.agenda.add(.datagram(from: from, to: to, bytes: bytes), at: cluster.now + 1)
+            cluster.eventQueue.add(.datagram(from: from, to: to, bytes: bytes), at: cluster.now + 1)
         }
         try cluster.run(milliseconds: 100)
-        if let distrust = try cluster.distrust() { throw Violation("a former member stays away", distrust) }
+        if let membershipMismatch = try cluster.membershipMismatch() {
+            throw Violation("a former member stays away", membershipMismatch)
+        }
     }
 }

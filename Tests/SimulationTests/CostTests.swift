@@ -32,7 +32,7 @@ struct CostTests {
         world.startAcquainted()
         world.run(milliseconds: 1_000)
         #expect(world.isAcquainted && world.isMeshed)
-        // Everybody has just dialled the three seeds.
+        // Every peer has just dialled the three seeds.
         #expect(world.peers.dropFirst(3).allSatisfy { $0.links < 20 })
         world.write(at: 7, [1, 2, 3])
         #expect(world.run(limitMs: 3_000) { $0.isConverged })
@@ -74,13 +74,13 @@ struct CostTests {
     }
 
     @Test("Events run in the order of their time, and in insertion order for equal times")
-    func agenda() {
-        var agenda = CostAgenda()
+    func eventQueue() {
+        var eventQueue = CostEventQueue()
         let times: [UInt64] = [5, 1, 5, 3, 1, 9, 3, 5]
-        for (turn, time) in times.enumerated() { agenda.add(.drained(end: Int32(turn)), at: time) }
+        for (turn, time) in times.enumerated() { eventQueue.add(.drained(end: Int32(turn)), at: time) }
         var seen: [Int32] = []
-        while agenda.nextTime != nil {
-            if case .drained(let turn) = agenda.removeFirst().due { seen.append(turn) }
+        while eventQueue.nextTime != nil {
+            if case .drained(let turn) = eventQueue.removeFirst().due { seen.append(turn) }
         }
         #expect(seen == [1, 4, 3, 6, 0, 2, 7, 5])
     }

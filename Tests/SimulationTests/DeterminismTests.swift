@@ -4,7 +4,7 @@ import Testing
 
 @testable import Simulate
 
-/// The built `simulate` beside this test's own binary.
+/// The `simulate` executable in the directory of the test binary.
 private var simulate: URL? {
     var folder = URL(fileURLWithPath: CommandLine.arguments[0]).deletingLastPathComponent()
     if let own = try? FileManager.default.destinationOfSymbolicLink(atPath: "/proc/self/exe") {
@@ -51,7 +51,7 @@ struct DeterminismTests {
     func misunderstood() throws {
         let binary = try #require(simulate, "`simulate` is built beside the tests: swift build --product simulate")
         for arguments in [
-            ["dance"], ["run", "no-such-story"], ["sweep", "--seeds", "many"], ["list", "run", "x"].suffix(2),
+            ["dance"], ["run", "no-such-scenario"], ["sweep", "--seeds", "many"], ["list", "run", "x"].suffix(2),
         ] {
             let (status, text) = try output(of: binary, Array(arguments))
             #expect(status == 2)
@@ -64,11 +64,11 @@ struct DeterminismTests {
         let honest = Outcome.of(TwoPeers.self, seed: 5, detail: .lastLines)
         let broken = Outcome(
             scenario: honest.scenario, seed: honest.seed, options: honest.options,
-            violation: Violation("no event is lost", "one was"), tally: honest.tally, hash: honest.hash,
-            virtualMs: honest.virtualMs, lines: honest.lines, complaints: ["n0: a warning"])
+            violation: Violation("no event is lost", "one was"), statistics: honest.statistics, hash: honest.hash,
+            virtualMs: honest.virtualMs, lines: honest.lines, warnings: ["n0: a warning"])
         let report = Report.failure(Explanation(original: broken, smallest: broken, replays: 0))
         for part in [
-            "FAILED: two-peers, seed 5", "broken promise: no event is lost", "seen: one was", "world: size 2",
+            "FAILED: two-peers, seed 5", "violated invariant: no event is lost", "seen: one was", "options: size 2",
             honest.lines.last!, "log: n0: a warning", "again: swift run -c release simulate run two-peers --seed 5",
         ] {
             #expect(report.contains(part), "\(part) is missing")
@@ -79,10 +79,11 @@ struct DeterminismTests {
     @Test(
         "Some short scenarios keep their invariants", .enabled(if: Soak.isOn),
         arguments: [
-            "two-peers", "partition-and-heal", "crash-restart", "graceful-leave", "same-id-at-two-peers", "thrown-out",
+            "two-peers", "partition-and-heal", "crash-restart", "graceful-leave", "same-id-at-two-peers",
+            "evicted-node",
             "revoked-on-one-side",
         ])
-    func stories(name: String) throws {
+    func scenarios(name: String) throws {
         let outcome = Outcome.of(try #require(Scenarios.named(name)), seed: 3)
         #expect(outcome.violation == nil, "again: \(outcome.again)")
     }

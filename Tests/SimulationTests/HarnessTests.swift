@@ -4,27 +4,27 @@ import Testing
 
 @testable import Simulate
 
-@Suite("The virtual world")
+@Suite("The simulation harness")
 struct HarnessTests {
     @Test("Events run in the order of their time, and in insertion order for equal times")
-    func agenda() {
-        var agenda = Agenda()
+    func eventQueue() {
+        var eventQueue = EventQueue()
         var dice = Dice(seed: 11)
         var expected: [(time: UInt64, number: Int)] = []
         for number in 0..<500 {
             let time = dice.below(50)
-            agenda.add(.agent(number), at: time)
+            eventQueue.add(.agent(number), at: time)
             expected.append((time, number))
         }
         expected.sort { ($0.time, $0.number) < ($1.time, $1.number) }
         for (time, number) in expected {
-            #expect(agenda.nextTime == time)
-            guard case (time, .agent(number)) = agenda.removeFirst() else {
+            #expect(eventQueue.nextTime == time)
+            guard case (time, .agent(number)) = eventQueue.removeFirst() else {
                 Issue.record("\(number) was due at \(time)")
                 return
             }
         }
-        #expect(agenda.nextTime == nil)
+        #expect(eventQueue.nextTime == nil)
     }
 
     @Test("A drifting clock's reading maps to the first moment that shows it", arguments: [-200, -50, 0, 50, 200])
@@ -87,16 +87,16 @@ struct HarnessTests {
         let event = message(
             #"{"type":"event","data":{"id":"\#(id)","payload":{"seq":3,"id":"x"},"replica":"00000000000000ff","#
                 + #""seq":12,"stamp":"019b77000000000a-00000000000000ff"}}"#)
-        guard case .event(let sighting, nil) = event else {
+        guard case .event(let observed, nil) = event else {
             Issue.record("no event: \(String(describing: event))")
             return
         }
         #expect(
-            sighting
-                == Sighting(key: EventKey(text: id)!, replica: 255, sequence: 12, stamp: 0x019b_7700_0000_000a))
+            observed
+                == ObservedEvent(key: EventKey(text: id)!, replica: 255, sequence: 12, stamp: 0x019b_7700_0000_000a))
         #expect(message(#"{"type":"event","data":{"id":"\#(id)","seq":12}}"#) == nil)
         guard case .other? = message(#"{"type":"pong"}"#) else {
-            Issue.record("a pong is nothing to the checkers")
+            Issue.record("the checkers ignore a pong")
             return
         }
     }
@@ -104,13 +104,13 @@ struct HarnessTests {
     @Test(
         "An invalid command line is refused with the reason",
         arguments: [
-            (["run"], "which story? `simulate list` names them"), (["run", "x"], #"there is no story "x""#),
+            (["run"], "which scenario? `simulate list` names them"), (["run", "x"], #"there is no scenario "x""#),
         ])
     func arguments(words: [String], complaint: String) {
         var arguments = Arguments(words)
         _ = arguments.word()
-        do throws(Misunderstood) {
-            _ = try arguments.story()
+        do throws(UsageError) {
+            _ = try arguments.scenario()
             Issue.record("\(words) was understood")
         } catch { #expect(error.text == complaint) }
     }

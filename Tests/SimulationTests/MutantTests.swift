@@ -3,7 +3,7 @@ import Testing
 
 @testable import Simulate
 
-/// The repository's root, from where this file stands.
+/// The root of the repository, derived from the path of this file.
 private let root = URL(filePath: #filePath).deletingLastPathComponent().deletingLastPathComponent()
     .deletingLastPathComponent()
 
@@ -68,7 +68,7 @@ struct MutantTests {
         "The machine-readable output of a sweep can be parsed",
         arguments: [
             Sweep.Line.passed(12),
-            .broken(run: 3, story: "storm", seed: 9, promise: "all is well", detail: "it is not"),
+            .broken(run: 3, scenario: "random", seed: 9, invariant: "all is well", detail: "it is not"),
         ])
     func line(line: Sweep.Line) { #expect(Sweep.Line(line.text) == line) }
 
@@ -77,15 +77,17 @@ struct MutantTests {
 }
 
 @Suite("Checkers for bugs that repair would hide")
-struct ThriftTests {
+struct ConsistencyCheckerTests {
     @Test("A repair or a duplicate without any fault is reported as waste")
     func waste() {
         let calm = ["hypha_repairs_total": 2, "hypha_replicated_duplicates_total": 0]
-        #expect(Thrift.waste(calm, calm, at: 0) == nil)
-        for name in Thrift.restful {
+        #expect(RedundantTraffic.waste(calm, calm, at: 0) == nil)
+        for name in RedundantTraffic.counters {
             var after = calm
             after[name]! += 1
-            #expect(Thrift.waste(calm, after, at: 0)?.promise == "in calm weather \(name) stands still")
+            #expect(
+                RedundantTraffic.waste(calm, after, at: 0)?.invariant
+                    == "\(name) does not rise in the absence of faults")
         }
     }
 
@@ -96,7 +98,7 @@ struct ThriftTests {
         }
         let events = [event("4", "a"), event("3", "b"), event("2", "a"), event("1", "a")]
         func holds(_ list: [JSON], most: Int = 9) -> Bool {
-            (try? Doors.part(list, of: events, where: "scope", is: "a", most: most)) != nil
+            (try? ReadConsistency.part(list, of: events, where: "scope", is: "a", most: most)) != nil
         }
         #expect(holds([events[0], events[2], events[3]]))
         #expect(holds([events[0], events[2]], most: 2))
@@ -107,30 +109,30 @@ struct ThriftTests {
 
     @Test("A wrong metric is named")
     func metrics() {
-        var testimony = Testimony(node: 0, life: 1)
-        testimony.metrics = [
+        var finalState = FinalState(node: 0, life: 1)
+        finalState.metrics = [
             "hypha_events": 5, "hypha_documents": 2, "hypha_events_accepted_total": 3, "hypha_sessions": 1,
             "hypha_replicated_total": 4,
         ]
         func broken(accepted: Int?) -> String? {
             do throws(Violation) {
-                try Doors.counted(
-                    testimony, events: 5, nodes: 2, sessions: 1,
+                try ReadConsistency.counted(
+                    finalState, events: 5, nodes: 2, sessions: 1,
                     history: accepted.map { (accepted: $0, readOfOthers: 4) })
                 return nil
             } catch { return error.detail }
         }
         #expect(broken(accepted: 3) == nil)
         #expect(broken(accepted: 4)?.contains("hypha_events_accepted_total is 3") == true)
-        #expect(broken(accepted: nil) == nil, "whoever missed the history has counted none of it")
-        testimony.metrics["hypha_documents"] = 1
+        #expect(broken(accepted: nil) == nil, "the counters are not checked if the history is unknown")
+        finalState.metrics["hypha_documents"] = 1
         #expect(broken(accepted: nil)?.contains("hypha_documents is 1") == true)
     }
 
     @Test("A response must match the posted event, apart from the fields that the node adds")
-    func answers() {
-        func says(_ answer: String, _ posted: String) -> Bool {
-            Doors.answers(Array(answer.utf8), to: Array(posted.utf8))
+    func responses() {
+        func says(_ response: String, _ posted: String) -> Bool {
+            ReadConsistency.responses(Array(response.utf8), to: Array(posted.utf8))
         }
         #expect(says(#"{"id":"1","x":[1],"seq":4}"#, #"{"x":[1.0],"id":"1"}"#))
         #expect(!says(#"{"id":"1","x":[2],"seq":4}"#, #"{"x":[1],"id":"1"}"#))
@@ -139,7 +141,7 @@ struct ThriftTests {
 
     @Test("The CRDTs obey their laws")
     func laws() throws {
-        var laws = Laws(seed: 11)
+        var laws = CRDTLaws(seed: 11)
         try laws.check(histories: 50)
     }
 }

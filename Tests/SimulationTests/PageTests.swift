@@ -8,10 +8,10 @@ import Testing
 struct PageTests {
     @Test("Recording a run does not change it", .enabled(if: Soak.isOn), arguments: ["two-peers", "graceful-leave"])
     func observing(name: String) throws {
-        let story = try #require(Scenarios.named(name))
+        let scenario = try #require(Scenarios.named(name))
         let recorder = Recorder()
-        let watched = Outcome.of(story, seed: 2, recorder: recorder)
-        #expect(watched.hash == Outcome.of(story, seed: 2).hash)
+        let watched = Outcome.of(scenario, seed: 2, recorder: recorder)
+        #expect(watched.hash == Outcome.of(scenario, seed: 2).hash)
         #expect(recorder.samples.count > 10)
     }
 
@@ -21,8 +21,8 @@ struct PageTests {
         let plan = try Plan(
             text: "peers=3,profile=fast,ms=9000/partition@500:0/heal@5000/step@5100:1:9000/crash@5500:1:700/"
                 + "pause@7000:2:300/burst@8000:0.1:0:500:400")
-        var outcome = Outcome.of(Storm.self, seed: 3, keep: plan, recorder: recorder)
-        #expect(outcome.hash == Outcome.of(Storm.self, seed: 3, keep: plan).hash, "it is the same run")
+        var outcome = Outcome.of(RandomRun.self, seed: 3, keep: plan, recorder: recorder)
+        #expect(outcome.hash == Outcome.of(RandomRun.self, seed: 3, keep: plan).hash, "it is the same run")
         outcome.violation = Violation("nobody writes </script> here", "a \"quote\", a \\ and a \u{1}")
         let html = Page.html(outcome, recorder)
         for word in ["http:", "https:", "src=", "<link", "@import", "fetch(", "import("] {
@@ -38,19 +38,19 @@ struct PageTests {
         let notes = try #require(run["notes"] as? [[String: Any]])
         let kinds = notes.compactMap { $0["kind"] as? String }
         #expect(kinds.count { $0 == "start" } == 4)
-        for kind in ["kill", "stop", "cut", "weather"] { #expect(kinds.contains(kind), "\(kind) is missing") }
+        for kind in ["kill", "stop", "cut", "fault"] { #expect(kinds.contains(kind), "\(kind) is missing") }
         let cut = try #require(notes.first { $0["kind"] as? String == "cut" })
         #expect(cut["deaf"] as? [[Int]] == [[1, 2], [0], [0]])
         let samples = try #require(run["samples"] as? [String: [Any]])
         #expect(Set(samples.values.map(\.count)) == [recorder.samples.count])
-        #expect((run["plan"] as? [String]) == plan.story)
+        #expect((run["plan"] as? [String]) == plan.summary)
     }
 
     @Test("Membership views are recorded as they change: alive, suspect, dead across a cut, and alive again")
     func beliefs() throws {
         let recorder = Recorder()
         let plan = try Plan(text: "peers=2,profile=fast,agents=1,ms=9000/partition@500:0/heal@5000")
-        let outcome = Outcome.of(Storm.self, seed: 3, keep: plan, recorder: recorder)
+        let outcome = Outcome.of(RandomRun.self, seed: 3, keep: plan, recorder: recorder)
         #expect(outcome.violation == nil)
         let changes = recorder.changes.filter { $0.observer == 0 && $0.about == 1 }.map(\.belief)
         #expect(changes == [.alive, .suspect, .dead, .alive])
@@ -71,30 +71,30 @@ struct PageTests {
 
 @Suite("A sweep must cover all kinds of faults")
 struct MinimumsTests {
-    @Test("A sweep of 1,000 seeds reports the faults that never occurred; a smaller one may lack any")
+    @Test("A sweep of 1,000 seeds reports insufficient coverage, and a smaller one does not")
     func lacking() {
-        var tally = Tally()
+        var statistics = Statistics()
         let demanded = Minimums.per1000Seeds
-        #expect(Minimums.lacking(tally, seeds: 1_000).count == demanded.count)
-        #expect(Minimums.lacking(tally, seeds: 999).isEmpty)
-        for row in demanded { tally.add(row.trouble, row.least) }
-        #expect(Minimums.lacking(tally, seeds: 1_000).isEmpty)
-        #expect(Minimums.lacking(tally, seeds: 2_000).count == demanded.count)
-        tally = Tally()
-        for row in demanded.dropFirst() { tally.add(row.trouble, row.least) }
+        #expect(Minimums.lacking(statistics, seeds: 1_000).count == demanded.count)
+        #expect(Minimums.lacking(statistics, seeds: 999).isEmpty)
+        for row in demanded { statistics.add(row.statistic, row.least) }
+        #expect(Minimums.lacking(statistics, seeds: 1_000).isEmpty)
+        #expect(Minimums.lacking(statistics, seeds: 2_000).count == demanded.count)
+        statistics = Statistics()
+        for row in demanded.dropFirst() { statistics.add(row.statistic, row.least) }
         let least = demanded[0].least
         #expect(
-            Minimums.lacking(tally, seeds: 1_000)
-                == ["too little trouble: 0 \(demanded[0].trouble.rawValue), at least \(least) are needed"])
+            Minimums.lacking(statistics, seeds: 1_000)
+                == ["insufficient coverage: 0 \(demanded[0].statistic.rawValue), at least \(least) are needed"])
     }
 
-    @Test("Each kind of trouble has one row and at most one metric, and every kind of fault is required")
+    @Test("Each statistic has at most one minimum and one metric, and the main kinds of fault have a minimum")
     func table() {
-        let rows = Minimums.per1000Seeds.map(\.trouble)
+        let rows = Minimums.per1000Seeds.map(\.statistic)
         #expect(Set(rows).count == rows.count)
-        #expect(Set(Trouble.metrics.map(\.trouble)).count == Trouble.metrics.count)
-        #expect(Trouble.metrics.allSatisfy { $0.metric.hasPrefix("hypha_") && $0.metric.hasSuffix("_total") })
-        let faults: [Trouble] = [
+        #expect(Set(Statistic.metrics.map(\.statistic)).count == Statistic.metrics.count)
+        #expect(Statistic.metrics.allSatisfy { $0.metric.hasPrefix("hypha_") && $0.metric.hasSuffix("_total") })
+        let faults: [Statistic] = [
             .partitions, .oneWayCuts, .bridges, .crashes, .pauses, .leaves, .joins, .clockSteps, .driftChanges, .bursts,
             .slowLinks, .clones,
         ]

@@ -55,7 +55,8 @@ struct PlanTests {
         arguments: [
             ("", #"a plan has"#), ("peers=0", "1 to 64 peers"), ("peers=many", "peers=many"), ("colour=3", "colour=3"),
             ("usual/dance@3:1", "dance@3:1"), ("usual/crash@3", "crash@3"), ("usual/crash@x:1:2", "crash@x:1:2"),
-            ("usual/crash@3:9:2", "names a peer"), ("usual/crash@3:-1:2", "names a peer"), ("usual/", "no fault"),
+            ("usual/crash@3:9:2", "names a peer"), ("usual/crash@3:-1:2", "names a peer"),
+            ("usual/", "not a valid fault"),
             ("usual/heal@9/heal@3", "in the order"), ("usual/partition@3:0.x", "partition@3:0.x"),
             ("usual/burst@3:2:0:0:5", "burst@3"), ("ms=99999999999", "ms=99999999999"),
             ("usual/slow@1:0:1:0:5", "slow"), ("usual/rot@1:0:0:5", "rot@1"), ("usual/wipe@1:9:5", "names a peer"),
@@ -63,7 +64,7 @@ struct PlanTests {
             ("usual/slowdisk@1", "slowdisk@1"),
         ].dropFirst())
     func malformed(word: String, complaint: String) {
-        do throws(Misunderstood) {
+        do throws(UsageError) {
             _ = try Plan(text: word)
             Issue.record("\(word) was understood")
         } catch { #expect(error.text.contains(complaint), "\(error.text)") }
@@ -85,12 +86,12 @@ struct PlanTests {
     @Test("A plan runs the same from its text as from its seed, and every fault has a description")
     func keeping() throws {
         let plan = Plan(seed: 12)
-        let drawn = Outcome.of(Storm.self, seed: 12)
-        let kept = Outcome.of(Storm.self, seed: 12, keep: try Plan(text: plan.text))
+        let drawn = Outcome.of(RandomRun.self, seed: 12)
+        let kept = Outcome.of(RandomRun.self, seed: 12, keep: try Plan(text: plan.text))
         #expect(drawn.hash == kept.hash)
-        #expect(drawn.again == "swift run -c release simulate run storm --seed 12")
-        #expect(kept.again == "\(drawn.again) --keep \(plan.text)")
-        for timed in plan.faults { #expect(plan.story.contains { $0.hasSuffix(timed.fault.story) }) }
+        #expect(drawn.again == "swift run -c release simulate run random --seed 12")
+        #expect(kept.again == "\(drawn.again) --plan \(plan.text)")
+        for timed in plan.faults { #expect(plan.summary.contains { $0.hasSuffix(timed.fault.summary) }) }
     }
 }
 
@@ -111,12 +112,12 @@ struct FaultTests {
     @Test("A machine that was killed or left restarts automatically, and the last machine is not killed")
     func restarts() throws {
         let cluster = try cluster(size: 2)
-        cluster.strike(.crash(1, downMs: 500))
-        cluster.strike(.crash(0, downMs: 500))
+        cluster.inject(.crash(1, downMs: 500))
+        cluster.inject(.crash(0, downMs: 500))
         #expect(cluster.nodes.map(\.isRunning) == [true, false])
         try cluster.run(milliseconds: 501)
         #expect(cluster.nodes.map(\.life) == [1, 2])
-        cluster.strike(.leave(0, awayMs: 30_000))
+        cluster.inject(.leave(0, awayMs: 30_000))
         try cluster.run(milliseconds: 29_000)
         #expect(!cluster.nodes[0].isRunning)
         try cluster.run(milliseconds: 1_001)
@@ -126,21 +127,21 @@ struct FaultTests {
     @Test("A running node does not notice that its wall clock jumps; one that starts later has the wrong time")
     func steps() throws {
         let cluster = try cluster(size: 2)
-        cluster.startCrowd()
+        cluster.startClientPool()
         func stampedAhead(_ node: Int) -> Int64 {
-            let own = cluster.always.origins[cluster.nodes[node].replica.rawValue]!
+            let own = cluster.deliveries.origins[cluster.nodes[node].replica.rawValue]!
             return Int64(own.youngest >> 16) - Int64(cluster.wallMs)
         }
-        cluster.strike(.step(1, byMs: 9_000))
+        cluster.inject(.step(1, byMs: 9_000))
         try cluster.run(milliseconds: 3_000)
         #expect(stampedAhead(1) <= 0)
-        cluster.strike(.crash(1, downMs: 10))
+        cluster.inject(.crash(1, downMs: 10))
         try cluster.run(milliseconds: 2_000)
         #expect(stampedAhead(1) > 7_000)
-        #expect(cluster.tally[.clockSteps] == 1 && cluster.tally[.wrongStarts] == 1)
+        #expect(cluster.statistics[.clockSteps] == 1 && cluster.statistics[.wrongStarts] == 1)
         #expect(cluster.excusedCounters.contains("hypha_clock_corrections_total"))
-        cluster.strike(.step(1, byMs: Plan.mostWrongMs))
-        #expect(cluster.nodes[1].skewMs == Plan.mostWrongMs)
+        cluster.inject(.step(1, byMs: Plan.maxClockErrorMs))
+        #expect(cluster.nodes[1].skewMs == Plan.maxClockErrorMs)
     }
 
     @Test("A clock that changes its speed does not jump")
@@ -155,12 +156,12 @@ struct FaultTests {
         #expect(node.clock(at: node.world(at: Instant(microseconds: 77_004_000))).microseconds >= 77_004_000)
     }
 
-    @Test("A burst and a slow link are temporary, and the calm phase ends them at once")
-    func weather() throws {
+    @Test("A burst and a slow link are temporary, and end immediately when all faults end")
+    func schedule() throws {
         let cluster = try cluster(size: 3)
         let burst = Burst(lossRate: 0.5, duplicateRate: 0.25, jitterUs: 9_000)
-        cluster.strike(.burst(burst, ms: 100))
-        cluster.strike(.slowLink(0, 1, times: 10, ms: 150))
+        cluster.inject(.burst(burst, ms: 100))
+        cluster.inject(.slowLink(0, 1, times: 10, ms: 150))
         func now() -> [Double] {
             [
                 cluster.network.currentLoss, cluster.network.currentDuplicates,
@@ -170,13 +171,13 @@ struct FaultTests {
         }
         #expect(now() == [0.5, 0.25, 1_250, 12_500])
         try cluster.run(milliseconds: 50)
-        cluster.strike(.burst(burst, ms: 80))
+        cluster.inject(.burst(burst, ms: 80))
         try cluster.run(milliseconds: 60)
         #expect(now() == [0.5, 0.25, 1_250, 12_500], "the second burst is not ended by the end of the first")
         try cluster.run(milliseconds: 41)
         #expect(now() == [0, 0, 12_500, 12_500])
-        cluster.strike(.burst(burst, ms: 1_000))
-        cluster.strike(.slowLink(2, 1, times: 1_000, ms: 1_000))
+        cluster.inject(.burst(burst, ms: 1_000))
+        cluster.inject(.slowLink(2, 1, times: 1_000, ms: 1_000))
         #expect(cluster.network.bytesPerMs(1, 2) == 100)
         cluster.calm()
         #expect(now() == [0, 0, 12_500, 12_500])
@@ -186,11 +187,11 @@ struct FaultTests {
     func clones() throws {
         let cluster = try cluster(size: 3) { $0.disks = 7 }
         let life = cluster.nodes[2].life
-        cluster.strike(.clone(of: 0, on: 2))
+        cluster.inject(.clone(of: 0, on: 2))
         #expect(cluster.nodes[2].replica == cluster.nodes[0].replica)
         #expect(cluster.nodes[2].isRunning && cluster.nodes[2].life == life + 1)
         #expect(
-            cluster.always.origins[cluster.nodes[0].replica.rawValue] != nil,
+            cluster.deliveries.origins[cluster.nodes[0].replica.rawValue] != nil,
             "the clone writes a new log, so the original's log is still checked")
         #expect(!cluster.excusedCounters.contains("hypha_log_forks_total"))
     }
@@ -198,14 +199,15 @@ struct FaultTests {
     @Test("A fault that does not apply to the current state does nothing")
     func misfits() throws {
         let cluster = try cluster(size: 1)
-        let before = cluster.tally[.datagramsSent]
+        let before = cluster.statistics[.datagramsSent]
         for fault in [
             .crash(0, downMs: 1), .leave(0, awayMs: 1), .join(0), .partition([0]), .oneWay(from: 0, to: 0),
             .bridge(over: 0, side: [0]), .slowLink(0, 0, times: 2, ms: 1), .clone(of: 0, on: 0),
-        ] as [Fault] { cluster.strike(fault) }
+        ] as [Fault] { cluster.inject(fault) }
         #expect(cluster.nodes[0].isRunning && cluster.nodes[0].life == 1 && cluster.network.cuts.isEmpty)
-        #expect(cluster.tally[.datagramsSent] == before)
-        let counted = [.crashes, .leaves, .joins, .partitions, .oneWayCuts, .bridges, .slowLinks, .clones] as [Trouble]
-        #expect(counted.allSatisfy { cluster.tally[$0] == 0 })
+        #expect(cluster.statistics[.datagramsSent] == before)
+        let counted =
+            [.crashes, .leaves, .joins, .partitions, .oneWayCuts, .bridges, .slowLinks, .clones] as [Statistic]
+        #expect(counted.allSatisfy { cluster.statistics[$0] == 0 })
     }
 }

@@ -137,7 +137,7 @@ enum Rules {
         ),
         ("Simulations/", parts.union(["NodeCore"])),
         ("Simulations/Harness/Terminal.swift", ["Glibc"]),
-        ("Simulations/Mutants/Workshop.swift", ["Glibc"]),
+        ("Simulations/Mutants/Subprocess.swift", ["Glibc"]),
         ("Tests/CRDTTests/", test.union(["CRDT"])),
         ("Tests/GossipTests/", test.union(["CRDT", "Gossip"])),
         ("Tests/TransportTests/", test.union(["Transport", "Glibc", "Synchronization"])),

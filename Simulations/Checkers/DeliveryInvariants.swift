@@ -1,0 +1,136 @@
+import Engine
+
+/// The safety invariants of event delivery, which are checked at every delivery and under any fault: a subscriber
+/// receives no event twice, receives each log in order, and receives causes before their effects.
+///
+/// Causality is derived from observation, not from the nodes' own metadata. The causes of an event are all events that
+/// the observer of the accepting node had received before it.
+struct DeliveryInvariants {
+    /// For each log: the observer at the node that writes it.
+    var origins: [UInt64: Session] = [:]
+    /// For each log: the number of events that its writer has accepted as new.
+    private(set) var taken: [UInt64: Int] = [:]
+    /// With short retention: the number of events that were posted before the last time jump. Nodes have forgotten
+    /// their ids, so a second copy of one may be delivered.
+    var expiredIDs = 0
+    /// The second copies that were delivered, by the id of the node's observer.
+    private var repeats: [SessionID: Set<EntryName>] = [:]
+    /// The entries that their writers have reported in a response.
+    private var answered: Set<EntryName> = []
+    /// The ledger index of the event in each delivered entry.
+    private(set) var entries: [EntryName: Int] = [:]
+    /// The known copies of each event, by ledger index.
+    private(set) var copies: [Int: [EntryName]] = [:]
+
+    /// Records the delivery of an event to a session, and returns the violation if there is one. `observer` is the
+    /// observer of the same node, and may be the session itself.
+    mutating func shown(
+        _ observed: ObservedEvent, place: Int, to session: Session, observer: Session, _ ledger: Ledger
+    ) -> Violation? {
+        func here() -> String {
+            "\(observed.key.text) of log \(observed.replica) at node \(session.node), session \(session.id.rawValue)"
+        }
+        let name = EntryName(replica: observed.replica, sequence: observed.sequence)
+        if place < expiredIDs, observer.place[place] != nil,
+            observed.sequence > observer.lastSequence[observed.replica] ?? 0
+        {
+            repeats[observer.id, default: []].insert(name)
+        }
+        if repeats[observer.id]?.contains(name) ?? false { return nil }
+        if session.place[place] != nil { return Violation("no subscriber sees an event twice", here()) }
+        if let last = session.lastSequence[observed.replica], observed.sequence <= last {
+            return Violation(
+                "seq rises per replica for each subscriber", "\(observed.sequence) after \(last): \(here())")
+        }
+        if session === observer, origins[observed.replica] === session, observed.stamp <= session.youngest {
+            return Violation("a node's new stamps are higher than all stamps that it has seen", here())
+        }
+        if !session.wants(place, ledger) {
+            return Violation(
+                "a subscriber receives only matching events",
+                "\(ledger.scope(of: place)) for \(session.filter ?? "all")")
+        }
+        if let cause = missingCause(of: observed, place: place, for: session, observer: observer, ledger) {
+            let origin = origins[observed.replica]
+            return Violation(
+                "causes come before effects",
+                "\(ledger[cause].key.text) was missing before \(here()); node \(origin?.node ?? -1) had "
+                    + "\(origin?.unordered.contains(cause) == true ? "recovered" : "shown") it before, the observer "
+                    + "here \(observer.place[cause] == nil ? "lacks" : "has") it")
+        }
+        if let entry = entries.updateValue(place, forKey: name), entry != place {
+            return Violation(
+                "a sequence number always identifies the same entry", "\(ledger[entry].key.text) before \(here())")
+        }
+        session.add(place, observed)
+        note(name, of: place)
+        return nil
+    }
+
+    /// Records a copy of an event.
+    mutating func note(_ name: EntryName, of place: Int) {
+        if copies[place]?.contains(name) != true { copies[place, default: []].append(name) }
+    }
+
+    /// Registers a new log and the observer of its writer.
+    mutating func begins(_ replica: UInt64, observer: Session?) {
+        origins[replica] = observer
+        taken[replica] = nil
+    }
+
+    /// Checks a 201 response: the event must be the last one delivered from the node's own log. With `isLate`, the
+    /// response has waited for replicas, so later events may have been delivered since.
+    func taken(_ observed: ObservedEvent, by replica: UInt64, observer: Session, isLate: Bool = false) -> Violation? {
+        let shown = observer.lastSequence[replica] ?? 0
+        let wasShown = isLate ? observed.sequence <= shown : observed.sequence == shown
+        if observed.replica == replica, wasShown { return nil }
+        return Violation(
+            "a 201 response describes a new event in the node's own log",
+            "\(observed.key.text) as \(observed.sequence) of log \(observed.replica) at node \(observer.node)")
+    }
+
+    /// Counts an event that a node has accepted into its own log. Returns false if it was counted before, or is in
+    /// another log.
+    mutating func counts(_ observed: ObservedEvent, by replica: UInt64) -> Bool {
+        let name = EntryName(replica: observed.replica, sequence: observed.sequence)
+        guard observed.replica == replica, answered.insert(name).inserted else { return false }
+        taken[replica, default: 0] += 1
+        return true
+    }
+
+    /// Returns a cause of this event that `session` should have received and has not.
+    private func missingCause(
+        of observed: ObservedEvent, place: Int, for session: Session, observer: Session, _ ledger: Ledger
+    ) -> Int? {
+        guard let origin = origins[observed.replica], origin !== session,
+            let taken = origin.place[place]
+        else { return nil }
+        guard !session.missesHistory, !origin.unordered.contains(place) else { return nil }
+        let from = session.verified[observed.replica] ?? 0
+        guard from < taken else { return nil }
+        for cause in origin.shown[from..<taken] where session.place[cause] == nil {
+            // A session may miss causes that precede its subscription or do not match its filter.
+            let before = observer.place[cause].map { $0 < session.openedAfter } ?? false
+            if !before, session.wants(cause, ledger), !precededObserver(cause, observer, ledger),
+                !wasDropped(cause, observer)
+            {
+                return cause
+            }
+        }
+        session.verified[observed.replica] = taken
+        return nil
+    }
+
+    /// Whether the node read an event before a restart, when its observer was already closed, and retention has dropped
+    /// the event since.
+    private func wasDropped(_ place: Int, _ observer: Session) -> Bool {
+        observer.place[place] == nil
+            && copies[place]?.contains { $0.sequence <= observer.readBefore[$0.replica] ?? 0 } ?? false
+    }
+
+    /// Whether the node published an event during its start, before any client could subscribe.
+    private func precededObserver(_ place: Int, _ observer: Session, _ ledger: Ledger) -> Bool {
+        ledger.traits(of: place).isAnnouncement && observer.place[place] == nil
+            && copies[place]?.contains { origins[$0.replica] === observer } ?? false
+    }
+}

@@ -1,0 +1,178 @@
+import CRDT
+import Engine
+import Gossip
+import NodeCore
+
+/// A disk that has lost bytes from the middle of its history.
+struct Damage {
+    let node: Int
+    /// How far its node had read.
+    let read: VersionVector
+    /// The other machines that had read as far.
+    let holders: [Acknowledgement]
+}
+
+/// A copy of a disk.
+struct DiskImage {
+    let disk: Disk
+    /// How far the node on the original had read.
+    var read = VersionVector()
+    /// Whether the original had damage that was not repaired yet.
+    var isDamaged = false
+}
+
+/// The conditions under which checkers relax an invariant. Each must follow from the injected faults and the options,
+/// so that a bug in a node cannot excuse itself. docs/internals/simulator.md lists them with their reasons.
+///
+/// Two nodes are called strangers if faults have kept them from ever learning of each other.
+extension Cluster {
+    /// Whether writes were destroyed from the middle of a log: a disk lost them, and no other machine has kept them or
+    /// an operator has accepted the loss. Later writes that depend on them may remain.
+    var hadHoles: Bool { statistics[.refusedStarts] > 0 || damages.contains(where: isBeyondRepair) }
+
+    private func isBeyondRepair(_ damage: Damage) -> Bool { !damage.holders.contains { survives($0) } }
+
+    /// Records which machines can repair a disk that is damaged now.
+    func noteDamage(_ node: Node) {
+        let read = written(to: node)
+        let others = nodes.filter { $0 !== node && $0.read.covers(read) }
+        let holders = others.map { Acknowledgement(node: $0.index, history: $0.history, at: now) }
+        damages.append(Damage(node: node.index, read: read, holders: holders))
+    }
+
+    /// The entries on a machine's disk, even if the disk is an image from which no node has started yet.
+    private func written(to node: Node) -> VersionVector {
+        var read = node.read
+        read.merge(node.diskDamage.copied)
+        return read
+    }
+
+    /// Copies a machine's disk, including any damage.
+    func takeImage(of node: Node) -> DiskImage {
+        var image = DiskImage(disk: node.disk!.image(), read: written(to: node))
+        for damage in damages where damage.node == node.index && !node.read.covers(damage.read) {
+            image.read.merge(damage.read)
+            image.isDamaged = true
+        }
+        return image
+    }
+
+    /// Forgets the damage that a holder has repaired. Call it before a machine loses anything.
+    func forgetRepairedDamage() {
+        damages = damages.filter { isBeyondRepair($0) || !nodes[$0.node].read.covers($0.read) }
+    }
+
+    /// Whether a node was started from an image of a disk, and so may spend a share of credits a second time.
+    var startedImages: Bool { statistics[.clones] + statistics[.staleDisks] > 0 }
+
+    /// The number of starts from a disk whose node cannot tell that it is outdated: an image, or one without its newest
+    /// file. Each may spend a budget's share again.
+    var setBackDisks: Int { statistics[.clones] + statistics[.staleDisks] + statistics[.lostFiles] }
+
+    /// Whether only clocks could tell a node that a group was created before an event, and some clock was wrong by
+    /// days.
+    func cannotOrder(_ posting: PostedEvent, after foundings: [Acknowledgement]) -> Bool {
+        guard statistics[.farClocks] > 0, let asked = posting.requestedAt, asked < faultFreeSince else { return false }
+        return !posting.acknowledgements.allSatisfy { accepted in
+            foundings.contains { $0.node == accepted.node && $0.history == accepted.history && $0.at < asked }
+        }
+    }
+
+    /// Whether a node may have died with entries that no other node had.
+    var hasLostMemory: Bool {
+        statistics[.crashes] > 0 || statistics[.powerLosses] > 0 && nodes.contains { $0.disk == nil }
+    }
+
+    /// Whether some wall clock was wrong by more than `--max-skew`.
+    var hadWrongClocks: Bool { statistics[.clockSteps] > 0 || options.brokenClockMs != 0 }
+
+    /// Whether some machine's clock is days behind now, so that it cannot know that a token has expired.
+    var hasClockDaysBehind: Bool { nodes.contains { $0.skewMs < -Plan.maxClockErrorMs } }
+
+    /// Whether a node dates its writes days too early by both of its clocks: its machine's clock is days behind, and it
+    /// has read no stamp from before its start or from another node. Peers cannot tell such a write from an old one.
+    func backdatesWrites(_ node: Node) -> Bool {
+        node.skewMs < -Plan.maxClockErrorMs && node.read.entries.allSatisfy { node.logs.contains($0.replica.rawValue) }
+    }
+
+    /// Whether a task may have been completed before a week was skipped. The week runs from the first completion, even
+    /// if the other side of a partition completes the task again.
+    func mayHaveEndedAWeekAgo(_ task: String) -> Bool {
+        hasSkippedAWeek
+            && collaboration.firstRequestedAt.contains { place, at in
+                guard at < jumped.at, case .complete(task, _, _) = collaboration.acts[place].operation else {
+                    return false
+                }
+                return collaboration.done.contains { $0.place == place } || collaboration.unanswered.contains(place)
+            }
+    }
+
+    /// Whether a backdated write appears older than the week for which finished votes are kept.
+    var hasSkippedABackdatedWeek: Bool { jumped.ms + UInt64(Plan.farClockErrorMs) >= 7 * 86_400_000 }
+
+    /// Whether a write may have arrived after its peers had compacted past it. They wait for every member of the
+    /// roster, so its writer was unknown to them, its stamp came from a wrong clock, or it was kept only in a copy of a
+    /// disk.
+    var hadLateWrites: Bool {
+        let copies = statistics[.clones] + statistics[.staleDisks] + statistics[.restoredDisks]
+        return hadStrangers || hadWrongClocks || copies > 0 || hadHoles
+    }
+
+    /// Whether faults have kept some nodes from learning of each other.
+    private var hadStrangers: Bool {
+        let cuts = statistics[.partitions] + statistics[.bridges] + statistics[.oneWayCuts]
+        return cuts > 0 && startedAmongStrangers || wasFoundedAgain || hadLateJoin
+    }
+
+    /// Whether a fault has kept some machine off this node's roster, so that the node cannot keep tombstones for it.
+    func isAmongStrangers(_ node: Node) -> Bool {
+        guard hadStrangers, let roster = node.core?.engine.cluster.roster else { return false }
+        return nodes.contains { $0.life > 0 && !roster.contains($0.replica) }
+    }
+
+    /// Notes whether a fault keeps a new node from joining: it stops before it has met a peer, or none of its seeds
+    /// runs.
+    func noteLateJoins(stopping: Node? = nil) {
+        for node in running where node.isUnexpected && node.core?.engine.cluster.roster.members.count == 1 {
+            let seeds = nodes.filter { $0 !== node && (options.knowsAll || $0.index == 0) }
+            guard seeds.contains(where: { $0.life > 0 }) else { continue }
+            let hasSeed = seeds.contains { $0.isRunning && !$0.isPaused && $0 !== stopping }
+            if node === stopping || !hasSeed { hadLateJoin = true }
+        }
+    }
+
+    /// Notes whether a node with state returns to a second cluster. That requires two nodes that have started without
+    /// state, do not know this node, and have spent most of their three-second search for an existing cluster.
+    func noteReturn(of node: Node) {
+        guard node.life > 0, node.disk != nil || node.isRunning else { return }
+        let new = nodes.filter { $0 !== node && $0.startedAt > 0 && (!$0.hasRecovered || $0.diskDamage.wasEverDamaged) }
+        let isKnown = running.contains { $0 !== node && $0.core?.engine.cluster.roster.contains(node.replica) == true }
+        if !isKnown, new.count(where: { $0.startedAt + 2_000_000 <= now }) >= 2, new.contains(where: \.isRunning) {
+            wasFoundedAgain = true
+        }
+    }
+
+    /// Whether retention may have dropped one copy of an event before another copy with its id arrived.
+    var forgetsCopies: Bool { options.keptEntries > 0 && statistics[.twins] + statistics[.retries] > 0 }
+
+    /// Whether agents may retry requests. An id is deduplicated for ten minutes, which nodes cannot measure if their
+    /// clocks are days apart.
+    var idsAreIdempotent: Bool { statistics[.farClocks] == 0 }
+
+    /// Whether a node may have forgotten the id of a dropped event, and so treats a second copy as a new event.
+    var forgetsIDs: Bool { forgetsCopies && statistics[.jumps] > 0 }
+
+    /// The counters of `FinalStateInvariants.neverCounted` that may rise in this run.
+    var excusedCounters: Set<String> {
+        var excused: Set<String> = []
+        if options.keptEntries > 0 { excused.insert("hypha_log_dropped_total") }
+        if forgetsCopies { excused.insert("hypha_copies_unresolved_total") }
+        if hadLateWrites { excused.formUnion([FinalStateInvariants.approximations, "hypha_state_mismatches_total"]) }
+        if forgetsIDs { excused.insert("hypha_state_mismatches_total") }
+        if hadWrongClocks { excused.insert("hypha_clock_corrections_total") }
+        if hadHoles || options.keptEntries > 0 && statistics[.rottenDisks] + statistics[.lostFiles] > 0 {
+            excused.insert("hypha_log_lost_total")
+        }
+        return excused
+    }
+}
