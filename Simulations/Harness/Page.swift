@@ -46,11 +46,11 @@ enum Page {
     /// Encodes the run as a JSON object that is safe inside a script element. Times are milliseconds.
     static func data(_ outcome: Outcome, _ recorder: Recorder) -> String {
         var entries = [
-            "story": text(outcome.scenario), "seed": text("\(outcome.seed)"), "again": text(outcome.again),
+            "scenario": text(outcome.scenario), "seed": text("\(outcome.seed)"), "again": text(outcome.again),
             "world": text("\(outcome.options)"), "trace": text(String(outcome.hash, radix: 16)),
             "end": number(recorder.endUs), "peers": list(recorder.names.map(text)),
             "plan": list((outcome.plan?.summary ?? []).map(text)),
-            "promise": text(Scenarios.named(outcome.scenario)?.invariant ?? ""),
+            "invariant": text(Scenarios.named(outcome.scenario)?.invariant ?? ""),
             "log": list(outcome.warnings.suffix(200).map(text)),
         ]
         if let plan = outcome.plan {
@@ -61,7 +61,7 @@ enum Page {
             ])
         }
         if let violation = outcome.violation {
-            entries["broken"] = object(["promise": text(violation.invariant), "detail": text(violation.detail)])
+            entries["broken"] = object(["invariant": text(violation.invariant), "detail": text(violation.detail)])
         }
         entries["tally"] = list(
             Statistic.allCases.filter { outcome.statistics[$0] > 0 }.map {

@@ -185,11 +185,11 @@ enum PageScript {
     /// Fills in the text sections, and shows a tooltip at the pointer.
     static let reading = #"""
         const put = (id, html) => { document.getElementById(id).innerHTML = html; };
-        put("title", `${escape(run.story)}<small>seed ${run.seed} · ${n} peer${n === 1 ? "" : "s"} · ` +
+        put("title", `${escape(run.scenario)}<small>seed ${run.seed} · ${n} peer${n === 1 ? "" : "s"} · ` +
           `${seconds(end)} of virtual time</small>`);
         put("verdict", run.broken ? '<span class="verdict broken">an invariant was violated</span>'
           : '<span class="verdict held">all invariants held</span>');
-        put("promise", escape(run.broken ? run.broken.promise : run.promise));
+        put("invariant", escape(run.broken ? run.broken.invariant : run.invariant));
         put("seen", run.broken ? escape(run.broken.detail) : "");
         put("world", escape(run.world).replace(/, /g, "<br>"));
         put("again", escape(run.again));
@@ -198,7 +198,8 @@ enum PageScript {
         const told = note => `${seconds(note.at).padStart(10)}  ` +
           `${note.peer === null ? "" : run.peers[note.peer] + " "}` +
           note.text;
-        put("story", escape((run.plan.length ? run.plan : marks.filter(m => m.sign || m.broken).map(told)).join("\n")));
+        put("timeline",
+          escape((run.plan.length ? run.plan : marks.filter(m => m.sign || m.broken).map(told)).join("\n")));
         put("log", escape(run.log.join("\n")));
         if (!run.log.length) document.getElementById("logcard").remove();
         const swatch = (style, text) => `<span><i style="${style}"></i>${text}</span>`;

@@ -64,14 +64,14 @@ enum PageStyle {
     static let body = #"""
         <header>
           <h1 id="title"></h1>
-          <p><span id="verdict"></span><span id="promise"></span></p>
+          <p><span id="verdict"></span><span id="invariant"></span></p>
           <p id="seen" class="soft"></p>
         </header>
         <div class="card" id="figure"><div class="legend" id="legend"></div><div id="drawing"></div>
           <div id="tip"></div></div>
         <div class="columns">
           <div>
-            <div class="card"><h2>Timeline</h2><pre id="story"></pre></div>
+            <div class="card"><h2>Timeline</h2><pre id="timeline"></pre></div>
             <div class="card"><h2>Reproduce this run</h2><pre id="again" class="command"></pre></div>
             <div class="card" id="logcard"><h2>Node warnings</h2><pre id="log"></pre></div>
           </div>
