@@ -1,4 +1,4 @@
-"""Events by Server-Sent Events in Python (pip install requests), which go on at another node when one is gone.
+"""Subscribes over Server-Sent Events, and resumes at another node after a failure. Needs `pip install requests`.
 
     python stream.py 'tasks.>' http://127.0.0.1:5000 http://127.0.0.1:5001
 """
@@ -12,7 +12,7 @@ import requests
 
 topic, *nodes = sys.argv[1:] or [">"]
 nodes = nodes or ["http://127.0.0.1:5000"]
-cursor = ""  # Keep it with what you made of the events, and a restart goes on where this process stopped.
+cursor = ""  # Store the cursor with your results, so that a restarted process can resume.
 
 
 def handle(event):
@@ -21,12 +21,12 @@ def handle(event):
 
 def listen(node):
     global cursor
-    wish = {"topic": topic, "cursor": cursor}
-    # A comment comes every 15 s at least, so a silent node is a lost one.
-    with requests.get(f"{node}/api/stream", params=wish, stream=True, timeout=(5, 40)) as answer:
-        answer.raise_for_status()
+    query = {"topic": topic, "cursor": cursor}
+    # The node sends a heartbeat at least every 15 s, so a read timeout means that it is unreachable.
+    with requests.get(f"{node}/api/stream", params=query, stream=True, timeout=(5, 40)) as response:
+        response.raise_for_status()
         fields = {}
-        for line in answer.iter_lines(chunk_size=None):
+        for line in response.iter_lines(chunk_size=None):
             name, _, value = line.decode().partition(": ")
             if line and name:
                 fields[name] = value
@@ -44,9 +44,9 @@ def listen(node):
             fields = {}
 
 
-for turn in itertools.count():
+for attempt in itertools.count():
     try:
-        listen(nodes[turn % len(nodes)])
+        listen(nodes[attempt % len(nodes)])
     except requests.RequestException as error:
         print(error, file=sys.stderr)
     time.sleep(0.5)

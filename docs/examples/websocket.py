@@ -1,4 +1,4 @@
-"""Events by WebSocket in Python (pip install websockets), which go on at another node when one is gone.
+"""Subscribes over a WebSocket, and resumes at another node after a failure. Needs `pip install websockets`.
 
     python websocket.py 'tasks.>' http://127.0.0.1:5000 http://127.0.0.1:5001
 """
@@ -13,7 +13,7 @@ from websockets.sync.client import connect
 
 topic, *nodes = sys.argv[1:] or [">"]
 nodes = nodes or ["http://127.0.0.1:5000"]
-cursor = ""  # Keep it with what you made of the events, and a restart goes on where this process stopped.
+cursor = ""  # Store the cursor with your results, so that a restarted process can resume.
 
 
 def handle(event):
@@ -25,23 +25,23 @@ def listen(node):
     with connect(node.replace("http", "ws", 1) + "/ws") as socket:
         socket.send(json.dumps({"type": "subscribe", "filter": {"topic": topic}, "cursor": cursor}))
         for text in socket:
-            said = json.loads(text)
-            match said["type"]:
+            message = json.loads(text)
+            match message["type"]:
                 # A connection that has not subscribed yet gets SEMP events, without a cursor.
-                case "event" if "cursor" in said:
-                    handle(said["data"])
+                case "event" if "cursor" in message:
+                    handle(message["data"])
                 case "drain":
-                    nodes.extend(node for node in said["nodes"] if node not in nodes)
-                case "resumed" if not said["recovered"]:
-                    print("no longer kept:", said["gaps"], file=sys.stderr)
+                    nodes.extend(node for node in message["nodes"] if node not in nodes)
+                case "resumed" if not message["recovered"]:
+                    print("no longer kept:", message["gaps"], file=sys.stderr)
                 case "error":
-                    print(said["message"], file=sys.stderr)
-            cursor = said.get("cursor", cursor)
+                    print(message["message"], file=sys.stderr)
+            cursor = message.get("cursor", cursor)
 
 
-for turn in itertools.count():
+for attempt in itertools.count():
     try:
-        listen(nodes[turn % len(nodes)])
+        listen(nodes[attempt % len(nodes)])
     except (OSError, WebSocketException) as error:
         print(error, file=sys.stderr)
     time.sleep(0.5)
