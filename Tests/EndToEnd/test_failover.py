@@ -102,7 +102,7 @@ def test_clients_that_switch_nodes_get_every_event_once_in_causal_order(hosts, m
     cluster = make_cluster(3, durable=True, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses,
                            wrap=hosts.on).start(40)
     with client_processes(cluster, seed) as running:
-        clients = [client for crew in running.client_processes for client in crew.clients]
+        clients = [client for crew in running.configs for client in crew.clients]
         faults = Faults(cluster, hosts, seed)
         faults.run(SECONDS)
         posted = {posted["event"]["id"]: Posted(**posted) for posted in running.command("rest")}
