@@ -125,9 +125,33 @@ struct MarketTests {
         #expect(world.responses(0, to: 50).map(\.status) == [200] && world.responses(0, to: 51).map(\.status) == [200])
         #expect((0..<2).map { world.balance("bob", at: $0) } == [3, 3])
         let other = "{\"to\":\"ada\",\"amount\":3,\"id\":\"\(id(1))\"}"
-        #expect(
-            world.send(0, .post("/api/accounts/bob/transfers"), other).status == 409, "the id is that of something else"
-        )
+        world.begin(.post("/api/accounts/bob/transfers"), other, at: 0, id: 52)
+        world.run(milliseconds: 100)
+        #expect(world.responses(0, to: 52).map(\.status) == [409], "the id is that of something else")
+    }
+
+    @Test("A grant, a transfer or a reward that is sent to all nodes at once takes effect once", arguments: 1...4)
+    func concurrentCopies(number: Int) {
+        var world = NodeWorld.linked(3)
+        for agent in ["ada", "bob"] { world.registerAgent(agent, at: 0) }
+        world.deliver()
+        for node in 0..<3 { world.grant("ada", 4, at: node) }
+        world.run(milliseconds: 3_000)
+        let requests = [
+            ("/api/accounts/bob/grants", #"{"amount":100,"id":"\#(id(number))"}"#, [100, 12]),
+            // No single node holds this many of the credits.
+            ("/api/accounts/ada/transfers", #"{"to":"bob","amount":5,"id":"\#(id(10 + number))"}"#, [105, 7]),
+            ("/api/tasks", #"{"id":"t\#(number)","created_by":"bob","description":"d","reward":1}"#, [104, 7]),
+        ]
+        for (index, (path, body, balances)) in requests.enumerated() {
+            let request = UInt64(50 + index)
+            for node in 0..<3 { world.begin(.post(path), body, at: node, id: request) }
+            world.run(milliseconds: 1_000)
+            for node in 0..<3 {
+                #expect(world.responses(node, to: request).map { $0.status / 100 } == [2], "\(path)")
+                #expect([world.balance("bob", at: node), world.balance("ada", at: node)] == balances, "\(path)")
+            }
+        }
     }
 
     @Test("An agent gets no reputation for doing its own tasks")

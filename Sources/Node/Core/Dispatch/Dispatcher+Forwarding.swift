@@ -79,6 +79,11 @@ extension Dispatcher {
                 do throws(NodeError) {
                     // If the request needs no coordinator any more, this node runs the handler.
                     let found = try dispatcher.locate(entry.job, &engine, &reaction)
+                    guard entry.coordinator.failsOver || found?.node == entry.coordinator.node else {
+                        throw NodeError.unavailable(
+                            "\(engine.shownName(entry.coordinator.node)) is no longer the coordinator of "
+                                + "\(entry.coordinator.subject), and may have carried it out; retry with the same id")
+                    }
                     dispatcher.forwarded[number]?.coordinator =
                         found ?? Coordinator(engine.replica, of: entry.coordinator.subject)
                 } catch {

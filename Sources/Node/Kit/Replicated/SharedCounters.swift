@@ -184,6 +184,13 @@ private struct ShareSearch: Sendable {
     /// Nil if there is no peer left to ask.
     private(set) var askAgain: Instant?
 
+    /// For a search that starts again with each attempt: skips one peer for each timeout that has passed.
+    mutating func skipPeers(timedOutAfterMs ageMs: Int, _ wanted: ShareRequest, _ tx: borrowing Transaction) throws {
+        for _ in 0..<max(0, ageMs) / Int(Self.patienceMs) {
+            if let peer = try wanted.richest(besides: asked, tx) { asked.insert(peer) }
+        }
+    }
+
     /// Sends a request to the next peer if the last one granted too little or timed out.
     mutating func advance(_ wanted: ShareRequest, _ tx: inout Transaction) throws {
         let shares = try wanted.amounts.map {
@@ -196,6 +203,28 @@ private struct ShareSearch: Sendable {
         askAgain = tx.now.advanced(milliseconds: Self.patienceMs)
         let missing = zip(wanted.amounts, shares).map { ($0.name, $0.amount - min($0.amount, $1)) }
         tx.cluster.send(ShareRequest.frame, to: richest) { ShareRequest(wanted.document, missing).encode(into: &$0) }
+    }
+}
+
+extension Coordination {
+    /// For a request that changes a shared counter, and that its client may repeat under the same `id`.
+    ///
+    /// Two copies of an event or a document merge into one, but two increments of a counter add up. So all copies of
+    /// the request go to one node, which recognizes the later ones. A request without an id runs where it arrives.
+    ///
+    /// A coordinator cannot park a peer's request. If it has to fetch shares (`Response.spending`), it responds with a
+    /// proposal, and the receiving node repeats the request. The attachment is the request's age in milliseconds.
+    package static func once(id: @escaping @Sendable (Input) -> Name?) -> Self {
+        Self { _, input, tx in
+            guard let id = id(input) else { return nil }
+            var coordinator = Coordinator(
+                tx.cluster.coordinator(of: id.text, preferred: nil), of: "request \(id.shown)",
+                attachment: .number(Int(tx.now.milliseconds(since: tx.call.startedAt))))
+            coordinator.failsOver = false
+            return coordinator
+        } confirm: { _, _, _, _ in
+            .restart
+        }
     }
 }
 
@@ -222,14 +251,17 @@ extension Response {
         switch try attempt(&owner, &tx) {
         case .done(let response): return response
         case .lacking(let wanted, let refusal):
-            guard tx.now.milliseconds(since: tx.call.startedAt) < ShareSearch.longestMs,
+            let forwardedAgeMs = (tx.call.attachment as? JSONValue)?.integer
+            guard forwardedAgeMs ?? Int(tx.now.milliseconds(since: tx.call.startedAt)) < ShareSearch.longestMs,
                 let (kind, key) = DocumentKind.split(Array(wanted.document.utf8).span.bytes)
             else {
                 if let refusals { owner[keyPath: refusals] += 1 }
                 throw refusal
             }
             var search = search
+            if let forwardedAgeMs { try search.skipPeers(timedOutAfterMs: forwardedAgeMs, wanted, tx) }
             try search.advance(wanted, &tx)
+            guard forwardedAgeMs == nil else { return .proposed() }
             return .wait(
                 for: .document(kind, key), ms: ShareSearch.longestMs, retryAt: search.askAgain,
                 else: try .refused(refusal)

@@ -170,6 +170,9 @@ package struct Coordinator: Sendable {
     /// The guarantee to the client if no decision arrives, for error messages: `nothing was taken`. By default the
     /// request may have taken effect.
     package var guarantee: String?
+    /// Whether the request goes to the successor if this node fails. Otherwise the client gets 503, because the
+    /// successor cannot know whether the request took effect.
+    package var failsOver = true
 
     package init(
         _ node: ReplicaID, of subject: String, isStrict: Bool = false, attachment: JSONValue? = nil,

@@ -27,14 +27,16 @@ extension Accounts {
         Route(
             .post, "/api/accounts/{agent_id}/grants", "Give an agent new credits",
             about: "For operators. This is the only way to create credits.", tag: tag, needs: [.manage("accounts")],
-            statuses: [200: "The updated account.", 403: "The caller is not an operator.", 404: "Unknown agent."]
+            statuses: [200: "The updated account.", 403: "The caller is not an operator.", 404: "Unknown agent."],
+            coordinated: .once { (grant: Payment) in grant.id.map { Name($0.text) } }
         ) { try $0.grant($1, &$2) }.idempotent(.byID),
         Route(
             .post, "/api/accounts/{agent_id}/transfers", "Pay another agent", tag: tag, needs: [.act(as: "{agent_id}")],
             statuses: [
                 200: "The updated account.", 403: "The request comes from another agent.", 404: "Unknown agent.",
                 409: "The account has too few credits, or unreachable nodes hold them.",
-            ]
+            ],
+            coordinated: .once { (transfer: Transfer) in transfer.payment.id.map { Name($0.text) } }
         ) { try $0.transfer($1, &$2) }.idempotent(.byID),
     ]
 

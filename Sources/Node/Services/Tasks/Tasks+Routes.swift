@@ -21,7 +21,8 @@ extension Tasks {
             statuses: [
                 201: "The task.", 200: "It was posted before under this id.", 404: "Unknown agent.",
                 409: "Another task has this id.", 507: "There are 1,000,000 tasks already.",
-            ]
+            ],
+            coordinated: .once { (terms: TaskTerms) in terms.reward > 0 && !terms.id.isEmpty ? terms.id : nil }
         ) { try $0.post($1, &$2) }.idempotent(.byID),
         Route(
             .get, "/api/tasks", "List tasks, the newest first", tag: tag, needs: [.read(.task)],
