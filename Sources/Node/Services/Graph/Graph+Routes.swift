@@ -51,8 +51,7 @@ extension Graph {
             .post, "/api/graph/nodes/{id}/edges", "Add an edge",
             about: "An existing edge is not written again. The target does not have to exist.", tag: writing,
             needs: [write], statuses: [201: "The node with its edges.", 404: unknown]
-        ) { (_, request: EdgeRequest, tx) in try response(post(request.edge, from: request.node.id, &tx), tx) }
-        .idempotent(.inherent),
+        ) { (_, request: EdgeRequest, tx) in try response(post(request.edge, from: request.node.id, &tx), tx) },
         Route(
             .delete, "/api/graph/nodes/{id}/edges/{target}", "Remove edges",
             about: "Removes the edges to the target, either all or those of one type.", tag: writing, needs: [write],

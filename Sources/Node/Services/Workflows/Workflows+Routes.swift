@@ -31,7 +31,7 @@ extension Workflows {
             statuses: defined
         ) { (service: inout Self, request: NamedDefinition, tx) in
             try service.define(request.name, request.definition, &tx)
-        }.idempotent(.inherent),
+        },
         Route(
             .put, "/api/workflows/{name}", "The same, with the name in the path", tag: tag, needs: [.write(.task)],
             statuses: defined

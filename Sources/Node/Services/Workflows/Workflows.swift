@@ -136,6 +136,7 @@ package struct Workflows: Service {
                 .limitReached, "there are \(Self.maximumWorkflows) workflows, which is the most; delete some")
         }
         let isNew = !known.contains { $0.name == "v/\(version)" }
+        let isCurrent = (try? Self.current.value(of: name, tx)) == version
         var changes = [Self.current.set(version)]
         if try !keepsDefiner(name, version: version, putBy: tx.caller, tx) {
             changes.append(Self.definer.set(Author(tx.caller, tx)))
@@ -148,7 +149,9 @@ package struct Workflows: Service {
         let stamp = try tx.putOrCreate(document, changes)
         return .with(
             Reply(status: isNew ? 201 : 200, stamp: stamp),
-            Defined(name: name, version: version, message: "Workflow \(isNew ? "created" : "unchanged")"))
+            Defined(
+                name: name, version: version,
+                message: "Workflow \(isNew ? "created" : isCurrent ? "unchanged" : "reverted")"))
     }
 
     /// Whether another agent only repeats the current version, while its definer still has access. The definer answers
