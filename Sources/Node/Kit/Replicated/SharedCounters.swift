@@ -251,7 +251,7 @@ extension Response {
         switch try attempt(&owner, &tx) {
         case .done(let response): return response
         case .lacking(let wanted, let refusal):
-            let forwardedAgeMs = (tx.call.attachment as? JSONValue)?.integer
+            let forwardedAgeMs = (tx.call.attachment as? JSONValue)?.wholeNumber
             guard forwardedAgeMs ?? Int(tx.now.milliseconds(since: tx.call.startedAt)) < ShareSearch.longestMs,
                 let (kind, key) = DocumentKind.split(Array(wanted.document.utf8).span.bytes)
             else {

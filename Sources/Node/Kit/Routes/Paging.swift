@@ -153,7 +153,7 @@ extension JSONField {
     /// The query parameter `limit`. A value above `Paging.maximumLimit` is lowered to it.
     package static func limit(_ path: Path<Int>) -> Self {
         let type = JSONType<Int>.integer(1...Int.max).converting(read: { min($0, Paging.maximumLimit) }, write: { $0 })
-        return field("limit", path, type, "The maximum number of items in the response.")
+        return field("limit", path, type, "The maximum number of items. A page never has more than 100,000.")
     }
 
     /// The field or query parameter `wait_ms` of a long poll.

@@ -50,6 +50,11 @@ struct Credentials {
     ) throws(Refusal) -> Credential? {
         if let header = head.header("authorization", in: bytes) {
             let text = bytes.extracting(header).array
+            if let other = head.header("x-api-key", in: bytes),
+                !text.dropFirst("Bearer ".utf8.count).elementsEqual(bytes.extracting(other).array)
+            {
+                throw Self.refusal("Authorization and X-API-Key have different tokens; send only one of them")
+            }
             if let found = known[text], isStillValid(found) { return found }
             let words = String(decoding: text, as: UTF8.self).split(separator: " ")
             guard words.count == 2, words[0].lowercased() == "bearer" else {

@@ -15,12 +15,12 @@ extension HTTPRequestHead {
             throw Refusal(
                 .invalidRequest, "\(name): expected \(AckLevel.expected), found \"\(text.prefix(64))\"", field: name)
         }
+        // A malformed header is a mistake even where the query overrides it.
+        let asked = try header("hypha-ack", in: bytes).map { (range) throws(Refusal) in try level(range, "Hypha-Ack") }
         switch method {
         case .post, .put, .patch, .delete: break
         case .get, .head, .options, .other: return .local
         }
-        // A malformed header is a mistake even where the query overrides it.
-        let asked = try header("hypha-ack", in: bytes).map { (range) throws(Refusal) in try level(range, "Hypha-Ack") }
         if let given = range(ofParameter: "ack", bytes) { return try level(given, "?ack=") }
         return asked ?? .local
     }

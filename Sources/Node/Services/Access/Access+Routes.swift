@@ -191,7 +191,10 @@ extension Access {
 
     private func check(_ query: Check, _ tx: borrowing Transaction) throws -> Verdict {
         if query.subject != nil { try tx.check(Self.manage) }
-        let wanted = try Grant(query.grant)
+        let wanted: Grant
+        do throws(NodeError) { wanted = try Grant(query.grant) } catch {
+            throw NodeError.badQuery("grant", error.problem)
+        }
         func allows(_ grants: Grants?) -> Bool { grants?.allows(wanted.verb, wanted.kind, all: wanted.pattern) ?? true }
         guard let subject = query.subject else { return Verdict(isAllowed: allows(tx.caller.grants), tokens: []) }
         let tokens = try Self.validTokens(of: subject, tx).map { token in

@@ -82,7 +82,7 @@ package struct Batch: Service {
             throw NodeError(
                 found.isEmpty ? .invalidRequest : .tooLarge,
                 "writes: a batch has 1 to \(maximumWrites) writes, and this one has \(found.count)"
-                    + (found.isEmpty ? "" : "; split it into several batches"))
+                    + (found.isEmpty ? "" : "; split it into several batches"), field: "writes")
         }
         return found
     }

@@ -24,6 +24,8 @@ struct Chat: Sendable {
         static let createdMs = Stored<UInt64>(.chat, "created", .count)
         static let topic = Stored(.chat, "topic", .text)
         static let processor = Stored(.chat, "processor", ChatProcessor.jsonType)
+        /// `NewChat.fingerprint` of the request that created the chat.
+        static let request = Stored(.chat, "request", .text)
         static let bornPrefix = "born/"
     }
 

@@ -113,9 +113,18 @@ package struct FilterFields: JSONRecord {
 
     /// Without either field, a subscription is for every SEMP event.
     package func read() throws(NodeError) -> [Filter] {
-        guard let one else { return try several?.map(Filter.init) ?? [.everySEMPEvent] }
+        guard let one else { return try several?.enumerated().map(Self.filter) ?? [.everySEMPEvent] }
         guard several == nil else { throw .invalid(field: "filters", "give either filter or filters") }
         return [try Filter(one)]
+    }
+
+    /// Reads an element of `filters`. The errors of `Filter` name the field `filter`.
+    private static func filter(at index: Int, _ json: JSONValue) throws(NodeError) -> Filter {
+        do { return try Filter(json) } catch {
+            guard let field = error.field, let rest = field.dropping(prefix: "filter") else { throw error }
+            let path = "filters[\(index)]" + rest
+            throw NodeError(error.code, error.message.replacing(field, with: path, maxReplacements: 1), field: path)
+        }
     }
 }
 

@@ -83,6 +83,7 @@ package struct TaskTerms: Equatable, JSONRecord {
         guard !id.text.utf8.contains(UInt8(ascii: ":")) else {
             throw .invalid(field: "id", "ids with a colon name the steps of executions; choose one without")
         }
+        guard id != "claim" else { throw .invalid(field: "id", "/api/tasks/claim is another route; choose another id") }
         guard choice == .bids || bidMs == nil else { throw .invalid(field: "bid_ms", "needs \"choose\": \"bids\"") }
         if choice == .bids { bidMs = bidMs ?? 5_000 }
     }

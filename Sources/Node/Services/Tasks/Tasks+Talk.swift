@@ -12,7 +12,7 @@ extension Tasks {
 
     /// A task's id as a segment of a topic: cut to fit, and with `_` for characters that a segment cannot have. Events
     /// have the exact id as their `correlation_id`.
-    private static func segment(of task: Name) -> String {
+    package static func segment(of task: Name) -> String {
         let bytes = task.bytes.map { (0x21...0x7e).contains($0) && !".*>".utf8.contains($0) ? $0 : UInt8(ascii: "_") }
         return String(decoding: bytes.prefix(1_000), as: UTF8.self)
     }

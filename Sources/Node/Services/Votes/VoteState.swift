@@ -9,7 +9,7 @@ extension DocumentKind {
 }
 
 /// The terms of a vote that are stored exactly as the client gave them.
-struct Motion: JSONRecord {
+struct Motion: Equatable, JSONRecord {
     var question = "", options: [Name] = [], chat: Name?, voters: [Name] = [], quorum = 1
 
     static let maximumVoters = 10_000
@@ -27,12 +27,14 @@ struct Motion: JSONRecord {
 /// The terms of a vote. They never change.
 struct VoteTerms: JSONRecord {
     var id: Name = "", by: Name = "", motion = Motion(), deadlineMs: UInt64 = 0
+    /// The duration that the request gave in place of a deadline. A retry has the same duration, and a later deadline.
+    var closesInMs: UInt64?
 
     static let times = 100...31_536_000_000
     static let defaultTimeMs: UInt64 = 86_400_000
     static let fields: [JSONField<Self>] = [
         .required("id", \.id, .anyName), .required("created_by", \.by, .anyName), .inline(\.motion),
-        .required("deadline_at", \.deadlineMs, .time),
+        .required("deadline_at", \.deadlineMs, .time), .ifSet("closes_in_ms", \.closesInMs, .count),
     ]
 }
 

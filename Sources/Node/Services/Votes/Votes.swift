@@ -86,9 +86,10 @@ package struct Votes: Service {
     mutating func open(_ new: NewVote, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
         let (motion, nowMs) = (new.motion, tx.nowMs)
         let by = try tx.caller.agent(or: new.by, "created_by") ?? Name(tx.settings.name)
+        let closesInMs = new.deadlineMs == nil ? new.closesInMs ?? VoteTerms.defaultTimeMs : nil
         let terms = VoteTerms(
             id: new.id ?? Name(tx.newID().text), by: by, motion: motion,
-            deadlineMs: new.deadlineMs ?? nowMs + (new.closesInMs ?? VoteTerms.defaultTimeMs))
+            deadlineMs: new.deadlineMs ?? nowMs + (closesInMs ?? 0), closesInMs: closesInMs)
         if let chat = motion.chat {
             try tx.check(.write, .chat, chat)
             guard tx.documents.exists(DocumentKind.chat.name(chat)) else {
@@ -100,7 +101,9 @@ package struct Votes: Service {
         if let known = try VoteState(terms.id, tx.documents) {
             let first = known.terms.motion
             try Self.check(.read, first.chat, tx)
-            guard first.question == motion.question, first.options == motion.options, known.terms.by == by else {
+            guard first == motion, known.terms.by == by, known.terms.closesInMs == terms.closesInMs,
+                new.deadlineMs == nil || new.deadlineMs == known.terms.deadlineMs
+            else {
                 throw .conflict(
                     "vote \(terms.id.shown) already exists with different content; use a new id for a different vote")
             }

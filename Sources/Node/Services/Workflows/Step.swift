@@ -82,10 +82,12 @@ struct Step: Sendable {
             do throws(NodeError) { return try Expression(text) } catch { throw error.located(at: field) }
         }
         (when, forEach) = (try expression(given.when, "when"), try expression(given.forEach, "for_each"))
-        (maximumParallel, timeoutMs, isStrict) = (given.maximumParallel, given.timeoutMs, given.isStrict)
+        (maximumParallel, timeoutMs, isStrict) = (
+            given.maximumParallel ?? 10_000, given.timeoutMs ?? 300_000, given.isStrict
+        )
         needs = given.dependsOn.all
         onFailure = given.onFail == "fail" ? .fail : given.onFail == "continue" ? .goOn : .step(given.onFail)
-        retry = given.retry.policy
+        retry = given.retry?.policy ?? Retry()
         do throws(NodeError) {
             undo = try given.undo.map { (undo) throws(NodeError) in (try undo.work(), try Template(undo.input ?? .null))
             }

@@ -8,9 +8,9 @@ struct StepDefinition: JSONRecord {
     var action = Action()
     var dependsOn = Either<String, [String]>.second([])
     var when: String?, forEach: String?
-    var maximumParallel = 10_000
-    var retry = Retry()
-    var timeoutMs: UInt64 = 300_000
+    var maximumParallel: Int?
+    var retry: Retry?
+    var timeoutMs: UInt64?
     var onFail = "fail"
     var undo: Action?
     var isStrict = false
@@ -22,11 +22,23 @@ struct StepDefinition: JSONRecord {
         .required("id", \.id, .text(bytes: 1...64)), .inline(\.action),
         .field("depends_on", \.dependsOn, .either(.text, .list(of: .shortText, count: 0...1_000))),
         .ifSet("when", \.when, .text(bytes: 1...4_096)), .ifSet("for_each", \.forEach, .text(bytes: 1...4_096)),
-        .field("max_parallel", \.maximumParallel, .integer(1...10_000)), .field("retry", \.retry, .record),
-        .field("timeout_ms", \.timeoutMs, .integer(1...longestMs)), .field("on_fail", \.onFail, .shortText),
+        .ifSet("max_parallel", \.maximumParallel, .integer(1...10_000)), .ifSet("retry", \.retry, .record),
+        .ifSet("timeout_ms", \.timeoutMs, .integer(1...longestMs)), .field("on_fail", \.onFail, .shortText),
         .ifSet("undo", \.undo, .record), .field("strict", \.isStrict, .bool), .ifSet("name", \.name, .text),
         .ifSet("description", \.description, .text),
     ]
+
+    /// Refuses settings that would have no effect on this kind of step.
+    mutating func validate() throws(NodeError) {
+        guard maximumParallel == nil || forEach != nil else {
+            throw .invalid(field: "max_parallel", "applies to for_each; set for_each")
+        }
+        guard !action.isForAgent, undo?.isForAgent != true, (try? action.work()) != nil else { return }
+        for (field, isSet) in [("timeout_ms", timeoutMs != nil), ("retry", retry != nil), ("strict", isStrict)]
+        where isSet {
+            throw .invalid(field: field, "applies only to steps that an agent does; limit a wait with within_ms")
+        }
+    }
 
     /// The work of a step or of its `undo`.
     struct Action: JSONRecord {
@@ -40,6 +52,8 @@ struct StepDefinition: JSONRecord {
             .ifSet("event", \.event, .shortText), .ifSet("workflow", \.workflow, .name),
             .ifSet("approve", \.approve, .record), .ifSet("wait", \.wait, .record), .ifSet("input", \.input, .json),
         ]
+
+        var isForAgent: Bool { agent != nil || capability != nil || event != nil }
 
         func work() throws(NodeError) -> Step.Work {
             let agent = try agent.map { (name) throws(NodeError) in try Template(.string(name)) }

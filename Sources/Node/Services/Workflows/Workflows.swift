@@ -251,7 +251,8 @@ package struct Workflows: Service {
         let fields = [("execution_id", .name(id)), ("workflow", .name(terms.workflow))] + fields
         do throws(NodeError) {
             try tx.publish(
-                topic: "\(Self.executionTopic)\(terms.workflow).\(id)", type, source: Name(tx.settings.name),
+                topic: "\(Self.executionTopic)\(terms.workflow).\(Tasks.segment(of: id))", type,
+                source: Name(tx.settings.name),
                 correlation: id, JSONValue.object(fields))
         } catch {
             tx.log(.warning, "execution \(id.shown): \(type) is not published: \(error.message)")
