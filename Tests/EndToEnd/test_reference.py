@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from browser import Page
 from cluster import poll
 
 CONFIG = Path(__file__).with_name("schemathesis.toml")
@@ -20,9 +21,29 @@ def test_the_reference_is_the_same_at_every_node_and_needs_nothing_else(three):
     page = three[0].get("/docs")
     assert page.headers["Content-Type"] == "text/html; charset=utf-8"
     assert "default-src 'none'" in page.headers["Content-Security-Policy"]
-    assert not re.search(r"<script|src=|https?://(?!127\.0\.0\.1:5000)", page.text)
+    assert not re.search(r"src=|https?://(?!127\.0\.0\.1:5000)", page.text)
     for path in documents[0]["paths"]:
         assert path in page.text, path
+
+
+def test_the_page_shows_one_operation_at_a_time_and_can_be_searched(three):
+    page = Page(f"{three.url(0)}/docs#post_chats")
+    try:
+        def visible(selector: str) -> list[str]:
+            return page.run(f"[...document.querySelectorAll('{selector}')].filter((e) => e.checkVisibility())"
+                            ".map((e) => e.id || e.hash).join(' ')").split()
+
+        assert visible("article") == ["post_chats"] and "#post_chats" in visible("nav a")
+        text = page.run("document.querySelector(':target').innerText")
+        assert "curl" in text and "chat_type" in text and "Hypha-Clock" in text
+        assert page.run("[...document.links].filter((a) => a.hash && !document.getElementById(a.hash.slice(1))).length") == 0
+
+        page.run("search.value = 'transfers AMOUNT'; search.dispatchEvent(new Event('input'))")
+        assert visible("nav li a") == ["#post_accounts_agent_id_transfers"]
+        page.run("location.hash = ''")
+        assert visible("article") == ["overview"]
+    finally:
+        page.close()
 
 
 def test_lists_say_how_much_of_the_cluster_they_can_be(make_cluster):

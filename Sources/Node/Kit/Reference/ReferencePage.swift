@@ -1,6 +1,9 @@
 import JSON
 
-/// The route table as one HTML page, without scripts or external resources.
+/// The route table as an HTML file that needs no other resources.
+///
+/// Each group of routes, operation and schema is an `<article>`, and the style sheet shows only the one that the URL's
+/// fragment names. So each has a link, and navigation works without scripts. The only script is the search.
 extension APIReference {
     package var page: String {
         """
@@ -9,116 +12,154 @@ extension APIReference {
         <head>
         <meta charset="utf-8">
         <meta name="viewport" content="width=device-width, initial-scale=1">
-        <title>Hypha \(version): the API</title>
+        <title>Hypha \(version) API reference</title>
         <style>\(Self.style)</style>
         </head>
         <body>
-        <nav>\(navigation)</nav>
+        <nav>
+        <a class="home" href="#overview">Hypha API</a>
+        <input type="search" placeholder="Search operations (press /)" aria-label="Search operations">
+        <p id="count" role="status"></p>
+        <p><a href="#headers">Common headers</a> · <a href="#errors">Errors</a></p>
+        \(groups.map(menu).joined())
+        </nav>
         <main>
-        <h1>Hypha \(version)</h1>
-        <p>\(prose(Self.about)) For programs: <a href="openapi.json">openapi.json</a>.</p>
-        \(tags.map(section).joined())
-        \(headers)
-        <section id="schemas"><h2>Schemas</h2>\(schemas.map(schema).joined())</section>
-        </main>
+        \(overview)\(headers)\(errors)\(groups.map(index).joined())\(operations.map(article).joined())\
+        \(schemas.map(schema).joined())</main>
+        <script>\(Self.script)</script>
         </body>
         </html>
 
         """
     }
 
-    // MARK: - Parts
+    // MARK: - Navigation
 
-    private var navigation: String {
-        let parts = tags.filter { !endpoints(of: $0).isEmpty }.map { tag in
-            let routes = endpoints(of: tag).map { endpoint in
-                """
-                <li><a href="#\(endpoint.operationID)"><b class="\(endpoint.method.rawValue)">\(endpoint.method.rawValue)</b> \
-                \(escaped(endpoint.template))</a></li>
-                """
-            }
-            return """
-                <details><summary><a href="#\(anchor(tag))">\(escaped(tag.name))</a></summary>\
-                <ul>\(routes.joined())</ul></details>
-                """
-        }
-        return parts.joined()
-            + "<p><a href=\"#headers\">Headers</a></p><p><a href=\"#schemas\">Schemas</a></p>"
-    }
+    private var groups: [Tag] { tags.filter { !operations(in: $0).isEmpty } }
 
-    private func endpoints(of tag: Tag) -> [Operation] { operations.filter { $0.tag.name == tag.name } }
+    private func operations(in tag: Tag) -> [Operation] { operations.filter { $0.tag.name == tag.name } }
 
     private func anchor(_ tag: Tag) -> String {
         "tag-" + tag.name.lowercased().map { $0 == " " ? "-" : String($0) }.joined()
     }
 
-    private func section(_ tag: Tag) -> String {
-        let found = endpoints(of: tag)
-        guard !found.isEmpty else { return "" }
-        return """
-            <section id="\(anchor(tag))"><h2>\(escaped(tag.name))</h2>
-            \(found.map(article).joined())</section>
+    private func link(_ tag: Tag) -> String { "<a href=\"#\(anchor(tag))\">\(escaped(tag.name))</a>" }
 
-            """
+    private func signature(_ operation: Operation) -> String {
+        let method = operation.method.rawValue
+        return "<b class=\"\(method)\">\(method)</b> <code>\(escaped(operation.template))</code>"
     }
 
-    private func article(_ endpoint: Operation) -> String {
-        var parts = [
-            """
-            <article id="\(endpoint.operationID)">
-            <h3><b class="\(endpoint.method.rawValue)">\(endpoint.method.rawValue)</b> <code>\(escaped(endpoint.template))</code>
-            <a href="#\(endpoint.operationID)">\(escaped(endpoint.summary))</a></h3>
-            """
-        ]
-        if !endpoint.about.isEmpty { parts.append("<p>\(prose(endpoint.about))</p>") }
-        parts.append(parameters(endpoint))
-        if let body = endpoint.body {
-            let types = (["application/json"] + endpoint.otherTypes).map { "<code>\($0)</code>" }.joined(
-                separator: ", ")
-            parts.append("<h4>Body\(body.isRequired ? "" : ", optional"): \(types)</h4>\(shape(body.schema))")
+    private func menu(_ tag: Tag) -> String {
+        let items = operations(in: tag).map {
+            "<li><a href=\"#\($0.operationID)\">\(prose($0.summary))<small>\(signature($0))</small></a></li>"
         }
-        let answers = endpoint.allStatuses.map { answer in
-            let shown = answer.schema.map { $0.isError ? "" : shape($0) } ?? ""
-            let type =
-                answer.schema == nil || answer.mediaType == "application/json"
-                ? "" : " (<code>\(answer.mediaType)</code>)"
-            let headers = endpoint.headers(of: answer).map { "<a href=\"#headers\"><code>\($0)</code></a>" }
-            let carried = headers.isEmpty ? "" : "<p class=\"quiet\">\(headers.joined(separator: " "))</p>"
-            return "<tr><td>\(answer.code)</td><td>\(prose(answer.about))\(type)\(shown)\(carried)</td></tr>"
-        }
-        parts.append("<h4>Answers</h4><table>\(answers.joined())</table>")
-        parts.append("<pre>\(escaped(example(endpoint)))</pre></article>\n")
-        return parts.joined()
+        return "<details><summary>\(escaped(tag.name))</summary><ul>\(items.joined())</ul></details>\n"
     }
 
-    private func parameters(_ endpoint: Operation) -> String {
-        let common = endpoint.commonParameters.compactMap { key in
-            Reference.parameters.first { $0.key == key }?.parameter
-        }
-        let rows = (endpoint.parameters + common).map { parameter in
-            """
-            <tr><td><code>\(escaped(parameter.name))</code></td><td>\(parameter.place.rawValue)\
-            \(parameter.isRequired ? "" : ", optional")</td><td>\(shape(parameter.schema))</td>\
-            <td>\(prose(parameter.about))</td></tr>
-            """
-        }
-        return rows.isEmpty ? "" : "<h4>Parameters</h4><table>\(rows.joined())</table>"
+    // MARK: - Articles
+
+    private func article(id: String, _ title: String, _ parts: String...) -> String {
+        "<article id=\"\(id)\"><h1>\(title)</h1>\(parts.joined())</article>\n"
+    }
+
+    private func table(rows: [[String]]) -> String {
+        "<table>" + rows.map { "<tr>" + $0.map { "<td>\($0)</td>" }.joined() + "</tr>" }.joined() + "</table>"
+    }
+
+    private var overview: String {
+        article(
+            id: "overview", "Hypha \(version) API reference", "<p>\(prose(Self.about))</p>",
+            "<p>The same reference for code generators: <a href=\"openapi.json\">openapi.json</a>.</p>",
+            "<ul class=\"groups\">\(groups.map { "<li>\(link($0))</li>" }.joined())</ul>")
     }
 
     private var headers: String {
-        let rows = Reference.headers.map { header in
-            """
-            <tr><td><code>\(header.name)</code></td><td>\(shape(header.schema))</td><td>\(prose(header.about))</td></tr>
-            """
+        let responses = Reference.headers.map { ["<code>\($0.name)</code>", prose($0.about)] }
+        return article(
+            id: "headers", "Common headers and parameters", "<p>Each operation names those that apply to it.</p>",
+            "<h2>Requests</h2>", table(rows: Reference.parameters.map { row($0.parameter) }), "<h2>Responses</h2>",
+            table(rows: responses))
+    }
+
+    /// The errors that an operation has because of its kind, and does not declare itself.
+    private func commonErrors(_ operation: Operation) -> [Operation.Status] {
+        operation.allStatuses.filter { status in !operation.statuses.contains { $0.code == status.code } }
+    }
+
+    private var errors: String {
+        let meanings = Dictionary(operations.flatMap(commonErrors).map { ($0.code, $0.about) }) { first, _ in first }
+        return article(
+            id: "errors", "Common errors",
+            "<p>The body is an <a href=\"#schema-Error\">Error</a>, except in the APIs of other products.</p>",
+            table(rows: meanings.sorted(by: <).map { ["\($0.key)", prose($0.value)] }))
+    }
+
+    private func index(_ tag: Tag) -> String {
+        let rows = operations(in: tag).map {
+            ["<a href=\"#\($0.operationID)\">\(prose($0.summary))</a>", signature($0)]
         }
-        return "<section id=\"headers\"><h2>Headers of answers</h2><table>\(rows.joined())</table></section>"
+        return article(id: anchor(tag), escaped(tag.name), table(rows: rows))
+    }
+
+    private func article(_ operation: Operation) -> String {
+        article(
+            id: operation.operationID, "<a href=\"#\(operation.operationID)\">\(prose(operation.summary))</a>",
+            "<p>\(link(operation.tag)) · \(signature(operation))</p><p>\(prose(operation.about))</p>",
+            "<pre>\(escaped(example(operation)))</pre>", request(operation), responses(operation))
+    }
+
+    private func request(_ operation: Operation) -> String {
+        var html =
+            operation.parameters.isEmpty ? "" : "<h2>Parameters</h2>" + table(rows: operation.parameters.map(row))
+        if let body = operation.body {
+            let types = (["application/json"] + operation.otherTypes).map { "<code>\($0)</code>" }
+            html +=
+                "<h2>Request body\(body.isRequired ? "" : " (optional)")</h2><p>\(types.joined(separator: ", "))</p>"
+            html += expanded(body.schema)
+        }
+        return html
+    }
+
+    private func responses(_ operation: Operation) -> String {
+        let own = operation.statuses.sorted { $0.code < $1.code }.map { status in
+            let body = status.schema.flatMap { $0.isError ? nil : "<div>\(shape($0))</div>" } ?? ""
+            let isJSON = status.schema == nil || status.mediaType == "application/json"
+            return ["\(status.code)", prose(status.about) + (isJSON ? "" : " <code>\(status.mediaType)</code>") + body]
+        }
+        func links(to id: String, _ title: String, _ names: [String]) -> String {
+            guard !names.isEmpty else { return "" }
+            return "<p class=\"common\"><a href=\"#\(id)\">\(title)</a>: \(names.joined(separator: ", "))</p>"
+        }
+        let parameters = Reference.parameters.filter { operation.commonParameters.contains($0.key) }
+        let headers = Set(operation.statuses.flatMap(operation.headers))
+        return "<h2>Responses</h2>" + table(rows: own)
+            + links(to: "errors", "Common errors", commonErrors(operation).map { "\($0.code)" })
+            + links(to: "headers", "Common parameters", parameters.map(\.parameter.name))
+            + links(to: "headers", "Response headers", headers.sorted())
+    }
+
+    private func row(_ parameter: Operation.Parameter) -> [String] {
+        [
+            label(parameter.name, isRequired: parameter.isRequired), parameter.place.rawValue, shape(parameter.schema),
+            prose(parameter.about),
+        ]
+    }
+
+    private func label(_ name: String, isRequired: Bool) -> String {
+        "<code>\(escaped(name))</code>\(isRequired ? " <i>required</i>" : "")"
     }
 
     private func schema(_ schema: (name: String, schema: Schema)) -> String {
-        "<article id=\"schema-\(schema.name)\"><h3>\(escaped(schema.name))</h3>\(shape(schema.schema))</article>\n"
+        article(id: "schema-\(schema.name)", escaped(schema.name), shape(schema.schema))
     }
 
     // MARK: - Shapes
+
+    /// Like `shape`, but shows the fields of a named schema in place of a link to it.
+    private func expanded(_ schema: Schema) -> String {
+        if case .named(_, let named) = schema { shape(named()) } else { shape(schema) }
+    }
 
     /// A short description of a schema, or a table of its fields.
     private func shape(_ schema: Schema) -> String {
@@ -127,38 +168,32 @@ extension APIReference {
             guard choices.isEmpty else {
                 return choices.map { "<code>\(escaped($0))</code>" }.joined(separator: " | ")
             }
-            var words = "text"
+            var words = "string"
             if let format { words += ", " + format }
-            if let length { words += bounds(length) + " characters" }
-            if let pattern { words += ", like <code>\(escaped(pattern))</code>" }
+            if let length { words += limits(length) + " characters" }
+            if let pattern { words += ", matching <code>\(escaped(pattern))</code>" }
             return words
-        case .integer(let range): return "whole number" + (range.map { bounds($0) } ?? "")
+        case .integer(let range): return "integer" + (range.map { limits($0) } ?? "")
         case .number(let range):
             return "number" + (range.map { ", \($0.lowerBound) to \($0.upperBound)" } ?? "")
-        case .boolean: return "true or false"
+        case .boolean: return "boolean"
         case .array(let element, let length):
             return "array\(length.map { " (\($0.lowerBound) to \($0.upperBound))" } ?? "") of " + shape(element)
         case .object(let properties, _): return properties.isEmpty ? "object" : table(properties)
-        case .map(let value, _): return "object, each member " + shape(value)
+        case .map(let value, _): return "map of " + shape(value)
         case .named(let name, _): return "<a href=\"#schema-\(name)\">\(escaped(name))</a>"
         case .anyOf(let schemas): return schemas.map(shape).joined(separator: " or ")
         case .nullable(let schema): return shape(schema) + " or null"
-        case .any: return "anything"
+        case .any: return "any JSON value"
         }
     }
 
-    private func bounds(_ range: ClosedRange<Int>) -> String {
+    private func limits(_ range: ClosedRange<Int>) -> String {
         range.upperBound == Int.max ? ", at least \(range.lowerBound)" : ", \(range.lowerBound) to \(range.upperBound)"
     }
 
     private func table(_ properties: [Schema.Property]) -> String {
-        let rows = properties.map { property in
-            """
-            <tr><td><code>\(escaped(property.name))</code>\(property.isRequired ? "" : "<i>?</i>")</td>\
-            <td>\(shape(property.schema))</td><td>\(prose(property.about))</td></tr>
-            """
-        }
-        return "<table>\(rows.joined())</table>"
+        table(rows: properties.map { [label($0.name, isRequired: $0.isRequired), shape($0.schema), prose($0.about)] })
     }
 
     // MARK: - Text
@@ -186,22 +221,53 @@ extension APIReference {
         }.joined()
     }
 
+    /// Filters the menu by the text of the operations' articles, and marks the current operation in it.
+    private static let script = """
+        const search = document.querySelector("input"), groups = [...document.querySelectorAll("nav details")];
+        const items = [...document.querySelectorAll("nav li")].map((item) => {
+          const link = item.firstChild;
+          return {item, link, text: document.getElementById(link.hash.slice(1)).textContent.toLowerCase()};
+        });
+        function update() {
+          const words = search.value.toLowerCase().split(" ").filter(Boolean);
+          for (const {item, link, text} of items) {
+            item.hidden = !words.every((word) => text.includes(word));
+            link.ariaCurrent = link.hash === location.hash ? "page" : null;
+          }
+          for (const group of groups) {
+            group.hidden = !group.querySelector("li:not([hidden])");
+            group.open = words.length > 0 || !!group.querySelector("[aria-current]");
+          }
+          const found = items.filter(({item}) => !item.hidden).length;
+          document.getElementById("count").textContent = words.length ? `${found} of ${items.length} operations` : "";
+        }
+        search.addEventListener("input", update);
+        addEventListener("hashchange", update);
+        addEventListener("keydown", (event) => {
+          if (event.key === "/" && event.target !== search) { event.preventDefault(); search.focus(); }
+        });
+        update();
+        """
+
     private static let style = """
-        :root{color-scheme:light dark;--line:#8884;--quiet:#888}
-        body{margin:0;font:15px/1.5 system-ui,sans-serif;display:grid;grid-template-columns:20rem minmax(0,1fr)}
+        :root{color-scheme:light dark;--line:#8884;--quiet:light-dark(#666,#aaa)}
+        body{margin:0;font:15px/1.5 system-ui,sans-serif;display:grid;grid-template-columns:22rem minmax(0,1fr)}
         nav{position:sticky;top:0;height:100vh;overflow:auto;padding:1rem;box-sizing:border-box;border-right:1px solid var(--line)}
-        nav ul{list-style:none;margin:0 0 .5rem;padding:0 0 0 .5rem;font:12px/1.7 ui-monospace,monospace}
-        nav li{white-space:nowrap}
-        main{padding:1rem 2rem;max-width:70rem}
-        a{color:inherit;text-decoration-color:var(--line)}
-        article{border-top:1px solid var(--line);padding:.5rem 0 1rem;scroll-margin-top:1rem}
-        h3{font-size:1rem;margin:.5rem 0}h4{margin:.8rem 0 .2rem;color:var(--quiet);font-weight:600}
-        table{border-collapse:collapse}td{border-top:1px solid var(--line);padding:.15rem .8rem .15rem 0;vertical-align:top}
-        code,pre{font:13px/1.5 ui-monospace,monospace}pre{background:#8881;padding:.6rem;overflow:auto}
-        .quiet{color:var(--quiet);margin:0}i{color:var(--quiet)}
+        nav .home{font-weight:700;font-size:1.1rem}nav .home,nav li a{text-decoration:none}
+        nav input{width:100%;box-sizing:border-box;margin-top:.6rem;padding:.4rem .6rem;font:inherit}
+        nav p{margin:.5rem 0}nav ul{list-style:none;margin:0 0 .5rem;padding:0}summary{cursor:pointer}
+        nav li a{display:block;padding:.2rem .6rem;border-radius:4px}nav small{display:block;overflow-wrap:anywhere}
+        nav li a:hover,nav [aria-current]{background:#8882}nav code,#count,.common,i{color:var(--quiet);font-size:13px}
+        main{padding:0 2rem 3rem;max-width:62rem}
+        article{display:none;scroll-margin-top:2rem}article:target,main:not(:has(:target)) #overview{display:block}
+        a{color:inherit;text-decoration-color:#888}h1 a{text-decoration:none}
+        h1{font-size:1.5rem}h2{font-size:1.05rem;margin:1.6rem 0 .4rem}.groups{columns:14rem}
+        table{border-collapse:collapse;width:100%}
+        td{border-top:1px solid var(--line);padding:.3rem .8rem .3rem 0;vertical-align:top}
+        code,pre{font:13px/1.5 ui-monospace,monospace}pre{background:#8881;padding:.8rem;overflow:auto;border-radius:4px}
         b{font:700 12px ui-monospace,monospace}
-        .GET{color:#2a7}.POST{color:#27c}.PUT{color:#a6c}.PATCH{color:#b80}.DELETE{color:#c44}
-        @media(max-width:50rem){body{display:block}nav{position:static;height:auto;border:0}}
+        .GET{color:#2a7}.POST{color:#38d}.PUT{color:#a6c}.PATCH{color:#b80}.DELETE{color:#d55}
+        @media(max-width:50rem){body{display:block}nav{position:static;height:auto;border:0}main{padding:0 1rem;overflow:auto}}
         """
 }
 

@@ -15,7 +15,8 @@ struct Document: Sendable {
     static let javaScript = Document(contentType: "text/javascript", body: ClientLibraries.javaScript)
     static let openAPI = Document(contentType: "application/json", body: Router.standard.reference.openAPI.encoded())
     static let reference = page(
-        Array(Router.standard.reference.page.utf8), policy: "default-src 'none'; style-src 'unsafe-inline'")
+        Array(Router.standard.reference.page.utf8),
+        policy: "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'")
     static let console = page(ConsolePage.html, policy: ConsolePage.securityPolicy)
 
     private static func page(_ html: [UInt8], policy: String) -> Document {
