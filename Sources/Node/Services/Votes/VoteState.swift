@@ -34,7 +34,7 @@ struct VoteTerms: JSONRecord {
     static let defaultTimeMs: UInt64 = 86_400_000
     static let fields: [JSONField<Self>] = [
         .required("id", \.id, .anyName), .required("created_by", \.by, .anyName), .inline(\.motion),
-        .required("deadline_at", \.deadlineMs, .time), .ifSet("closes_in_ms", \.closesInMs, .count),
+        .required("deadline_at", \.deadlineMs, .time), .field("closes_in_ms", \.closesInMs, .optional(.count)),
     ]
 }
 
