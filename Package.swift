@@ -121,13 +121,13 @@ let package = Package(
         .testTarget(name: "TransportTests", dependencies: ["Transport"], swiftSettings: strict),
         .testTarget(
             name: "NodeTests",
-            dependencies: node + programs + ["Server", "Commands", "Transport", "Fuzz", "PollsExample", "Soak"],
+            dependencies: node + programs + ["Server", "Commands", "Transport", "Fuzz", "ExampleServices", "Soak"],
             swiftSettings: strict),
         // The targets that .ci/soak links with libFuzzer.
         .target(name: "Fuzz", dependencies: node + ["Transport"], path: "Tests/Fuzz", swiftSettings: strict),
         .testTarget(name: "SimulationTests", dependencies: node + ["Simulate", "Soak"], swiftSettings: strict),
         .testTarget(name: "TidyTests", swiftSettings: strict),
-        // The service of docs/internals/services.md.
-        .target(name: "PollsExample", dependencies: kit, path: "Tests/Examples/Polls", swiftSettings: strict),
+        // The services of docs/internals/services.md.
+        .target(name: "ExampleServices", dependencies: kit, path: "Tests/Examples/Services", swiftSettings: strict),
     ]
 )

@@ -143,7 +143,7 @@ enum Rules {
         (
             "Tests/NodeTests/",
             test.union(parts).union(system).union(programs).union([
-                "NodeCore", "Server", "Fuzz", "Commands", "PollsExample",
+                "NodeCore", "Server", "Fuzz", "Commands", "ExampleServices",
             ])
         ),
         ("Tests/SimulationTests/", test.union(parts).union(["NodeCore", "Simulate"])),

@@ -1,5 +1,5 @@
+import ExampleServices
 import JSON
-import PollsExample
 import Testing
 
 @testable import NodeCore
