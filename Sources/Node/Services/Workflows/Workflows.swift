@@ -136,6 +136,7 @@ package struct Workflows: Service {
                 .limitReached, "there are \(Self.maximumWorkflows) workflows, which is the most; delete some")
         }
         let isNew = !known.contains { $0.name == "v/\(version)" }
+        let isCurrent = (try? Self.current.value(of: name, tx)) == version
         var changes = [Self.current.set(version)]
         if try !keepsDefiner(name, version: version, putBy: tx.caller, tx) {
             changes.append(Self.definer.set(Author(tx.caller, tx)))
@@ -148,7 +149,9 @@ package struct Workflows: Service {
         let stamp = try tx.putOrCreate(document, changes)
         return .with(
             Reply(status: isNew ? 201 : 200, stamp: stamp),
-            Defined(name: name, version: version, message: "Workflow \(isNew ? "created" : "unchanged")"))
+            Defined(
+                name: name, version: version,
+                message: "Workflow \(isNew ? "created" : isCurrent ? "unchanged" : "reverted")"))
     }
 
     /// Whether another agent only repeats the current version, while its definer still has access. The definer answers
@@ -248,7 +251,8 @@ package struct Workflows: Service {
         let fields = [("execution_id", .name(id)), ("workflow", .name(terms.workflow))] + fields
         do throws(NodeError) {
             try tx.publish(
-                topic: "\(Self.executionTopic)\(terms.workflow).\(id)", type, source: Name(tx.settings.name),
+                topic: "\(Self.executionTopic)\(terms.workflow).\(Tasks.segment(of: id))", type,
+                source: Name(tx.settings.name),
                 correlation: id, JSONValue.object(fields))
         } catch {
             tx.log(.warning, "execution \(id.shown): \(type) is not published: \(error.message)")
