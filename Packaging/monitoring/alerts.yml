@@ -1,5 +1,5 @@
 # Alert rules for Prometheus: load them with `rule_files:`. The job that scrapes the nodes is called `hypha`.
-# "page" means that somebody has to do something now. docs/operations/what-to-look-at-first.md explains each.
+# "page" means that somebody has to do something now. docs/operations/troubleshooting.md explains each.
 groups:
   - name: hypha
     rules:

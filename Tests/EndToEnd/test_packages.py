@@ -118,7 +118,7 @@ def test_alerts_and_dashboard_ask_for_metrics_that_there_are():
     known = set(re.findall(r"`(hypha_\w+)`", (ROOT / "docs/reference/metrics.md").read_text()))
     assert {name.removesuffix("_bucket") for name in asked} <= known
     tried = (MONITORING / "alerts.test.yml").read_text()
-    page = (ROOT / "docs/operations/what-to-look-at-first.md").read_text()
+    page = (ROOT / "docs/operations/troubleshooting.md").read_text()
     for rule in rules:
         assert f'alertname="{rule["alert"]}"' in tried and f"`{rule['alert']}`" in page, rule["alert"]
 

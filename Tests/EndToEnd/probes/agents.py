@@ -28,7 +28,7 @@ def agent_sets(t):
     t.read(*AGENT_LISTS)
 
 
-@probe("members of `public_profile`, of `metadata`")
+@probe("fields of `public_profile`, of `metadata`")
 def agent_fields(t):
     t.boundary(256, lambda count: introduce("a", public_profile=fields(count, 1_000)), 400)
     t.boundary(256, lambda count: introduce("b", metadata=fields(count, 1_000)), 400)
@@ -54,7 +54,7 @@ def agent_size(t):
     t.read(*AGENT_LISTS, "/agents/a", "/api/agents/a/attention")
 
 
-@probe("dialogues that an agent attends to", slow=True)
+@probe("dialogues in an attention queue", slow=True)
 def attention(t):
     t.send(introduce("a"))
     t.fill(1_000, lambda number: PUT(f"/api/agents/a/attention/{name(number, 200)}", {"state": numbers(500)}), 409)
@@ -193,7 +193,7 @@ def vote(id: str = "v", **more) -> bytes:
     return POST("/api/votes", {"id": id, "question": "q", "options": ["a", "b"]} | more, by="ada")
 
 
-@probe("credits that move at once")
+@probe("credits in one grant or transfer")
 def credits(t):
     introduce_all(t, 1)
     t.boundary(10**9, lambda amount: POST("/api/accounts/ada/grants", {"amount": amount}), 400)

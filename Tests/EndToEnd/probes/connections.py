@@ -100,7 +100,7 @@ def nesting_of_stored_values(t):
                 t.read(path)
 
 
-@probe("texts that can be searched for: `scope`, `topic`, `trace_id`, `agent_id`, names, patterns")
+@probe("indexed strings: `scope`, `topic`, `trace_id`, `agent_id`, names, patterns")
 def searchable_texts(t):
     def segments(size):
         return "a." * 511 + "a" * (size - 1_022)
@@ -126,7 +126,7 @@ def slow_requests(t):
     assert t.metric("client_timeouts_total") == 2
 
 
-@probe("silence on a connection", slow=True)
+@probe("idle time of a connection", slow=True)
 def silence(t):
     punctual, silent, socket = t.connect(), t.connect(), t.socket()
     for wire in (punctual, silent):
@@ -201,7 +201,7 @@ def turn_time(t):
         t.require(wire.response(), 200)
 
 
-@probe("life of a key of shared context (`ttl_ms`)")
+@probe("lifetime of a context key (`ttl_ms`)")
 def context_ttl(t):
     t.boundary(10 * 366 * DAY * 1_000, lambda ms: PUT("/api/context/n/k", {"value": 1, "ttl_ms": ms}), 400)
 
@@ -216,14 +216,14 @@ def io_threads(t):
         t.require(wire.response(), 200)
 
 
-@probe("posts that a client sends ahead of their answers (pipelining)")
+@probe("pipelined posts of one client")
 def pipelining(t):
     ids = [[uid(client * 300 + number) for number in range(300)] for client in range(16)]
     wires = [t.connect().send(b"".join(publish(bus(id=id)) for id in own)) for own in ids]
     assert [[json.loads(wire.response().body)["id"] for _ in range(300)] for wire in wires] == ids
 
 
-@probe("answers that a client has not taken")
+@probe("responses that a client has not read")
 def unread_responses(t):
     t.send(PUT("/api/context/n/large", {"value": "x" * 250_000}))
     wire = t.connect(receive_buffer=64 * KIB).send(GET("/api/context/n/large") * 64 + PUT("/api/context/n/last", {"value": 1}))
@@ -354,7 +354,7 @@ def nats_subjects(t):
     t.await_metric("nats_peer_interests", 65_536)
 
 
-@probe("bytes that a client is behind")
+@probe("backlog of a client")
 def nats_slow_consumer(t):
     slow, sender, message = t.nats(), t.nats(), nats_publish("noise", b"x" * 1_000_000, "r")
     slow.ask("SUB noise 1\r\n")
@@ -377,7 +377,7 @@ def nats_unsent(t):
         assert t.metric("nats_dropped_total") > 0
 
 
-@probe("questions of one client to the node itself")
+@probe("requests of one client to the node's API")
 def nats_open_requests(t):
     t.send(POST("/api/tasks", {"id": "t", "description": "d"}, by="ada"))
     client = t.nats()

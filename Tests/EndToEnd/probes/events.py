@@ -18,7 +18,7 @@ def proposal(number: int, size: int = 8) -> dict:
     return semp(payload={"pattern": name(number, size)})
 
 
-@probe("unknown members of an event")
+@probe("unknown fields of an event")
 def unknown_event_fields(t):
     t.boundary(256, lambda count: publish(semp(**fields(count, 4_000))), 400)
     t.read("/api/events")
@@ -45,7 +45,7 @@ def signals_of_one_event(t):
     assert len(t.send(publish(semp("reward", {"value": 0.1})))["signals"]) == 256
 
 
-@probe("time in which the same id is the same event", flags=("--log-events", "1000"), shifted_clock=True)
+@probe("deduplication window of event ids", flags=("--log-events", "1000"), shifted_clock=True)
 def duplicate_window(t):
     t.send(publish(bus(1, id=uid(0))))
     t.publish_all(10_000, lambda _: bus("x" * 200))
@@ -128,7 +128,7 @@ def enforced_schema(t):
     t.send(publish(bus({})), 422)
 
 
-@probe("bytes that a subscriber is behind")
+@probe("backlog of a subscriber")
 def slow_subscriber(t):
     socket = t.socket(receive_buffer=64 * KIB).subscribe(filter={"topic": "probe"}, cursor="")
     t.fill(8, lambda _: publish(bus("x" * 1_000_000)))
@@ -137,7 +137,7 @@ def slow_subscriber(t):
     assert socket.closed_with() == 1013 and t.metric("subscriber_dropped_total") >= 1
 
 
-@probe("time in which a stream's client acknowledges nothing", slow=True)
+@probe("time without a TCP acknowledgement on a stream", slow=True)
 def unacknowledged_stream(t):
     streams = t.metric("event_streams")
     t.stream({"topic": "probe"}, receive_buffer=SMALL_BUFFER)
@@ -197,7 +197,7 @@ def many_signal_watchers(t):
     assert len({signal["pattern"] for signal in receive(sockets[-1], "signal", 5_000)}) == 5_000
 
 
-@probe("changed signals that a client has not taken", slow=True)
+@probe("changed signals that a client has not read", slow=True)
 def unread_signals(t):
     def watch():
         # Without a filter, the connection would also receive all events.
@@ -217,7 +217,7 @@ def unread_signals(t):
 probe = Section("Signals")
 
 
-@probe("operations of one signal that are kept one by one")
+@probe("uncompacted operations of one signal")
 def signal_operations(t):
     reward = semp("reward", {"pattern": "p", "value": 0.02})
     t.publish_all(4_096, lambda _: reward)
@@ -227,7 +227,7 @@ def signal_operations(t):
     t.read("/api/signals/probe/p")
 
 
-@probe("age of a moment that can be read", shifted_clock=True)
+@probe("readable history of signals", shifted_clock=True)
 def signal_history(t):
     t.publish_all(1_000, proposal)
     moment = GET(f"/api/signals?at={t.exchange(GET('/api/signals')).headers['hypha-tick']}")
@@ -249,7 +249,7 @@ def signal_list(t):
 probe = Section("Graph")
 
 
-@probe("members of a node's data")
+@probe("fields of a node's data")
 def graph_fields(t):
     t.boundary(1_024, lambda size: POST("/api/graph/nodes", {"type": "t", "data": fields(1, size)}), 400)
     t.boundary(4_000, lambda count: POST("/api/graph/nodes", {"id": uid(0), "type": "t", "data": fields(count, 250)}), 400)
@@ -337,7 +337,7 @@ def groups(t):
     assert len(t.get("/api/groups?limit=2000")) == 1_024
 
 
-@probe("events handed out and not acknowledged, per group and coordinator", "events that wait for a consumer in memory",
+@probe("unacknowledged events, per group and coordinator", "events that wait for a consumer in memory",
        "ids in one `ack` or `nack`", "acknowledgements remembered")
 def unacknowledged_events(t):
     def settle(verb, count):
@@ -478,7 +478,7 @@ def message_senders(t):
     assert t.metric("mailbox_agents") < 131_072 and t.metric("messages_unfiled_total") == 0
 
 
-@probe("requests to take that wait for another node", peer=True, flags=("--ack-timeout", "60s"), slow=True)
+@probe("take requests waiting for another node", peer=True, flags=("--ack-timeout", "60s"), slow=True)
 def waiting_takes(t):
     agent = remote_agent(t)
     with t.frozen_peer():

@@ -35,7 +35,7 @@ def complete(body: dict, key: str = "ada", headers=()) -> bytes:
     return POST("/v1/chat/completions", body, headers=(f"Authorization: Bearer hypha:{key}", *headers))
 
 
-@probe("questions that one [gateway](../guides/models.md) asks at a time")
+@probe("concurrent requests of one [gateway](../guides/models.md)")
 def gateway_requests(t):
     provider = t.cleanup.enter_context(socket.create_server((LOOPBACK, 0), backlog=1_024))
     provider.settimeout(PATIENCE_S)
@@ -46,14 +46,14 @@ def gateway_requests(t):
     t.send(complete(prompt()), 503, t.connect(port))
 
 
-@probe("body of a question")
+@probe("body of a model request")
 def gateway_body(t):
     port = start_gateway(t, start_provider(t).url)
     for size, status in ((20 * MIB, 200), (20 * MIB + 1, 413)):
         t.send(complete(sized(size, lambda filler: prompt(user=filler), text)), status, t.connect(port))
 
 
-@probe("answers kept for `Hypha-Cache`", slow=True)
+@probe("responses cached for `Hypha-Cache`", slow=True)
 def gateway_cache(t):
     provider = start_provider(t)
     wire = t.connect(start_gateway(t, provider.url))
@@ -63,7 +63,7 @@ def gateway_cache(t):
     assert len(provider.seen) == 18
 
 
-@probe("an answer kept for the next agent that does a task")
+@probe("a response cached for the next attempt of a task")
 def task_response_cache(t):
     provider = start_provider(t)
     wire = t.connect(start_gateway(t, provider.url))
@@ -74,7 +74,7 @@ def task_response_cache(t):
         assert len(provider.seen) == calls
 
 
-@probe("what was spent while no node could be reached", slow=True, peer=True)
+@probe("usage recorded while no node is reachable", slow=True, peer=True)
 def unreported_spending(t):
     wire = t.connect(start_gateway(t, start_provider(t).url, t.cluster[1]))
     t.cluster[1].end()
@@ -90,7 +90,7 @@ def unreported_spending(t):
     assert reports() < 100_100
 
 
-@probe("questions that wait for a budget at one node", slow=True, peer=True)
+@probe("model requests waiting for a budget at one node", slow=True, peer=True)
 def waiting_reservations(t):
     def reserve(tokens):
         return POST("/api/budgets/ada/reserve", {"model": "m", "prompt_tokens": tokens, "completion_tokens": 0})

@@ -51,7 +51,7 @@ def coordinator_waits(t):
     assert {wire.response().status for wire in wires} == {412}
 
 
-@probe("decisions remembered for nodes that ask again", peer=True, flags=("--ack-timeout", "60s"), slow=True)
+@probe("decisions cached for repeated requests", peer=True, flags=("--ack-timeout", "60s"), slow=True)
 def remembered_decisions(t):
     # Each node coordinates about half of the keys.
     t.fill(10_000, lambda number: conditional_write(name(number)), wire=t.connect(t.cluster[1].http))
@@ -89,7 +89,7 @@ def unsent_bytes(t):
     assert t.metric("link_overflowed_total") == 0
 
 
-@probe("removals remembered", shifted_clock=True, slow=True)
+@probe("tombstones", shifted_clock=True, slow=True)
 def tombstones(t):
     for first in range(0, 20_000, 1_000):
         nodes = [{"id": uid(first + number)} for number in range(1_000)]
@@ -103,8 +103,8 @@ def tombstones(t):
 
 probe.unreachable(
     "Only peers cause this: it depends on their number, their clocks or their messages.",
-    "entries that wait for their causes", "repairs at a time", "snapshots sent at a time",
-    "logs, also in one version vector", "logs about which a peer wants to hear at once",
+    "entries waiting for their causal dependencies", "repairs at a time", "snapshots sent at a time",
+    "logs, also in one version vector", "logs for which a peer requests immediate reports",
 )
 probe.unreachable(
     "It takes a network partition.",
@@ -117,18 +117,18 @@ probe = Section("Nodes and links")
 probe.unreachable(
     "It depends on the number of nodes or on their absence.",
     "members known", "forgotten members on the roster", "time a node is remembered when it is gone",
-    "time a node may be behind a linked peer", "nodes that are all linked to each other",
+    "time a node may be behind a linked peer", "nodes in a full mesh",
     "members in the console, and in `GET /api/cluster/views`", "frames for nodes without a link",
 )
 probe.unreachable(
     "It applies to the gossip port, which clients do not use.",
-    "connections of peers that have not introduced themselves", "connections that have not proven to have the cluster's key",
+    "peer connections in the handshake", "peer connections not yet authenticated by the cluster key",
     "datagrams of unknown senders, with a key", "senders of sealed datagrams that are remembered", "one message on a link",
     "a datagram", "a peer's clock ahead of this one",
 )
 
 
-@probe("what one node tells about its clients, kept for nodes that come later", peer=True, slow=True)
+@probe("notices about a node's clients, kept for nodes that join later", peer=True, slow=True)
 def notices(t):
     client = t.nats(t.cluster[1])
     for first in range(0, 10_000, 100):

@@ -18,7 +18,7 @@ def listen(t, agent: str, topics: str = "action-requests", **options):
     return t.stream({"topics": topics, "agent_id": agent, "agent_name": agent}, path="/v1/events/stream", **options)
 
 
-@probe("events of one topic that a client holds", "ids remembered against copies, per group and node")
+@probe("events of one topic that a client holds", "ids kept for deduplication, per group and node")
 def soorma_held_events(t):
     stream = listen(t, "bob")
     t.publish_all(3_000, lambda n: event(id=uid(n), correlation_id=name(n), response_event="done"))
@@ -29,7 +29,7 @@ def soorma_held_events(t):
             assert t.metric("soorma_under_way") <= 1_000
 
 
-@probe("bytes that a client has not taken")
+@probe("bytes that a client has not read")
 def soorma_unread_bytes(t):
     stream = listen(t, "bob", receive_buffer=16 * SMALL_BUFFER)
     t.fill(100, lambda number: POST("/v1/events/publish", {"event": event(id=uid(number), data={"x": "x" * 150_000})}))
@@ -232,7 +232,7 @@ def search_results(t):
     assert len(t.search(query("needle"))) == 100
 
 
-@probe("conversations with an index at hand", flags=("--documents-bytes", "8GiB"), slow=True)
+@probe("conversations whose index is in memory", flags=("--documents-bytes", "8GiB"), slow=True)
 def conversation_indexes(t):
     for agent in names(51):
         t.fill(10_000, lambda _: interaction("0001 hi", agent))
@@ -252,13 +252,13 @@ def schema(schema_name: str = "s", version: str = "1.0.0") -> bytes:
     return POST("/v1/schemas", {"schemaName": schema_name, "version": version, "jsonSchema": {}, "ownerAgentId": "a"})
 
 
-@probe("agents in one answer", slow=True)
+@probe("agents in one response", slow=True)
 def registry_list(t):
     t.fill(10_001, lambda number: register(name(number), consumedEvents=["e"]))
     assert t.get("/v1/agents")["count"] == t.get("/v1/agents/discover?consumed_event=e")["count"] == 10_000
 
 
-@probe("capabilities; events of one list", "what an agent registers")
+@probe("capabilities; events of one list", "an agent's registration")
 def registration_size(t):
     t.boundary(1_000, lambda count: register("a", capabilities=[{"taskName": task} for task in names(count, 200)]), 422)
     t.boundary(1_000, lambda count: register("b", consumedEvents=names(count, 200)), 422)
@@ -347,7 +347,7 @@ def plan_bytes(t):
     t.send(GET("/v1/tracker/plans/p"), 422)
 
 
-@probe("plans in one answer")
+@probe("plans in one response")
 def tracked_plans(t):
     t.fill(1_001, lambda number: plan(name(number), sessionId="s"))
     t.publish_all(8_000, lambda number: event(plan_id=name(number % 1_000), correlation_id=f"c{number}"))

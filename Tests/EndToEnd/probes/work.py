@@ -41,21 +41,21 @@ def tasks(t):
     assert t.send(POST("/api/tasks/claim", {"max": 1_000}, by="bob")) == []
 
 
-@probe("tasks that are over", shifted_clock=True)
+@probe("finished tasks", shifted_clock=True)
 def task_retention(t):
     t.fill(1_000, lambda number: task(name(number)))
     t.fill(1_000, lambda number: DELETE(f"/api/tasks/{name(number)}", by="ada"))
     t.await_expiry(f"/api/tasks/{name(999)}", WEEK)
 
 
-@probe("executions of workflows under way", flags=("--documents-bytes", "8GiB"), slow=True)
+@probe("running executions of workflows", flags=("--documents-bytes", "8GiB"), slow=True)
 def executions(t):
     t.fill(100_000, lambda number: execute(name(number), [WORK]), 507)
     t.read(*EXECUTION_LISTS)
     assert t.send(POST("/api/tasks/claim", {"max": 1_000, "wait_ms": 60_000}, by="bob"))
 
 
-@probe("executions that are over", shifted_clock=True, slow=True)
+@probe("finished executions", shifted_clock=True, slow=True)
 def execution_retention(t):
     t.fill(1_000, lambda number: execute(name(number), [SKIPPED]))
     assert outcome(t, name(999)) == "completed"
@@ -154,7 +154,7 @@ def execution_tree(t):
     t.read(*EXECUTION_LISTS)
 
 
-@probe("executions under way of one caller", flags=("--documents-bytes", "16MiB"))
+@probe("running executions of one caller", flags=("--documents-bytes", "16MiB"))
 def caller_execution_memory(t):
     ada = t.credential("ada")
     assert 19 <= t.count_until(507, 50, lambda number: execute(name(number), [WORK], "x" * 100_000, headers=ada)) <= 21
