@@ -1,8 +1,8 @@
-/// Base64 with the alphabet for URLs, without padding (RFC 4648, section 5).
+/// Base64 with the URL-safe alphabet and without padding (RFC 4648, section 5).
 package enum Base64URL {
     private static let alphabet: StaticString = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 
-    /// Turns bytes into digits one by one.
+    /// A streaming encoder. Call `finish` after the last byte to write the remaining bits.
     struct Writer {
         private var pending: UInt32 = 0
         private var bits: UInt32 = 0
@@ -23,7 +23,6 @@ package enum Base64URL {
         }
     }
 
-    /// The bytes as text.
     package static func encode(_ bytes: [UInt8]) -> String {
         var (writer, text) = (Writer(), [UInt8]())
         for byte in bytes { writer.append(byte, into: &text) }
@@ -31,7 +30,7 @@ package enum Base64URL {
         return String(decoding: text, as: UTF8.self)
     }
 
-    /// The bytes as text with the alphabet and the padding of MIME (RFC 4648, section 4).
+    /// Encodes with the standard alphabet and with padding (RFC 4648, section 4).
     package static func padded(_ bytes: [UInt8]) -> String {
         let digits = encode(bytes).utf8.map {
             $0 == UInt8(ascii: "-") ? UInt8(ascii: "+") : $0 == UInt8(ascii: "_") ? UInt8(ascii: "/") : $0
@@ -40,7 +39,7 @@ package enum Base64URL {
             decoding: digits + Array(repeating: UInt8(ascii: "="), count: (4 - digits.count % 4) % 4), as: UTF8.self)
     }
 
-    /// Reads either alphabet, with padding or without.
+    /// Decodes text in either alphabet, with or without padding.
     package static func decode(any text: String) throws(DecodeError) -> [UInt8] {
         let digits = text.utf8.filter { $0 != UInt8(ascii: "=") }.map { byte in
             byte == UInt8(ascii: "+") ? UInt8(ascii: "-") : byte == UInt8(ascii: "/") ? UInt8(ascii: "_") : byte
@@ -48,7 +47,7 @@ package enum Base64URL {
         return try decode(digits.span.bytes)
     }
 
-    /// Writes the digits of the lowest bits of a number, six for each.
+    /// Writes the lowest `6 * digits` bits of `bits` as that many base64 digits, most significant first.
     @inline(__always) static func write(_ bits: UInt64, digits: Int, to buffer: UnsafeMutableRawPointer) {
         var (rest, at) = (bits, digits)
         while at > 0 {
@@ -58,7 +57,8 @@ package enum Base64URL {
         }
     }
 
-    /// Reads what `encode` wrote; nothing else gives the same bytes.
+    /// Decodes the output of `encode`. Only the canonical encoding is accepted, so each byte string has exactly one
+    /// text.
     package static func decode(_ text: RawSpan) throws(DecodeError) -> [UInt8] {
         var out: [UInt8] = []
         out.reserveCapacity(text.byteCount / 4 * 3 + 2)
@@ -82,7 +82,7 @@ package enum Base64URL {
                 out.append(UInt8(truncatingIfNeeded: pending >> bits))
             }
         }
-        // A digit too many, or bits that belong to no byte. Accepting them would give the same bytes two texts.
+        // Reject a surplus digit and non-zero trailing bits, which would allow several texts for the same bytes.
         guard bits < 6, pending & (1 << bits - 1) == 0 else { throw .badValue(field: "base64url") }
         return out
     }

@@ -1,7 +1,9 @@
-/// Reserved memory at the end of an array of bytes. Appending to an array checks its owner and its capacity each time; appending
-/// here costs one comparison. Writing more than was reserved stops the process.
+/// Appends to capacity that was reserved at the end of a byte array by `append(atMost:_:)`.
+///
+/// `Array.append` checks uniqueness and capacity on every call. This type checks only the reserved limit, which makes
+/// it faster for encoders that write many small pieces. Exceeding the limit traps.
 public struct ByteAppender: ~Copyable {
-    /// Where the array begins.
+    /// The address of the array's first byte.
     @usableFromInline let base: UnsafeMutableRawPointer
     @usableFromInline let limit: Int
     @usableFromInline var end: Int
@@ -12,10 +14,10 @@ public struct ByteAppender: ~Copyable {
         self.limit = limit
     }
 
-    /// The length of the array, with what was appended here.
+    /// The length of the array, including the bytes appended so far.
     @inlinable public var count: Int { end }
 
-    /// Appends `count` bytes, which `fill` writes to the address it is given.
+    /// Appends `count` bytes. `fill` must write all of them to the address that it receives.
     @inlinable @inline(__always) public mutating func append(
         exactly count: Int, _ fill: (UnsafeMutableRawPointer) -> Void
     ) {
@@ -24,7 +26,6 @@ public struct ByteAppender: ~Copyable {
         end &+= count
     }
 
-    /// Appends one byte.
     @inlinable @inline(__always) public mutating func append(_ byte: UInt8) { append(littleEndian: byte) }
 
     /// Appends a fixed-width integer, little-endian.
@@ -44,7 +45,6 @@ public struct ByteAppender: ~Copyable {
         append(UInt8(truncatingIfNeeded: rest))
     }
 
-    /// Appends a copy of the bytes of a span.
     @inlinable @inline(__always) public mutating func append(copying bytes: RawSpan) {
         bytes.withUnsafeBytes { bytes in
             guard let start = bytes.baseAddress else { return }
@@ -52,7 +52,6 @@ public struct ByteAppender: ~Copyable {
         }
     }
 
-    /// Appends the constant's UTF-8 bytes.
     @inlinable @inline(__always) public mutating func append(constant: StaticString) {
         append(exactly: constant.utf8CodeUnitCount) {
             $0.copyMemory(from: constant.utf8Start, byteCount: constant.utf8CodeUnitCount)
@@ -61,7 +60,7 @@ public struct ByteAppender: ~Copyable {
 }
 
 extension [UInt8] {
-    /// Reserves room for `limit` bytes, at least one, and appends what `fill` writes there.
+    /// Reserves `limit` bytes and lets `fill` append up to that many. `limit` must be at least 1.
     @inlinable @inline(__always) public mutating func append(atMost limit: Int, _ fill: (inout ByteAppender) -> Void) {
         let start = count
         append(addingCapacity: limit) { out in

@@ -1,6 +1,6 @@
-/// Writes what `ByteCursor` reads.
+/// Encoders for the formats that ``ByteCursor`` reads.
 extension [UInt8] {
-    /// Appends `count` bytes, at least one, which `fill` writes to the address it is given: nothing is copied twice.
+    /// Appends `count` bytes that `fill` writes in place, without an intermediate copy. `count` must be at least 1.
     @inlinable @inline(__always) public mutating func append(
         exactly count: Int, _ fill: (UnsafeMutableRawPointer) -> Void
     ) {
@@ -12,26 +12,25 @@ extension [UInt8] {
         }
     }
 
-    /// Appends a fixed-width integer, little-endian.
+    /// Appends a fixed-width integer in little-endian byte order.
     @inlinable public mutating func append<T: FixedWidthInteger & BitwiseCopyable>(littleEndian value: T) {
         append(exactly: MemoryLayout<T>.size) { $0.storeBytes(of: value.littleEndian, as: T.self) }
     }
 
-    /// Appends a LEB128 integer.
+    /// Appends an unsigned LEB128 varint, which takes 1 to 10 bytes.
     @inlinable public mutating func append(varint value: UInt64) {
         append(atMost: (70 - (value | 1).leadingZeroBitCount) / 7) { $0.append(varint: value) }
     }
 
-    /// Appends a replica id: eight bytes.
+    /// Appends a replica id as a little-endian 64-bit integer.
     @inlinable public mutating func append(replica: ReplicaID) { append(littleEndian: replica.rawValue) }
 
-    /// Appends a text with its length in bytes before it.
+    /// Appends the UTF-8 bytes of `text`, preceded by their count as a varint.
     public mutating func append(text: String) {
         append(varint: UInt64(text.utf8.count))
         append(contentsOf: text.utf8)
     }
 
-    /// Appends a copy of the bytes of a span.
     @inlinable public mutating func append(copying bytes: RawSpan) {
         bytes.withUnsafeBytes { bytes in
             guard let start = bytes.baseAddress, !bytes.isEmpty else { return }
@@ -39,7 +38,6 @@ extension [UInt8] {
         }
     }
 
-    /// Appends the constant's UTF-8 bytes.
     @inlinable public mutating func append(constant: StaticString) {
         guard constant.utf8CodeUnitCount > 0 else { return }
         append(exactly: constant.utf8CodeUnitCount) {

@@ -1,7 +1,7 @@
-/// A fast 64-bit hash for checksums and running hashes. Not for secrets.
+/// A fast, non-cryptographic 64-bit hash, used for checksums and hash tables.
 ///
-/// XXH64 as specified in "xxHash fast digest algorithm", version 0.1.1 (Collet), section "XXH64 algorithm description".
-/// A log's running hash uses the hash of the previous entry as seed for the next.
+/// Implements "xxHash fast digest algorithm", version 0.1.1 (Collet), section "XXH64 algorithm description". The
+/// replicated log chains hashes by using the hash of each entry as the seed for the next.
 public enum XXH64 {
     @usableFromInline static let p1: UInt64 = 0x9e37_79b1_85eb_ca87
     @usableFromInline static let p2: UInt64 = 0xc2b2_ae3d_27d4_eb4f
@@ -9,12 +9,10 @@ public enum XXH64 {
     @usableFromInline static let p4: UInt64 = 0x85eb_ca77_c2b2_ae63
     @usableFromInline static let p5: UInt64 = 0x27d4_eb2f_1656_67c5
 
-    /// The hash of `bytes`.
     public static func hash(_ bytes: RawSpan, seed: UInt64 = 0) -> UInt64 {
         bytes.withUnsafeBytes { hash($0, seed: seed) }
     }
 
-    /// The hash of `bytes`.
     public static func hash(_ bytes: UnsafeRawBufferPointer, seed: UInt64) -> UInt64 {
         func word(_ at: Int) -> UInt64 {
             UInt64(littleEndian: (bytes.baseAddress.unsafelyUnwrapped + at).loadUnaligned(as: UInt64.self))
@@ -56,7 +54,7 @@ public enum XXH64 {
         return avalanche(h)
     }
 
-    /// Mixes one number so that every bit of it affects every bit of the result (the specification's last step).
+    /// The final mixing step of XXH64: every input bit affects every output bit.
     @inlinable public static func avalanche(_ value: UInt64) -> UInt64 {
         var h = value
         h = (h ^ h >> 33) &* p2

@@ -1,10 +1,13 @@
-/// The physical clock for stamps: the monotonic clock plus an offset. Steps of the wall clock do not affect it.
+/// The source of physical time for stamps: the monotonic clock plus an offset, corrected by the clocks of peers.
 ///
-/// The offset comes from the wall clock at the start. If at least two peers, and most of all nodes, agree that it is wrong
-/// by more than `maxSkewMs`, this node *follows* their median. So one broken clock affects no other node. A follower has no
-/// vote, and returns to its own clock once the majority has ended. Otherwise a wrong time would outlive its machines.
+/// The offset is taken from the wall clock at startup, so later steps of the wall clock have no effect. If at least two
+/// peers, forming a majority of the sampled nodes, agree that this clock is off by more than `maxSkewMs`, the node
+/// adopts their median and becomes a *follower*. A single broken clock therefore affects no other node.
+///
+/// Followers do not count as votes, and a follower returns to its own clock when the majority is gone. Otherwise a
+/// wrong time could persist in the cluster after the machines that introduced it have left.
 public struct DisciplinedClock: Equatable, Sendable {
-    /// The last known clock of a peer.
+    /// The latest sample of a peer's clock, relative to this clock.
     private struct Reading: Equatable, Sendable {
         let peer: ReplicaID
         let aheadMs: Int64
@@ -12,40 +15,39 @@ public struct DisciplinedClock: Equatable, Sendable {
         let isFollower: Bool
     }
 
-    /// Readings are ignored when they are older than this, in milliseconds.
+    /// Readings older than this are discarded.
     private static let memoryMs: UInt64 = 120_000
-    /// The most peers whose clocks are remembered. More would not improve the median.
+    /// The maximum number of peers sampled. The oldest reading is dropped first.
     private static let maximumReadings = 64
 
-    /// Marks the announced time of a follower.
+    /// Set in the time that a follower announces.
     private static let followerBit: UInt64 = 1 << 48
 
     /// Added to monotonic milliseconds to give milliseconds since the Unix epoch.
     public private(set) var offsetMs: Int64
-    /// The number of times the offset was set to the peers' median.
+    /// How often the offset has been corrected.
     public private(set) var corrections = 0
-    /// How far the peers' median was ahead of this clock, when last computed.
+    /// How far the peers' median was ahead of this clock at the last comparison.
     public private(set) var medianAheadMs: Int64 = 0
     /// Whether most peers were more than a minute behind this clock at the last comparison; nil before the first.
     public private(set) var isFarAhead: Bool?
-    /// The offset of this machine's own wall clock.
+    /// The offset taken from this machine's wall clock at startup.
     private let ownOffsetMs: Int64
     private let maxSkewMs: Int64
     private var readings: [Reading] = []
 
-    /// A clock that starts with the time of the wall clock.
     public init(wallMs: UInt64, monotonicMs: UInt64, maxSkewMs: UInt64) {
         offsetMs = Int64(wallMs) - Int64(monotonicMs)
         ownOffsetMs = offsetMs
         self.maxSkewMs = Int64(maxSkewMs)
     }
 
-    /// Milliseconds since the Unix epoch, within the 48 bits of a stamp.
+    /// Returns milliseconds since the Unix epoch, clamped to the 48 bits of a stamp.
     public func milliseconds(monotonicMs: UInt64) -> UInt64 {
         UInt64(min(max(Int64(monotonicMs) + offsetMs, 0), (1 << 48) - 1))
     }
 
-    /// Whether this node uses its peers' time in place of its machine's.
+    /// Whether this node uses its peers' time instead of its own.
     public var isFollowing: Bool { offsetMs != ownOffsetMs }
 
     /// The time to send to peers: `milliseconds`, with bit 48 set if this node follows other clocks.
@@ -53,14 +55,14 @@ public struct DisciplinedClock: Equatable, Sendable {
         milliseconds(monotonicMs: monotonicMs) | (isFollowing ? Self.followerBit : 0)
     }
 
-    /// The milliseconds in a peer's announced time.
+    /// Removes the follower bit from a peer's announced time.
     public static func milliseconds(announced: UInt64) -> UInt64 { announced & ~followerBit }
 
-    /// Notes a peer's announced time. The reading is at most `ageMs` old; nil if its age is unknown. Returns the
-    /// correction in milliseconds if the offset changed.
+    /// Records the time that a peer announced. Returns the correction in milliseconds if the offset changed.
     ///
-    /// A delayed message makes its sender's clock look slow, never fast. So a clock that looks slow only counts if the
-    /// age of the reading is known and well below `maxSkewMs`.
+    /// `ageMs` is an upper limit on the age of the message, or nil if that is unknown. A delayed message makes its
+    /// sender's clock look slow, but never fast. A clock that looks slow is therefore counted only if the message is at
+    /// most `maxSkewMs / 4` old.
     public mutating func observe(
         _ peer: ReplicaID, clockMs: UInt64, ageMs: UInt64?, monotonicMs: UInt64
     ) -> Int64? {
@@ -84,7 +86,7 @@ public struct DisciplinedClock: Equatable, Sendable {
         return correction
     }
 
-    /// How far to set this clock, by the votes of the peers that keep their own time; nil to leave it.
+    /// Returns the adjustment that the votes of non-followers call for, or nil if the clock should stay as it is.
     private func correction() -> Int64? {
         let votes = readings.filter { !$0.isFollower }.map(\.aheadMs).sorted()
         guard !votes.isEmpty else { return nil }
@@ -95,11 +97,10 @@ public struct DisciplinedClock: Equatable, Sendable {
         return isMajority && abs(median) > maxSkewMs && abs(median - own) > maxSkewMs ? median : nil
     }
 
-    /// The peers whose clocks were last found to differ by more than `maxSkewMs`, and how far they are ahead.
+    /// The peers whose clocks differ from this one by more than `maxSkewMs`. `aheadMs` is negative for a slow clock.
     public var skewedPeers: [(peer: ReplicaID, aheadMs: Int64)] {
         readings.filter { abs($0.aheadMs) > maxSkewMs }.map { ($0.peer, $0.aheadMs) }
     }
 
-    /// Removes the reading of a peer that is gone.
     public mutating func forget(_ peer: ReplicaID) { readings.removeAll { $0.peer == peer } }
 }

@@ -1,23 +1,31 @@
-/// Gives out rising times that stay close to physical time and come after every time seen.
+/// A hybrid logical clock: it issues strictly increasing times that stay close to physical time and respect causality.
 ///
-/// Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014), figure 5. The packed form of `HybridTimestamp.time`
-/// carries a counter that overflows into the milliseconds.
+/// Call ``next(physicalMilliseconds:)`` for each local write and ``observe(_:)`` for each remote one. A write then gets
+/// a later time than every write that its replica has seen, even if the physical clocks disagree. The clock does no
+/// I/O; the caller supplies physical time.
+///
+/// Times are *packed* as in ``HybridTimestamp/time``, so a counter that overflows carries into the milliseconds. See
+/// Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014), figure 5.
 public struct HybridClock: Equatable, Sendable {
-    /// The highest time given out or seen: milliseconds above 16 bits of counter.
+    /// The highest packed time issued or observed so far.
     public private(set) var last: UInt64
 
-    /// A clock that has seen `last`. After a restart, pass the highest time stored.
+    /// Creates a clock that issues times after `last`. After a restart, pass the highest packed time in storage.
     public init(last: UInt64 = 0) { self.last = last }
 
-    /// The time of the next write, later than everything given out or seen.
+    /// Returns the packed time for a new write, which is later than every time issued or observed before.
+    ///
+    /// - Parameter physicalMilliseconds: Milliseconds since the Unix epoch, below 2^47.
     public mutating func next(physicalMilliseconds: UInt64) -> UInt64 {
         last = max(last + 1, physicalMilliseconds << 16)
         return last
     }
 
-    /// Notes the time of a write of another node.
+    /// Advances the clock to the packed time of a remote write. Reject times from ``HybridTimestamp/endOfTime`` on
+    /// before calling this.
     public mutating func observe(_ time: UInt64) { last = max(last, time) }
 
-    /// The time at which state is read, in milliseconds. It is never before a time seen.
+    /// Returns the current time in milliseconds without advancing the clock: the physical time, or ``last`` if that is
+    /// later.
     public func milliseconds(physicalMilliseconds: UInt64) -> UInt64 { max(last >> 16, physicalMilliseconds) }
 }

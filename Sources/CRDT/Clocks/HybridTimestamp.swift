@@ -1,43 +1,46 @@
-/// A hybrid logical timestamp: wall-clock milliseconds that never run backwards.
+/// A hybrid logical timestamp, or *stamp*, which identifies a write and orders it among all other writes.
 ///
-/// Unit: `milliseconds` counts from the Unix epoch (UTC). `counter` orders writes inside one millisecond;
-/// `replica` breaks the last tie, so two stamps are equal only if they are the same write.
+/// Stamps compare by ``milliseconds``, then by ``counter``, then by ``replica``. A replica takes its times from a
+/// ``HybridClock``, so two stamps are equal only if they belong to the same write.
 ///
-/// Follows Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014), section 3.
+/// See Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014), section 3.
 public struct HybridTimestamp: Hashable, Comparable, BitwiseCopyable, Sendable, CustomStringConvertible {
-    /// 48 bits of milliseconds above 16 bits of counter: one number that orders like the pair.
+    /// The *packed time*: milliseconds in the upper 48 bits and the counter in the lower 16.
     public let time: UInt64
-    /// The log of the write. Breaks ties.
+    /// The replica that made the write. It breaks ties between equal times.
     public let replica: ReplicaID
 
-    /// A stamp from its packed time and its replica.
+    /// Creates a stamp from a packed time, such as the result of ``HybridClock/next(physicalMilliseconds:)``.
     @inlinable public init(time: UInt64, replica: ReplicaID) {
         self.time = time
         self.replica = replica
     }
 
-    /// A stamp from its three parts. `milliseconds` must be below 2^48.
+    /// Creates a stamp from its three components. `milliseconds` must be below 2^48.
     @inlinable public init(milliseconds: UInt64, counter: UInt16 = 0, replica: ReplicaID) {
         self.init(time: milliseconds << 16 | UInt64(counter), replica: replica)
     }
 
-    /// Packed times are below this one, in the year 6429, so that no clock overflows. Decoders refuse others.
+    /// The exclusive upper limit for packed times, in the year 6429. Rejecting later times from peers keeps a
+    /// ``HybridClock`` from overflowing.
     public static let endOfTime: UInt64 = 1 << 63
 
-    /// Milliseconds since the Unix epoch on the stamp clock. `Leads` converts them to wall time.
+    /// Milliseconds since the Unix epoch. This can be ahead of the writer's wall clock if it has observed a faster
+    /// clock.
     @inlinable public var milliseconds: UInt64 { time >> 16 }
-    /// Orders writes within one millisecond.
+    /// The logical counter, which orders writes within one millisecond.
     @inlinable public var counter: UInt16 { UInt16(truncatingIfNeeded: time) }
 
-    /// By time, then by replica.
+    /// Orders stamps by packed time, then by replica.
     @inlinable public static func < (a: Self, b: Self) -> Bool {
         a.time != b.time ? a.time < b.time : a.replica < b.replica
     }
 
-    /// 12 hexadecimal digits of milliseconds, 4 of counter, a dash, 16 of replica: sorting the text sorts the writes.
+    /// The packed time and the replica id as 16 hexadecimal digits each, joined by a hyphen. The texts sort in the same
+    /// order as the stamps.
     public var description: String { "\(hexadecimal(time, digits: 16))-\(replica)" }
 
-    /// Reads what `description` returned; nil for any other text.
+    /// Parses the format of ``description``. Returns nil if `text` is malformed.
     public init?(text: some StringProtocol) {
         let parts = text.split(separator: "-", omittingEmptySubsequences: false)
         guard parts.count == 2, parts[0].utf8.count == 16, let time = parsedHexadecimal(parts[0]),

@@ -1,5 +1,6 @@
 extension RandomAccessCollection where Index == Int {
-    /// The index of the first element that `isPast`, if all elements behind it are, too; `endIndex` if there is none. A binary search.
+    /// Returns the index of the first element that satisfies `isPast`, or `endIndex`, by binary search. All elements
+    /// after that one must satisfy `isPast` too.
     @inlinable public func partitionPoint(_ isPast: (Element) -> Bool) -> Int {
         var (low, high) = (startIndex, endIndex)
         while low < high {

@@ -1,52 +1,49 @@
-/// Stores names and values of any length back to back in chunks of 64 KiB, so that storing one allocates nothing.
+/// An arena that stores names and values back to back in 64 KiB chunks, avoiding a heap allocation for each.
 ///
-/// A block is a name, which stays, and a value, which can be replaced. A value that no longer fits moves the block, and
-/// the old bytes become garbage. When a third of all bytes is garbage, `compact` moves the blocks of the chunks with
-/// most garbage into the chunk being filled. That moves at most two bytes for each one written, and empties at most
-/// four chunks at a time.
+/// Each block holds an immutable name and a replaceable value. If a new value does not fit, the caller inserts a new
+/// block and the old one becomes garbage. Once a third of all bytes are garbage, `compact` moves the live blocks out of
+/// the chunks with the most garbage. This copies at most two bytes per byte written, and handles at most four chunks
+/// per call.
 ///
-/// | block | bytes | |
+/// | field | bytes | meaning |
 /// |---|---|---|
-/// | owner | 4 | the slot that is notified when the block moves; all ones if the block is garbage |
+/// | owner | 4 | passed to the callback of `compact`; all ones if the block is garbage |
 /// | capacity | 4 | bytes of the whole block, a multiple of 8 |
 /// | value's length | 4 | all ones for no value |
 /// | name's length | 4 | |
 /// | name, value | | |
 struct ByteArena: Sendable {
-    /// A chunk's number times 8,192, plus the offset in the chunk in units of 8 bytes. It can address 32 GiB.
+    /// The address of a block: its chunk number times 8,192, plus its offset in units of 8 bytes. This covers 32 GiB.
     typealias Place = UInt32
 
     private struct Chunk: Sendable {
         var bytes: ContiguousArray<UInt8> = []
-        /// Bytes of blocks, garbage included.
+        /// The bytes occupied by blocks, including garbage.
         var used = 0
-        /// Bytes of garbage.
         var garbage = 0
     }
 
     private static let chunkBytes = 1 << 16
     private static let unitsPerChunk: UInt32 = 1 << 13
-    /// A larger block gets a chunk of its own.
+    /// Blocks above this size get a dedicated chunk.
     private static let largestShared = chunkBytes / 4
     private static let headerBytes = 16
     private static let noOwner = UInt32.max
     private static let noValue = UInt32.max
 
     private var chunks: ContiguousArray<Chunk> = [Chunk(bytes: ContiguousArray(repeating: 0, count: Self.chunkBytes))]
-    /// The chunk being filled.
+    /// The index of the chunk that receives new blocks.
     private var filling = 0
     private var freeChunks: ContiguousArray<Int> = []
     private var usedBytes = 0
     private var garbageBytes = 0
-    /// Whether there is so much garbage that the owner should call `compact`. Updated when a chunk is full.
+    /// Whether the caller should run `compact`. Recomputed each time a chunk fills up.
     private(set) var isCompactionDue = false
 
-    /// Memory used, in bytes.
     private(set) var byteCount = Self.chunkBytes
 
     // MARK: - Reading
 
-    /// Whether a block has this name.
     @inline(__always) func isNamed(_ place: Place, _ name: RawSpan) -> Bool {
         block(place) { block in
             let count = Int(Self.word(block, 12))
@@ -55,14 +52,13 @@ struct ByteArena: Sendable {
         }
     }
 
-    /// Passes a block's name to a closure.
     func name<R>(_ place: Place, _ body: (RawSpan) -> R) -> R {
         block(place) { block in
             body(UnsafeRawBufferPointer(start: block + Self.headerBytes, count: Int(Self.word(block, 12))).bytes)
         }
     }
 
-    /// Passes a block's value to a closure; an empty one if it has none.
+    /// Calls `body` with the block's value, or with an empty span if it has no value.
     func value<R>(_ place: Place, _ body: (RawSpan) -> R) -> R {
         block(place) { block in
             let start = block + Self.headerBytes + Int(Self.word(block, 12))
@@ -81,7 +77,7 @@ struct ByteArena: Sendable {
         block.load(fromByteOffset: offset, as: UInt32.self)
     }
 
-    /// Whether `count` bytes are the same, eight at a time.
+    /// Compares the first `count` bytes of `a` and `b`, eight at a time.
     @inline(__always)
     static func isEqual(_ a: UnsafeRawBufferPointer, _ b: UnsafeRawPointer, _ count: Int) -> Bool {
         guard let a = a.baseAddress else { return true }
@@ -104,7 +100,7 @@ struct ByteArena: Sendable {
 
     // MARK: - Writing
 
-    /// Stores a block and returns its location. `value` is nil for no value.
+    /// Stores a new block and returns its address. `compact` passes `owner` back when it moves the block.
     mutating func insert(owner: UInt32, name: RawSpan, value: RawSpan?) -> Place {
         let place = reserve(Self.capacity(name.byteCount + (value?.byteCount ?? 0)))
         edit(place) { block in
@@ -127,7 +123,6 @@ struct ByteArena: Sendable {
         }
     }
 
-    /// Turns a block into garbage.
     mutating func remove(_ place: Place) {
         let number = Int(place / Self.unitsPerChunk)
         let capacity = edit(place) { block in
@@ -161,10 +156,11 @@ struct ByteArena: Sendable {
         target.copyMemory(from: from, byteCount: bytes.count)
     }
 
-    /// The size of a block for so many bytes of name and value.
+    /// Returns the size of a block whose name and value total `content` bytes: with its header, rounded up to a
+    /// multiple of 8.
     @inline(__always) private static func capacity(_ content: Int) -> Int { (content + headerBytes + 7) & ~7 }
 
-    /// Reserves a block, and writes its capacity into it.
+    /// Allocates a block and fills in the capacity field of its header.
     private mutating func reserve(_ capacity: Int) -> Place {
         let number: Int
         if capacity > Self.largestShared {
@@ -210,11 +206,11 @@ struct ByteArena: Sendable {
 
     private var isFragmented: Bool { usedBytes > 4 * Self.chunkBytes && garbageBytes * 3 > usedBytes }
 
-    /// Empties the chunks with most garbage. Calls `moved` for each block that has a new location.
+    /// Evacuates the chunks with the most garbage, calling `moved` with the new address of each live block.
     mutating func compact(_ moved: (_ owner: UInt32, _ place: Place) -> Void) {
         isCompactionDue = false
-        // At least a third of what is emptied is garbage, so three chunks yield one, which replaces the one just
-        // opened.
+        // On average a third of each evacuated chunk is garbage, so three of them free enough to make up for the chunk
+        // that was just allocated.
         for _ in 0..<4 where isFragmented {
             let fullest = chunks.indices.max { weight($0) < weight($1) }
             guard let fullest, weight(fullest) > 0 else { return }
@@ -222,7 +218,8 @@ struct ByteArena: Sendable {
         }
     }
 
-    /// The garbage that emptying a chunk would free. Large blocks have chunks of their own, which are freed with them.
+    /// Returns the bytes that evacuating a chunk would reclaim. A dedicated chunk never holds garbage, because it is
+    /// freed with its block.
     private func weight(_ number: Int) -> Int { number == filling ? 0 : chunks[number].garbage }
 
     private mutating func empty(_ number: Int, _ moved: (UInt32, Place) -> Void) {

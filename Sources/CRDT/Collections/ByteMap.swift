@@ -1,22 +1,19 @@
-/// A map from byte strings to values. A look-up takes a span and allocates no key.
+/// A hash map with byte strings as keys. Lookups take a span and do not allocate.
 ///
-/// Open addressing with linear probing over XXH64. A value keeps its index until a removal: `remove(at:)` moves the
-/// last value to the free index, and `removeAll(where:)` gives all remaining values new ones.
+/// It uses open addressing with linear probing and XXH64. Keys and values are stored in dense arrays, and an index
+/// stays valid until the next removal: `remove(at:)` moves the last entry into the gap, and `removeAll(where:)`
+/// renumbers all entries.
 public struct ByteMap<Value: Sendable>: Sendable {
     private var slots: [Int32] = Array(repeating: -1, count: 8)
     private var hashes: [UInt64] = []
-    /// The keys, by index.
     public private(set) var keys: [[UInt8]] = []
-    /// The values, by index. Assign through the index to change one in place.
+    /// The values, parallel to `keys`. Change them in place, but do not insert or remove elements.
     public var values: [Value] = []
 
-    /// An empty map.
     public init() {}
 
-    /// The number of keys.
     public var count: Int { keys.count }
 
-    /// The index of a key; nil if it is not in the map.
     public func index(of key: RawSpan) -> Int? {
         guard !keys.isEmpty else { return nil }
         let hash = XXH64.hash(key)
@@ -29,7 +26,7 @@ public struct ByteMap<Value: Sendable>: Sendable {
         return nil
     }
 
-    /// The index of a key. Adds the key with `value` if it is not in the map.
+    /// Returns the index of `key`, inserting it with `value` if it is missing.
     public mutating func index(of key: RawSpan, default value: @autoclosure () -> Value) -> Int {
         if let index = index(of: key) { return index }
         keys.append(key.withUnsafeBytes { Array($0) })
@@ -39,7 +36,7 @@ public struct ByteMap<Value: Sendable>: Sendable {
         return keys.count - 1
     }
 
-    /// Removes one value and moves the last one to its index. Costs no more than a look-up.
+    /// Removes an entry in constant expected time, and moves the last entry to its index.
     public mutating func remove(at index: Int) {
         let last = keys.count - 1
         var hole = slot(of: index)
@@ -50,8 +47,8 @@ public struct ByteMap<Value: Sendable>: Sendable {
         keys.removeLast()
         hashes.removeLast()
         values.removeLast()
-        // Knuth, The Art of Computer Programming, volume 3, section 6.4, algorithm R: keys that were pushed past the
-        // free slot move into it, because a search would end there.
+        // Shift displaced keys back into the hole, because a probe would otherwise stop there and miss them (Knuth, The
+        // Art of Computer Programming, volume 3, section 6.4, algorithm R).
         let mask = slots.count - 1
         var slot = hole
         slots[hole] = -1
@@ -96,7 +93,7 @@ public struct ByteMap<Value: Sendable>: Sendable {
 }
 
 extension RawSpan {
-    /// Whether the span holds exactly these bytes.
+    /// Returns whether the span contains exactly the bytes of `other`.
     public func isEqual(to other: [UInt8]) -> Bool {
         guard byteCount == other.count else { return false }
         return withUnsafeBytes { mine in

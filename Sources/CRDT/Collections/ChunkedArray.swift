@@ -1,12 +1,11 @@
-/// An array in chunks of 2,048 elements. Growing copies no old elements, so every append costs the same.
+/// An array stored in chunks of 2,048 elements. It never copies elements to grow, which avoids the pauses of a large
+/// `Array`.
 struct ChunkedArray<Element: BitwiseCopyable & Sendable>: Sendable {
     private static var shift: Int { 11 }
     private static var mask: Int { 1 << shift - 1 }
     private var chunks: ContiguousArray<ContiguousArray<Element>> = []
-    /// The number of elements.
     private(set) var count = 0
 
-    /// Memory used, in bytes.
     var byteCount: Int { (chunks.count << Self.shift) * MemoryLayout<Element>.stride }
 
     subscript(index: Int) -> Element {
@@ -14,7 +13,6 @@ struct ChunkedArray<Element: BitwiseCopyable & Sendable>: Sendable {
         @inline(__always) _modify { yield &chunks[index >> Self.shift][index & Self.mask] }
     }
 
-    /// Adds an element at the end.
     mutating func append(_ element: Element) {
         if count >> Self.shift == chunks.count {
             var chunk = ContiguousArray<Element>()
@@ -25,8 +23,8 @@ struct ChunkedArray<Element: BitwiseCopyable & Sendable>: Sendable {
         count += 1
     }
 
-    /// Removes the last element. An empty chunk is freed when the one before it is no longer full, so a count that
-    /// changes around a boundary allocates nothing.
+    /// Removes the last element. One empty chunk is kept, so that alternating appends and removals at a chunk boundary
+    /// do not allocate.
     mutating func removeLast() {
         count -= 1
         chunks[count >> Self.shift].removeLast()

@@ -1,34 +1,32 @@
-/// Marks the absence of a slot in a `LinkedTable`.
+/// The null value for slot numbers in a `LinkedTable`.
 let noSlot = UInt32.max
 
-/// A record of a `LinkedTable`.
 protocol Linked: BitwiseCopyable, Sendable {
-    /// The hash of its key.
+    /// The hash of the record's key.
     var hash: UInt64 { get }
-    /// The next slot of the same bucket, or of the free list.
+    /// The next slot in the same bucket, or in the free list.
     var next: UInt32 { get set }
-    /// Whether the queue of tombstones has an entry for the slot. This belongs to the slot: a later record in it
-    /// inherits it.
+    /// Whether the `TombstoneQueue` has an entry for this slot. A record that reuses the slot inherits the flag.
     var isQueued: Bool { get set }
 }
 
-/// Records in numbered slots that never move, found by hash.
+/// A hash table whose records keep a fixed slot number, so that other records can refer to them.
 ///
-/// Linear hashing (Litwin, "Linear Hashing: A New Tool for File and Table Addressing", VLDB 1980): buckets are split
-/// and joined one at a time. So there is never a second table, and every insertion costs the same. The chains of the
-/// buckets run through the records. Free slots are reused first.
+/// It uses linear hashing (Litwin, "Linear Hashing: A New Tool for File and Table Addressing", VLDB 1980): the table
+/// grows and shrinks one bucket at a time and never pauses to rehash everything. Each bucket is a linked list through
+/// the records' `next` fields. The caller walks that list and compares keys. Free slots are reused before new ones are
+/// added.
 struct LinkedTable<Record: Linked>: Sendable {
-    /// The most records. Slots have 30 bits wherever they are stored.
+    /// The maximum number of records. `DocumentMap` packs slot numbers into 30 bits.
     static var limit: Int { 1 << 30 }
-    /// The fewest buckets. There are two for each record, so few chains have more than one.
+    /// The initial number of buckets. The table keeps at least two buckets per record, so chains are short.
     private static var minimumBuckets: Int { 64 }
 
     private var records = ChunkedArray<Record>()
     private var heads = ChunkedArray<UInt32>()
-    /// Selects the bits of a hash that give the bucket, as if the present doubling were complete.
+    /// The hash bits that select a bucket once the current round of splits is complete.
     private var mask: Int
     private var free = noSlot
-    /// The number of records.
     private(set) var count = 0
 
     init() {
@@ -38,7 +36,6 @@ struct LinkedTable<Record: Linked>: Sendable {
 
     /// One past the highest slot ever used.
     var end: Int { records.count }
-    /// Memory used, in bytes.
     var byteCount: Int { records.byteCount + heads.byteCount }
 
     subscript(slot: UInt32) -> Record {
@@ -46,10 +43,9 @@ struct LinkedTable<Record: Linked>: Sendable {
         @inline(__always) _modify { yield &records[Int(slot)] }
     }
 
-    /// The first slot of the chain for this hash; `noSlot` if it is empty.
+    /// Returns the first slot in the bucket for `hash`, or `noSlot` if the bucket is empty.
     @inline(__always) func first(_ hash: UInt64) -> UInt32 { heads[bucket(hash)] }
 
-    /// Adds a record and returns its slot.
     mutating func insert(_ record: Record) -> UInt32 {
         precondition(count < Self.limit, "a replica holds at most 2^30 documents and as many fields")
         var record = record
@@ -71,7 +67,6 @@ struct LinkedTable<Record: Linked>: Sendable {
         return slot
     }
 
-    /// Removes the record in a slot, which is then free.
     mutating func remove(_ slot: UInt32) {
         let record = records[Int(slot)]
         let head = bucket(record.hash)
@@ -85,8 +80,8 @@ struct LinkedTable<Record: Linked>: Sendable {
         records[Int(slot)].next = free
         free = slot
         count -= 1
-        // Joins two buckets for each removal, which is enough. Splitting begins at a much higher load, so the table
-        // does not switch back and forth.
+        // Shrink only below one record per six buckets. The table grows at one per two, and the gap keeps it from
+        // oscillating.
         for _ in 0..<2 where heads.count > max(count * 6, Self.minimumBuckets) { join() }
     }
 
@@ -95,7 +90,7 @@ struct LinkedTable<Record: Linked>: Sendable {
         return number < heads.count ? number : number & mask >> 1
     }
 
-    /// Adds a bucket, and moves its share of the records of the bucket that is split.
+    /// Adds a bucket by splitting an existing one and redistributing its records.
     private mutating func split() {
         let new = heads.count
         if new > mask { mask = mask << 1 | 1 }
@@ -117,7 +112,7 @@ struct LinkedTable<Record: Linked>: Sendable {
         heads.append(moved)
     }
 
-    /// Removes the last bucket, and moves its records back to the bucket it was split from.
+    /// Removes the last bucket and returns its records to the bucket that it was split from.
     private mutating func join() {
         let last = heads.count - 1
         let old = last & mask >> 1

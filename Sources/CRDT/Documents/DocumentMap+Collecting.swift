@@ -1,10 +1,15 @@
-/// Removes tombstones that no node needs any more.
+/// Garbage collection of tombstones.
 extension DocumentMap {
-    /// Removes the tombstones of fields and documents stamped at or before `time`, a packed time, the oldest first.
-    /// Looks at no more than `most`. Returns the number removed.
+    /// Deletes the tombstones of fields and documents up to the packed time `time`, oldest first, and returns their
+    /// number.
     ///
-    /// Every write stamped up to `time` must have been read here. Nothing that can be read changes, nor does the hash.
-    /// Costs nothing while nothing is due.
+    /// `time` must be causally stable: this replica must have applied every write stamped up to it. Collection then
+    /// changes neither the readable state nor ``hash``. Afterwards, merge other replicas with a ``Join`` that has
+    /// causal contexts, because ``merge(_:)`` can bring deleted data back.
+    ///
+    /// - Parameters:
+    ///   - time: The latest packed time to collect.
+    ///   - limit: The maximum number of tombstones to examine in this call.
     @discardableResult public mutating func collect(through time: UInt64, atMost limit: Int) -> Int {
         var forgotten = 0
         for _ in 0..<max(0, limit) {
@@ -15,7 +20,7 @@ extension DocumentMap {
         return forgotten
     }
 
-    /// Whether `collect` has any tombstone to look at.
+    /// Returns whether ``collect(through:atMost:)`` has tombstones to examine up to the packed time `time`.
     public func isCollectionDue(through time: UInt64) -> Bool { tombstones.first.map { $0.time <= time } ?? false }
 
     private mutating func collectField(_ at: UInt32, _ time: UInt64) -> Bool {
@@ -42,15 +47,15 @@ extension DocumentMap {
             tombstones.insert(TombstoneQueue.Entry(time: document.removed.time, slot: slot, isDocument: true))
             return false
         }
-        // The writes that the tombstone hid are gone already. Later ones stay, because a creation that is still to
-        // arrive may show them.
+        // The writes that the tombstone covered are already deleted. Keep later ones, because a creation that has not
+        // arrived yet would make them visible.
         documents[slot].removed = .never
         tombstoneCount -= 1
         freeIfUnknown(slot)
         return true
     }
 
-    /// Frees the slot of a document without any data.
+    /// Frees a document's slot if it has no fields, no creation and no tombstone.
     mutating func freeIfUnknown(_ slot: UInt32) {
         let document = documents[slot]
         guard document.first == noSlot, document.created == .never, document.removed == .never else { return }

@@ -1,45 +1,46 @@
-/// Joins the state of another replica, which may have forgotten its tombstones.
-///
-/// The rule is that of the optimised observed-remove set: a write that the other replica has applied and no longer has
-/// was deleted or overwritten there. So a join takes their writes unless this replica has applied them before, and then
-/// drops each write here that they have applied and did not send. Among the rest the higher stamp wins.
-///
-/// Pass every chunk of one frozen state to `merge(chunk:_:)`, then call `finish` until it returns true. Do not collect
-/// tombstones meanwhile.
+/// State-based merging that stays correct after tombstones have been collected.
 extension DocumentMap {
-    /// A join in progress.
+    /// The state of an incremental merge with another replica, which may have collected its tombstones.
+    ///
+    /// Pass every chunk of one snapshot of the other replica to ``DocumentMap/merge(chunk:_:)``, then call
+    /// ``DocumentMap/finish(_:atMost:)`` until it returns true. Do not collect tombstones in the meantime.
+    ///
+    /// The rule is that of the optimized observed-remove set (Bieniusa et al., INRIA RR-8083, 2012): if a replica has
+    /// applied a write and no longer stores it, the write was deleted or overwritten. The join therefore adds the
+    /// remote writes that this replica has never applied, and drops the local writes that the other replica has applied
+    /// but did not send. Among the remaining writes the higher stamp wins.
     public struct Join: Sendable {
-        /// Two different writes to one field, of which neither replica had applied the other's.
+        /// Two concurrent writes of different values to the same field.
         public struct Conflict: Equatable, Sendable {
-            /// The document's name.
             public let document: String
-            /// The field's name.
             public let field: String
-            /// The value that stays and the one that is replaced; nil for a removal.
+            /// The winning and the losing value. Nil stands for a removal.
             public let kept: [UInt8]?, lost: [UInt8]?
         }
 
-        /// The most conflicts that are listed.
         public static let maximumConflicts = 10_000
 
         let mine: CausalContext
         let theirs: CausalContext
-        /// The slots whose creation or value the other replica has, too.
+        /// The slots whose creation or value the other replica also has.
         fileprivate var sharedDocuments = SlotSet(), sharedRegisters = SlotSet()
-        /// The next slot that `finish` looks at; registers come before documents.
+        /// The position of `finish`, which scans all registers and then all documents.
         fileprivate var next = 0
         /// The number of values and creations dropped because the other replica had deleted them.
         public fileprivate(set) var dropped = 0
         /// The first `maximumConflicts` conflicts.
         public fileprivate(set) var conflicts: [Conflict] = []
 
-        /// A join of two replicas with these contexts. Without contexts it is the union of their writes.
+        /// Starts a join between replicas with these causal contexts. With empty contexts, the result is the union of
+        /// their writes.
         public init(mine: CausalContext = .init(), theirs: CausalContext = .init()) {
             (self.mine, self.theirs) = (mine, theirs)
         }
     }
 
-    /// Joins a chunk of the other replica's state. Changes nothing if the chunk is malformed.
+    /// Merges a chunk that another replica wrote with ``encodeChunk(_:atMost:into:)``.
+    ///
+    /// - Throws: ``DecodeError`` if the chunk is malformed. The map is then unchanged.
     public mutating func merge(chunk bytes: RawSpan, _ join: inout Join) throws(DecodeError) {
         try Self.check(chunk: bytes)
         var (name, hash, slot) = (0..<0, UInt64(0), noSlot)
@@ -73,8 +74,10 @@ extension DocumentMap {
         }
     }
 
-    /// Drops the writes that the other replica has deleted, looking at no more than `limit` fields and documents.
-    /// Returns whether the join is complete. Tombstones stay, because other replicas may still need them.
+    /// Drops the local writes that the other replica has deleted, and returns whether the join is complete.
+    ///
+    /// Each call examines at most `limit` fields and documents. Local tombstones are kept, because other replicas may
+    /// still need them.
     public mutating func finish(_ join: inout Join, atMost limit: Int = .max) -> Bool {
         let end = registers.end + documents.end
         for _ in 0..<min(limit, max(0, end - join.next)) {
@@ -147,7 +150,7 @@ extension DocumentMap {
     }
 }
 
-/// A set of slots, one bit for each.
+/// A bit set of slot numbers.
 private struct SlotSet: Sendable {
     private var words: [UInt64] = []
 

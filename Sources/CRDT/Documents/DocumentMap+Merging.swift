@@ -1,32 +1,36 @@
-/// Encodes documents in chunks for another replica, and merges whole maps.
+/// Encodes a map as a sequence of chunks, and merges whole maps. A chunk is a list of items, each starting with a tag
+/// byte:
 ///
-/// | chunk | bytes |
+/// | tag | contents |
 /// |---|---|
 /// | 0 | a document: its name as varint length and UTF-8, when it was last created and last removed, 16 bytes each |
 /// | 1 | a field of that document: its name, stamp, and value as varint length and bytes |
 /// | 2 | a removed field of that document: its name and stamp |
 /// | 3 | the owner of the next item, if that has one: 4 bytes |
 ///
-/// A stamp is 8 bytes of packed time and 8 of replica; all zeros mean never.
+/// A stamp is 8 bytes of packed time followed by 8 bytes of replica id. All zeros means "never".
 extension DocumentMap {
-    /// A position in a walk over all documents. The map must not change during the walk, so walk a copy of it. Copies
-    /// share their memory until one of them is written.
+    /// The position of ``DocumentMap/encodeChunk(_:atMost:into:)`` in a map.
+    ///
+    /// The map must not change during a walk, so encode a copy if writes continue. Copies are cheap because storage is
+    /// copy-on-write.
     public struct Walk: Sendable {
         /// The slot of the next document.
         fileprivate var slot: UInt32 = 0
-        /// The next field of that document; nil at its start.
+        /// The next field of that document, or nil if none of its fields has been encoded yet.
         fileprivate var field: UInt32?
 
-        /// The start of a walk.
+        /// Creates a walk that starts at the first document.
         public init() {}
     }
 
-    /// The most documents that one call looks at, even if it finds none to send.
+    /// Limits the slots scanned per call, because many of them may be free.
     private static let documentsPerChunk = 16_384
 
-    /// Appends a chunk for `merge(chunk:_:)`, tombstones included, and advances the walk. Returns false at the end of the
-    /// walk. A chunk has at most `limit` bytes, or one field and its document if they are larger. It may be empty
-    /// before the end.
+    /// Appends the next chunk of this map's state, including tombstones, and returns whether more chunks follow.
+    ///
+    /// A chunk has at most `limit` bytes, unless a single field with its document header is larger. A chunk can be
+    /// empty even if more follow. Decode the chunks with ``merge(chunk:_:)``.
     public func encodeChunk(_ walk: inout Walk, atMost limit: Int, into out: inout [UInt8]) -> Bool {
         let start = out.count
         for _ in 0..<Self.documentsPerChunk {
@@ -41,8 +45,8 @@ extension DocumentMap {
         return Int(walk.slot) < documents.end
     }
 
-    /// Appends as much of a document as fits. Returns false if there is more. The first field of a chunk is always
-    /// appended, so that a walk ends.
+    /// Appends as much of a document as fits, and returns whether that was all of it. The first field of a chunk is
+    /// appended regardless of `limit`, so that the walk always makes progress.
     private func encode(
         _ document: Document, _ walk: inout Walk, start: Int, atMost limit: Int, into out: inout [UInt8]
     ) -> Bool {
@@ -94,7 +98,7 @@ extension DocumentMap {
 
     // MARK: - Decoding
 
-    /// Throws if a chunk is malformed.
+    /// Validates a chunk without merging it.
     public static func check(chunk bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         guard cursor.remaining > 0 else { return }
@@ -102,7 +106,7 @@ extension DocumentMap {
         while cursor.remaining > 0 { _ = try Item(&cursor, bytes) }
     }
 
-    /// An item of a chunk.
+    /// A decoded item of a chunk. Ranges point into the chunk.
     enum Item {
         case document(Range<Int>, created: HybridTimestamp, removed: HybridTimestamp, owner: UInt32)
         case field(Range<Int>, stamp: HybridTimestamp, value: Range<Int>?, owner: UInt32)
@@ -125,7 +129,10 @@ extension DocumentMap {
 
     // MARK: - Merging
 
-    /// Takes the union of both maps' writes, which is their join if neither has collected a tombstone. Returns whether anything changed.
+    /// Adds all writes of `other` to this map, and returns whether anything changed.
+    ///
+    /// This is a correct join only if neither map has collected tombstones. Otherwise use a ``Join`` with causal
+    /// contexts.
     @discardableResult public mutating func merge(_ other: borrowing DocumentMap) -> Bool {
         var changed = false
         for theirs in 0..<UInt32(other.documents.end) {
@@ -151,7 +158,7 @@ extension DocumentMap {
         return changed
     }
 
-    /// Whether both hold the same writes, tombstones included.
+    /// Returns whether both maps store the same writes, including tombstones.
     public static func == (a: DocumentMap, b: DocumentMap) -> Bool {
         guard a.documents.count == b.documents.count, a.registers.count == b.registers.count, a.hash == b.hash else {
             return false
@@ -159,7 +166,7 @@ extension DocumentMap {
         return (0..<UInt32(a.documents.end)).allSatisfy { a.documents[$0].text == noSlot || a.isSame($0, in: b) }
     }
 
-    /// Whether `other` has the document in a slot, with the same writes.
+    /// Returns whether `other` stores the same writes for the document in `slot`.
     private func isSame(_ slot: UInt32, in other: DocumentMap) -> Bool {
         let mine = documents[slot]
         let theirs = texts.name(mine.text) { other.find($0, mine.hash) }

@@ -1,27 +1,27 @@
-/// Counts the memory that each writer's data takes, so that a caller of the map can enforce quotas.
+/// Accounts memory to writers, so that the caller can enforce quotas.
 ///
-/// A put may name an owner. A field belongs to the owner of its last write, and a document's own record to the owner of
-/// its last creation or removal. Tombstones count until they are collected. Owners travel in chunks, so replicas with
-/// the same writes count the same bytes.
+/// A put may name an owner. A field is charged to the owner of its last write, and a document's own record to the owner
+/// of its last creation or removal. Tombstones are charged until they are collected. Chunks include the owners, so
+/// replicas with the same writes compute the same usage.
 extension DocumentMap {
-    /// A writer, identified by 32 bits of the hash of its name.
+    /// A writer to whom memory is charged, identified by a 32-bit hash of its name.
     public struct Owner: Hashable, Sendable {
-        /// Not zero: zero encodes a missing owner.
+        /// Never zero, because zero encodes "no owner".
         let rawValue: UInt32
 
-        /// The owner with this name.
+        /// Creates the owner with this name. Names with the same hash share one account.
         public init(name: String) {
             rawValue = max(1, UInt32(truncatingIfNeeded: XXH64.hash(Array(name.utf8).span.bytes)))
         }
     }
 
-    /// The bytes of a field or a document besides its name and value: its record, its bucket and its header in the arena.
+    /// The fixed cost of a field or document: its record, its hash buckets and its arena header.
     private static let overheadBytes = 96
 
-    /// The bytes that an owner's fields, documents and tombstones take.
+    /// Returns the approximate memory in bytes used by the fields, documents and tombstones of `owner`.
     public func byteCount(of owner: Owner) -> Int { usage[owner.rawValue] ?? 0 }
 
-    /// Adds a register to its owner's usage, or with a `sign` of -1 subtracts it.
+    /// Adds a register's size to its owner's usage, or subtracts it if `sign` is -1.
     mutating func account(register at: UInt32, sign: Int) {
         let register = registers[at]
         let valueBytes = register.isRemoved ? 0 : texts.value(register.text) { $0.byteCount }

@@ -1,6 +1,6 @@
-/// Puts: the bodies of log entries that change documents.
+/// Encodes and applies puts. A *put* is an atomic list of changes to one document, in this format:
 ///
-/// | put | bytes |
+/// | part or tag | contents |
 /// |---|---|
 /// | document | varint length and UTF-8 |
 /// | changes | varint count, then each: |
@@ -11,25 +11,28 @@
 /// | 4 | expire a write: its field's name, and 8 bytes each of its stamp's time and replica |
 /// | owner | 4 bytes, if the put has one |
 extension DocumentMap {
-    /// One change of a document in a put.
+    /// One change to a document. A list of changes that is applied under one stamp is called a *put*.
     public enum Change: Equatable, Sendable {
-        /// Create the document.
+        /// Creates the document. Its fields are readable only while it exists.
         case create
-        /// Remove the document with all its fields.
+        /// Removes the document and all fields written up to this stamp.
         case remove
-        /// Write a field.
+        /// Sets a field to a value. This does not create the document.
         case set(field: String, value: [UInt8])
-        /// Remove a field.
+        /// Removes a field, leaving a tombstone.
         case unset(field: String)
-        /// Remove the write with this stamp, as if right after it. Any later write stays, even one that the remover
-        /// has not read. So a timer that acts on old data destroys nothing.
+        /// Removes a field as if the removal had come right after the write stamped `written`. Any later write
+        /// survives, even one that the remover has not seen, so an expiry timer cannot delete a renewed value.
         case expire(field: String, written: HybridTimestamp)
     }
 
-    /// Appends the body of a put. It may have at most `maximumChanges`, with names and values within their limits.
+    /// Encodes a put. Pass the result to ``apply(_:at:)`` on every replica, including the local one.
+    ///
+    /// - Precondition: There are at most ``maximumChanges`` changes. Names and values must be within
+    ///   ``maximumNameBytes`` and ``maximumValueBytes``, or `apply` rejects the put.
     public static func encode(_ document: String, _ changes: [Change], by owner: Owner? = nil, into out: inout [UInt8])
     {
-        precondition(changes.count <= maximumChanges, "a put with \(changes.count) changes would be refused by peers")
+        precondition(changes.count <= maximumChanges, "a put with \(changes.count) changes would be rejected by peers")
         out.append(text: document)
         out.append(varint: UInt64(changes.count))
         for change in changes {
@@ -54,7 +57,9 @@ extension DocumentMap {
         if let owner { out.append(littleEndian: owner.rawValue) }
     }
 
-    /// Reads what `encode` wrote. Throws if it is malformed.
+    /// Decodes a put without applying it. The owner is not returned.
+    ///
+    /// - Throws: ``DecodeError`` if the name or a change is malformed.
     public static func decode(_ put: RawSpan) throws(DecodeError) -> (document: String, changes: [Change]) {
         var cursor = ByteCursor(put)
         let document = try cursor.text(put, limit: maximumNameBytes)
@@ -76,7 +81,12 @@ extension DocumentMap {
         return (document, changes)
     }
 
-    /// Applies the body of a put. Throws and changes nothing if it is malformed.
+    /// Applies a put that was written by ``encode(_:_:by:into:)``.
+    ///
+    /// Puts commute and are idempotent, so they can be delivered in any order and more than once. Each put needs a
+    /// unique stamp, which must be the same on every replica.
+    ///
+    /// - Throws: ``DecodeError`` if the put is malformed. The map is then unchanged.
     public mutating func apply(_ put: RawSpan, at stamp: HybridTimestamp) throws(DecodeError) {
         var cursor = ByteCursor(put)
         let name = try Self.name(&cursor, put)
@@ -110,7 +120,7 @@ extension DocumentMap {
         }
     }
 
-    /// A change, with ranges into the put.
+    /// A `Change` that refers to ranges of the encoded put instead of copying them.
     private enum RawChange {
         case create, remove
         case set(field: Range<Int>, value: Range<Int>)
@@ -135,7 +145,7 @@ extension DocumentMap {
         }
     }
 
-    /// Reads the range of a name, which must be within its limit and valid UTF-8.
+    /// Reads a name and returns its range. Throws if it is too long or not valid UTF-8.
     @inline(__always)
     static func name(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) -> Range<Int> {
         let range = try cursor.block(bytes, limit: maximumNameBytes)
@@ -143,7 +153,7 @@ extension DocumentMap {
         return range
     }
 
-    /// Most names are ASCII, which is checked eight bytes at a time.
+    /// Validates UTF-8, with a fast path that checks eight ASCII bytes at a time.
     @inline(__always) private static func isText(_ bytes: RawSpan) -> Bool {
         bytes.withUnsafeBytes { bytes in
             var seen: UInt64 = 0

@@ -1,27 +1,26 @@
-/// Reads documents and fields that exist and that no removal hides.
+/// Read access. Except where noted, removed documents and fields are not visible.
 extension DocumentMap {
-    /// A field with a value.
+    /// A field of a document, with its current value.
     public struct Field: Equatable, Sendable {
-        /// The field's name.
+        /// The name, which is unique within the document.
         public let name: String
-        /// The value of the field.
+        /// The value. The map does not interpret it.
         public let value: [UInt8]
-        /// The stamp of the write.
+        /// The stamp of the write that set the value.
         public let stamp: HybridTimestamp
         /// The wall time of the write, in milliseconds since the Unix epoch.
         public let wallMs: UInt64
 
-        /// Makes a field.
         public init(name: String, value: [UInt8], stamp: HybridTimestamp, leads: Leads = Leads()) {
             (self.name, self.value, self.stamp, wallMs) = (name, value, stamp, leads.wallMs(of: stamp))
         }
     }
 
-    /// Whether a document exists.
+    /// Returns whether the document was created after its last removal.
     public func exists(_ document: String) -> Bool { existing(document) != nil }
 
-    /// Whether a document that does not exist has fields. They were written after its removal by a node that had not
-    /// read of it. Creating the document again would show them.
+    /// Returns whether a document that does not exist still has fields, which re-creating it would make visible. This
+    /// happens when a node writes to the document before it learns of the removal.
     public func hasOrphanedFields(_ document: String) -> Bool {
         let key = Array(document.utf8)
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
@@ -34,7 +33,7 @@ extension DocumentMap {
         return false
     }
 
-    /// When a document was removed; nil if it exists, or if it has no tombstone.
+    /// Returns the stamp of a document's tombstone, or nil if the document exists or has no tombstone.
     public func removed(_ document: String) -> HybridTimestamp? {
         let key = Array(document.utf8)
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
@@ -42,10 +41,10 @@ extension DocumentMap {
         return documents[slot].removed
     }
 
-    /// A number that changes whenever a document does: a hash of its fields' stamps. Nil if it does not exist.
+    /// Returns a hash of the document's stamps, which changes whenever the document does. Nil if it does not exist.
     public func version(of document: String) -> UInt64? { existing(document).map { documents[$0].contribution } }
 
-    /// The value of a document's field; nil if the document does not exist, or the field has none.
+    /// Returns the value of a field, or nil if the document or the field does not exist.
     public func value(of field: String, in document: String) -> [UInt8]? {
         guard let slot = existing(document) else { return nil }
         let key = Array(field.utf8)
@@ -54,7 +53,7 @@ extension DocumentMap {
         return texts.value(registers[at].text) { value in value.withUnsafeBytes { Array($0) } }
     }
 
-    /// A field of a document; nil if the document does not exist or the field has no value.
+    /// Returns a field with its stamp, or nil if the document or the field does not exist.
     public func field(_ field: String, of document: String) -> Field? {
         guard let slot = existing(document) else { return nil }
         let key = Array(field.utf8)
@@ -65,8 +64,8 @@ extension DocumentMap {
             stamp: registers[at].stamp, leads: leads)
     }
 
-    /// The fields of a document with a value and a name that starts with `prefix`, in the order of their names' bytes.
-    /// Empty if the document does not exist.
+    /// Returns the fields whose names start with `prefix`, sorted by the UTF-8 bytes of their names. The result is
+    /// empty if the document does not exist.
     public func fields(of document: String, prefix: String = "") -> [Field] {
         guard let slot = existing(document) else { return [] }
         let start = Array(prefix.utf8)
@@ -86,7 +85,7 @@ extension DocumentMap {
         }
     }
 
-    /// The number of a document's fields that have a value; 0 if the document does not exist.
+    /// Returns the number of fields, or 0 if the document does not exist.
     public func fieldCount(of document: String) -> Int {
         guard let slot = existing(document) else { return 0 }
         var count = 0
@@ -98,8 +97,7 @@ extension DocumentMap {
         return count
     }
 
-    /// The last write to a field, whether or not the document exists: its stamp and value, which is nil for a removal.
-    /// Nil if there is no write.
+    /// Returns the last write to a field, even if the document does not exist. Its value is nil if it was a removal.
     public func write(to field: String, of document: String) -> (stamp: HybridTimestamp, value: [UInt8]?)? {
         let name = Array(document.utf8)
         let hash = XXH64.hash(name.span.bytes)
@@ -113,8 +111,8 @@ extension DocumentMap {
         return (register.stamp, texts.value(register.text) { value in value.withUnsafeBytes { Array($0) } })
     }
 
-    /// Passes the fields of a document that have a value to a closure, without copying them. With `inOrder`, they are
-    /// sorted by the bytes of their names. Returns when the document was last created; nil if it does not exist.
+    /// Calls `body` for each field of a document without copying it, sorted by name if `inOrder` is true. Returns the
+    /// stamp of the document's creation, or nil if it does not exist.
     @discardableResult
     public func readFields(
         of document: RawSpan, inOrder: Bool = true,
@@ -142,7 +140,8 @@ extension DocumentMap {
         return documents[slot].created
     }
 
-    /// The rest of the names of all documents that exist and start with `prefix`, in the order of their bytes.
+    /// Returns the UTF-8 names of the documents that start with `prefix`, sorted and with the prefix removed. This
+    /// scans all documents.
     public func names(prefix: String) -> [[UInt8]] {
         let start = Array(prefix.utf8)
         var found: [[UInt8]] = []
@@ -154,13 +153,11 @@ extension DocumentMap {
         return found.sorted { $0.lexicographicallyPrecedes($1) }
     }
 
-    /// When a document was last created; nil if it does not exist.
+    /// Returns the stamp of the document's latest creation, or nil if it does not exist.
     public func created(_ document: String) -> HybridTimestamp? { existing(document).map { documents[$0].created } }
 
-    /// The names of the `most` newest documents that start with `prefix`, the newest first. With `before`, only
-    /// documents that were created before that stamp count.
-    ///
-    /// Looks at every document once. A document that is too old costs one comparison.
+    /// Returns the names of the `limit` most recently created documents that start with `prefix`, newest first. If
+    /// `before` is given, only documents created before that stamp are considered. This scans all documents.
     public func newest(_ limit: Int, prefix: String, before: HybridTimestamp? = nil) -> [String] {
         guard limit > 0 else { return [] }
         let limit = min(limit, documents.end)
@@ -172,7 +169,7 @@ extension DocumentMap {
             guard document.created > oldest, document.exists, has(document.text, prefix: start) else { continue }
             if let before, document.created >= before { continue }
             found.append((document.created, slot))
-            // Sorts and cuts the list at twice the wanted length, so that sorting costs little per document.
+            // Keep the top `limit` by sorting and truncating whenever the list has doubled, which amortizes the sort.
             guard found.count >= limit * 2 else { continue }
             found.sort { $0.created > $1.created }
             found.removeSubrange(limit...)
@@ -200,7 +197,7 @@ extension DocumentMap {
 }
 
 extension RawSpan {
-    /// Whether these bytes come before others in byte order.
+    /// Compares the bytes lexicographically.
     fileprivate func precedes(_ other: RawSpan) -> Bool {
         withUnsafeBytes { mine in other.withUnsafeBytes { mine.lexicographicallyPrecedes($0) } }
     }

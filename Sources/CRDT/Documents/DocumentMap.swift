@@ -1,38 +1,40 @@
-/// The replicated documents. Each is a map of fields, and each field is a last-writer-wins register.
+/// A replicated map of named documents, each of which is a map of last-writer-wins (LWW) registers.
 ///
-/// - A field shows the write with the highest stamp. Stamps with equal times are ordered by replica, never by value
+/// Replicas exchange either operations (``encode(_:_:by:into:)`` and ``apply(_:at:)``) or state
+/// (``encodeChunk(_:atMost:into:)`` and ``merge(chunk:_:)``). Both converge under these rules:
+///
+/// - A field has the value of the write with the highest stamp. Ties in time are broken by replica id, never by value
 ///   (Shapiro et al., "A comprehensive study of CRDTs", INRIA RR-7506, 2011, specification 8).
 /// - A document exists if it was created after it was last removed. Writing a field does not create it.
-/// - A removal hides every write stamped up to it, including those of its own put. So a late write does not bring a
-///   document back, and a document created again does not inherit old fields.
-/// - One stamp names one put. A faulty peer may use one twice, but only in its own log, which every node reads in the
-///   same order. So the first change stays at every node. Time zero of replica zero means never.
+/// - A removal deletes every write stamped up to it, including those in its own put. A delayed write therefore cannot
+///   resurrect a document, and a re-created document does not inherit old fields.
+/// - A stamp identifies one put. If a stamp is used twice for a field, the change that is applied first wins. The stamp
+///   with time 0 and replica 0 is reserved and has no effect.
 ///
-/// Writing to an existing field allocates nothing. Nothing grows at once: the tables are split bucket by bucket, and
-/// bytes lie in an arena that is compacted chunk by chunk. Only removing a document takes time with the number of its
-/// fields. Names are compared as bytes.
+/// Names are compared as UTF-8 bytes, without Unicode normalization. The storage is built to avoid long pauses: hash
+/// tables grow one bucket at a time, and names and values live in an arena that is compacted incrementally. A write
+/// takes amortized constant time, except that removing a document is linear in the number of its fields.
 public struct DocumentMap: Mergeable, Sendable {
-    /// The most changes in one put.
+    /// The maximum number of changes in one put.
     public static let maximumChanges = 4_096
-    /// The most bytes of a document's or a field's name.
+    /// The maximum length of a document name or field name, in UTF-8 bytes.
     public static let maximumNameBytes = 4_096
-    /// The most bytes of a value, which is more than one log entry can hold.
+    /// The maximum length of a value: 2 MiB.
     public static let maximumValueBytes = 2 << 20
 
-    /// One document, existing or removed.
+    /// The record of a document that exists, has a tombstone or has fields.
     struct Document: Linked {
         /// XXH64 of the name.
         let hash: UInt64
-        /// What its visible fields add to the map's hash while it exists.
+        /// The sum of the hash contributions of its fields that have a value.
         var sum: UInt64 = 0
-        /// When it was last created, if that was after its last removal.
+        /// The stamp of the last creation, or `.never` if a removal followed it.
         var created = HybridTimestamp.never
-        /// When it was last removed.
         var removed = HybridTimestamp.never
-        /// The location of its name; `noSlot` if the slot is free.
+        /// The address of the name in the arena, or `noSlot` if this slot is free.
         var text: ByteArena.Place
         var next = noSlot
-        /// Its fields, in the order in which they were first written here.
+        /// The ends of the doubly linked list of its fields, in insertion order.
         var first = noSlot
         var last = noSlot
         var isQueued = false
@@ -40,16 +42,16 @@ public struct DocumentMap: Mergeable, Sendable {
         var owner: UInt32 = 0
 
         var exists: Bool { removed < created }
-        /// What the document adds to the map's hash.
+        /// The document's term in the map's `hash`, which is a sum over all documents.
         var contribution: UInt64 { exists ? sum &+ DocumentMap.contribution(hash, created) : 0 }
     }
 
-    /// The last write to one field of one document.
+    /// An LWW register: the last write to one field of one document.
     struct Register: Linked {
-        /// XXH64 of the field's name, seeded with the hash of the document's.
+        /// XXH64 of the field name, seeded with the hash of the document name.
         let hash: UInt64
         var stamp: HybridTimestamp
-        /// The location of the field's name and value.
+        /// The address of the field's name and value in the arena.
         var text: ByteArena.Place
         var next = noSlot
         /// The neighbours in the document's list of fields.
@@ -57,7 +59,7 @@ public struct DocumentMap: Mergeable, Sendable {
         var previous = noSlot
         /// The owner of the last write; zero for none.
         var owner: UInt32 = 0
-        /// The document's slot and two flags in one number.
+        /// The document's slot in the lower 30 bits, then `isRemoved` and `isQueued`.
         private var packed: UInt32
 
         init(hash: UInt64, document: UInt32, stamp: HybridTimestamp, previous: UInt32) {
@@ -74,7 +76,7 @@ public struct DocumentMap: Mergeable, Sendable {
             get { packed & Self.slotMask }
             set { packed = packed & ~Self.slotMask | newValue & Self.slotMask }
         }
-        /// Whether the last write removed the field.
+        /// Whether this register is a tombstone.
         var isRemoved: Bool {
             get { packed & 1 << 30 != 0 }
             set { packed = newValue ? packed | 1 << 30 : packed & ~(1 << 30) }
@@ -90,28 +92,30 @@ public struct DocumentMap: Mergeable, Sendable {
     var registers = LinkedTable<Register>()
     var texts = ByteArena()
     var tombstones = TombstoneQueue()
-    /// The bytes that each owner's writes take.
+    /// The bytes charged to each owner.
     var usage: [UInt32: Int] = [:]
-    /// The leads of the logs, with which readers convert stamps to wall time. They are no part of the replicated value.
+    /// Converts stamps to wall time for readers. This is local state, which merging and comparison ignore.
     public var leads = Leads()
 
     /// The number of documents that exist.
     public private(set) var count = 0
-    /// The number of tombstones of fields and documents.
+    /// The number of tombstones of fields and documents that have not been collected.
     public internal(set) var tombstoneCount = 0
-    /// Memory used for tables and texts, in bytes.
+    /// The memory allocated for tables, names and values, in bytes.
     public var byteCount: Int { documents.byteCount + registers.byteCount + texts.byteCount + tombstones.byteCount }
 
-    /// A hash over everything that can be read, with stamps but without values, because a stamp names one write. It is
-    /// equal for the same writes in any order, and removing tombstones does not change it.
+    /// A non-cryptographic hash of the readable state, for comparing replicas cheaply.
+    ///
+    /// It covers names and stamps but not values, because a stamp identifies its write. It does not depend on the order
+    /// of writes, and collecting tombstones does not change it.
     public private(set) var hash: UInt64 = 0
 
-    /// No documents.
+    /// Creates an empty map.
     public init() {}
 
     // MARK: - Writing
 
-    /// The slot of a document whose name has this hash. Creates the slot if there is none.
+    /// Returns the slot of a document, allocating one if necessary. `hash` is the XXH64 of `name`.
     mutating func slot(ofDocument name: RawSpan, _ hash: UInt64) -> UInt32 {
         let known = find(name, hash)
         if known != noSlot { return known }
@@ -157,10 +161,10 @@ public struct DocumentMap: Mergeable, Sendable {
         return true
     }
 
-    /// Writes a field; nil removes it. Returns whether anything changed.
+    /// Writes a field, or a tombstone if `value` is nil. Returns whether anything changed.
     ///
-    /// The caller passes the document's hash, so that the processor can fetch the field from memory while it still
-    /// waits for the document. With many documents, these waits are most of the cost of a write.
+    /// The caller passes the document's hash so that the field lookup need not wait for the document record to load. In
+    /// a large map, cache misses are most of the cost of a write, and this lets two of them overlap.
     mutating func write(
         _ slot: UInt32, _ documentHash: UInt64, _ field: RawSpan, _ value: RawSpan?, at stamp: HybridTimestamp,
         by owner: UInt32
@@ -217,7 +221,7 @@ public struct DocumentMap: Mergeable, Sendable {
         return at
     }
 
-    /// Removes a register from its document.
+    /// Unlinks a register from its document and frees it, without leaving a tombstone.
     mutating func forget(_ at: UInt32) {
         let register = registers[at]
         let slot = register.document
@@ -242,7 +246,7 @@ public struct DocumentMap: Mergeable, Sendable {
         registers.remove(at)
     }
 
-    /// Updates the totals after a document changed from `before` to `after`.
+    /// Updates `count` and `hash` after a document changed from `before` to `after`.
     mutating func note(_ before: Document, _ after: Document) {
         count += (after.exists ? 1 : 0) - (before.exists ? 1 : 0)
         hash &+= after.contribution &- before.contribution
@@ -250,7 +254,7 @@ public struct DocumentMap: Mergeable, Sendable {
 
     // MARK: - Finding
 
-    /// Marks owners in the arena that are documents. Slots have only 30 bits.
+    /// Distinguishes documents from registers in the owner field of an arena block. Slot numbers use only 30 bits.
     private static let documentOwner: UInt32 = 1 << 31
 
     private mutating func compact() {
@@ -285,13 +289,14 @@ public struct DocumentMap: Mergeable, Sendable {
         return slot
     }
 
-    /// What a write adds to the hashes. `key` is the hash of the field, or of the document's name for a creation.
+    /// Returns a write's term in the map's hash. `key` is the hash of the field, or of the document name for a
+    /// creation.
     private static func contribution(_ key: UInt64, _ stamp: HybridTimestamp) -> UInt64 {
         XXH64.avalanche(key ^ XXH64.avalanche(stamp.time ^ stamp.replica.rawValue &* 0x9e37_79b9_7f4a_7c15))
     }
 }
 
 extension HybridTimestamp {
-    /// Before every write.
+    /// A sentinel that sorts before the stamp of every write.
     static let never = HybridTimestamp(time: 0, replica: ReplicaID(0))
 }

@@ -1,21 +1,20 @@
-/// The tombstones in the order of their stamps: a binary heap by packed time.
+/// A min-heap of tombstones, ordered by packed time.
 ///
-/// Each slot has at most one entry, even if its content changes. The reader of an entry must check what the slot holds
-/// by then. So the number of slots limits the queue, and overwriting a removed field needs no search here.
+/// Each slot has at most one entry, which is not updated when the slot changes. The consumer must therefore check that
+/// the slot still holds a tombstone. In return the heap never outgrows the tables, and overwriting a tombstone does not
+/// have to search it.
 struct TombstoneQueue: Sendable {
     struct Entry: BitwiseCopyable, Sendable {
         /// The packed time of the removal. The slot may have been removed again since.
         let time: UInt64
         let slot: UInt32
-        /// Whether the slot belongs to a document, and not to a field.
+        /// Whether `slot` refers to the table of documents instead of the table of registers.
         let isDocument: Bool
     }
 
     private var heap = ChunkedArray<Entry>()
 
-    /// The entry with the lowest time.
     var first: Entry? { heap.count > 0 ? heap[0] : nil }
-    /// Memory used, in bytes.
     var byteCount: Int { heap.byteCount }
 
     mutating func insert(_ entry: Entry) {

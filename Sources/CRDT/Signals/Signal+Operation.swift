@@ -1,20 +1,22 @@
 extension Signal {
-    /// One operation and the strength right after it, in 32 bytes, because there may be millions.
+    /// An operation together with the strength that results from it. Packed into 32 bytes, because a node may hold
+    /// millions.
     struct Operation: Equatable, Sendable {
-        /// The kind. Raw values are used on the wire.
+        /// The raw values are part of the wire format.
         enum Kind: UInt64, Sendable { case touch, reward, penalty, tune }
 
         let stamp: HybridTimestamp
-        /// What a reward adds or a penalty subtracts. It can be any number, because the result is clamped.
+        /// The gain of a reward, the loss of a penalty, or the bits of the rates for `tune`. It needs no validation for
+        /// rewards and penalties, because their result is clamped.
         let amount: Double
-        /// The kind in the two top bits, and the IEEE 754 bits of the strength below them. The two top bits of a
-        /// strength are always zero: they are the sign, and the highest exponent bit, which is set from 2 up.
+        /// The kind in the top two bits and the IEEE 754 bits of the strength below them. A strength is in 0...1, so
+        /// its sign bit and highest exponent bit are always zero.
         private var bits: UInt64
 
         var kind: Kind { Kind(rawValue: bits >> 62)! }
 
-        /// The strength right after this operation: 0 (gone), or from 0.01 to 1. Computed from the operations before,
-        /// and not compared.
+        /// The strength right after this operation: 0 if the signal is gone, otherwise 0.01 to 1. This is derived from
+        /// the earlier operations, so `==` ignores it.
         var strength: Double {
             get { Double(bitPattern: bits & ~(3 << 62)) }
             set {
@@ -38,8 +40,7 @@ extension Signal {
             }
         }
 
-        /// The strength right after this operation, from the strength right before it. Below 0.01 the signal is gone,
-        /// which gives 0.
+        /// Applies this operation to a strength. A result below `removalThreshold` becomes 0.
         func strength(after before: Double) -> Double {
             let isGone = before < Signal.removalThreshold
             let after: Double =
@@ -51,10 +52,10 @@ extension Signal {
             return after >= Signal.removalThreshold ? after : 0
         }
 
-        /// What an operation that tunes has set.
+        /// The rates set by a `tune` operation.
         var rates: SignalRates { SignalRates(bits: amount.bitPattern) ?? SignalRates() }
 
-        /// Orders operations. If a faulty peer has used one stamp for two operations, all nodes keep the same one.
+        /// A tie-breaker, so that all nodes keep the same operation if a faulty peer has used one stamp for two.
         func orders(before other: Self) -> Bool {
             (kind.rawValue, amount.bitPattern) < (other.kind.rawValue, other.amount.bitPattern)
         }
@@ -63,7 +64,7 @@ extension Signal {
             a.stamp == b.stamp && a.kind == b.kind && a.amount.bitPattern == b.amount.bitPattern
         }
 
-        /// What the operation adds to the hash of its minute. `key` identifies the signal.
+        /// Returns this operation's term in `SignalHashes`. `key` identifies the signal.
         func hash(key: UInt64) -> UInt64 {
             let content = XXH64.avalanche(amount.bitPattern &+ kind.rawValue &* XXH64.p1)
             return XXH64.avalanche(

@@ -1,34 +1,34 @@
-/// What an event does to a signal. The amounts are final: α is applied already.
+/// The effect of an event on a signal. The amounts already include the reward factor α.
 public enum SignalOperation: Equatable, Sendable {
-    /// A proposal, ready or test event: creates the signal at 0.3, or updates its time.
+    /// Creates the signal at `Signal.initialStrength`, or refreshes its time. Used for proposal, ready and test events.
     case touch
-    /// The same, and from now on the signal has these rates of its own.
+    /// Acts like `touch`, and also overrides the signal's rates.
     case tune(SignalRates)
-    /// A reward: adds value × α. Creates the signal if there is none.
+    /// Adds `gain` to the strength, creating the signal if necessary.
     case reward(gain: Double)
-    /// A penalty: subtracts |value|. Does nothing if there is no signal.
+    /// Subtracts `loss` from the strength. Has no effect if the signal does not exist.
     case penalty(loss: Double)
 }
 
-/// How a signal grows and fades, where it does so in its own way.
+/// Per-signal overrides of the reward factor and the decay factor.
 public struct SignalRates: Equatable, BitwiseCopyable, Sendable {
-    /// The factor for rewards that name none (α); nil for the default.
+    /// The reward factor α for events that do not specify one, or nil for the default.
     public var alpha: Double? { alphaBits == 0 ? nil : Double(Float(bitPattern: alphaBits)) }
-    /// The decay per tick (λ); nil for that of the cluster.
+    /// The decay factor λ per tick, or nil for the cluster's setting.
     public var lambda: Double? { lambdaBits == 0 ? nil : Double(Float(bitPattern: lambdaBits)) }
     private let alphaBits: UInt32
     private let lambdaBits: UInt32
 
-    /// Rates; nil for what is as in other signals. Kept with 24 bits, the same at every node.
+    /// Rounds the rates to single precision, as they are stored and replicated.
     public init(alpha: Double? = nil, lambda: Double? = nil) {
         alphaBits = alpha.map { Float($0).bitPattern } ?? 0
         lambdaBits = lambda.map { Float(min($0, Signal.maximumLambda)).bitPattern } ?? 0
     }
 
-    /// Both in one number, as operations hold it.
+    /// Both rates packed into one integer, as stored in operations and checkpoints.
     var bits: UInt64 { UInt64(alphaBits) << 32 | UInt64(lambdaBits) }
 
-    /// Nil for what no node writes: a signal that never fades would never be forgotten.
+    /// Returns nil for invalid rates. In particular, a signal that never decays could never be deleted.
     init?(bits: UInt64) {
         (alphaBits, lambdaBits) = (UInt32(truncatingIfNeeded: bits >> 32), UInt32(truncatingIfNeeded: bits))
         let slowest = Double(Float(Signal.maximumLambda))
@@ -38,72 +38,68 @@ public struct SignalRates: Equatable, BitwiseCopyable, Sendable {
     }
 }
 
-/// A decaying, clamped counter (a pheromone), replicated as the set of its operations.
+/// A replicated counter that is clamped to 0...1 and decays over time, like a pheromone trail.
 ///
-/// Its value is computed from the operations in stamp order. So any two replicas with the same operations show the same
-/// value to the last bit, as if one server had computed it. Decay depends on the time of the reading and is never
-/// written. Each operation stores the strength after it, so a late operation changes only those behind it.
+/// Clamping and creation do not commute, so a PN-counter cannot represent this. Instead the state is the set of
+/// operations, and the value is the result of replaying them in stamp order. Replicas with the same operations compute
+/// bit-identical values. Decay is a function of the time of reading and is never written. Each operation caches the
+/// strength after it, so a late operation replays only its successors.
 ///
-/// Operations that every member has are folded into a *checkpoint*, the exact value right after the last of them. So
-/// the state is a checkpoint and the later operations. Joining two states takes the later checkpoint, and the
-/// operations of both sides stamped after it.
-///
-/// A plain PN-counter is not enough, because clamping and creation do not commute.
+/// To limit memory, operations that every member has received are *folded* into a checkpoint: the exact value after the
+/// last of them. Merging two states takes the later checkpoint and the union of the operations after it.
 public struct Signal: Mergeable, Sendable {
     /// The strength at which a touch creates a signal.
     public static let initialStrength = 0.3
-    /// A signal below this strength is gone, after an operation or at a reading.
+    /// A signal whose strength falls below this value no longer exists.
     public static let removalThreshold = 0.01
-    /// The factor for rewards (α) if the event names none.
+    /// The reward factor α for events that do not specify one.
     public static let defaultAlpha = 1.2
-    /// The decay per tick (λ) if the cluster sets none.
+    /// The decay factor λ per tick, unless the cluster configures another.
     public static let defaultLambda = 0.95
-    /// The slowest decay. At 0.995 a signal of full strength is gone after 919 ticks.
+    /// The slowest allowed decay. At 0.995, a signal of full strength disappears after 919 ticks.
     public static let maximumLambda = 0.995
-    /// The length of a decay tick, in milliseconds.
     public static let tickMs: UInt64 = 60_000
-    /// The most operations held. Beyond it, the oldest are folded even if some members may not have them.
+    /// The maximum number of unfolded operations. Beyond it the oldest are folded early, which can make the value
+    /// approximate.
     public static let maximumOperations = 4_096
 
-    /// The value of a signal at some time.
+    /// The value of a signal at a given time.
     public struct Reading: Equatable, Sendable {
         /// The strength, from 0.01 to 1.
         public let strength: Double
-        /// When the last operation was stamped, in milliseconds since the Unix epoch.
+        /// The stamp time of the last operation, in milliseconds since the Unix epoch.
         public let lastUpdatedMs: UInt64
     }
 
     /// The result of inserting an operation.
     public enum Insertion: Equatable, Sendable {
-        /// The operation was there already.
+        /// The operation is a duplicate.
         case present
-        /// The operation was inserted by its stamp.
         case inserted
-        /// The operation is stamped before the checkpoint, which cannot be changed. It was folded right after it.
+        /// The operation precedes the checkpoint, so its effect was approximated and added to the checkpoint.
         case late
-        /// The operation was inserted by its stamp, but there were too many. The oldest were folded, although others
-        /// before them may still arrive.
+        /// The operation was inserted and the signal exceeded `maximumOperations`, so its oldest operations were folded
+        /// early.
         case capped
     }
 
-    /// The result of all operations up to a stamp, folded into one number.
+    /// The state of a signal after all operations up to `stamp`.
     struct Checkpoint: Equatable, Sendable {
         var stamp: HybridTimestamp
         /// The strength right after the last folded operation; 0 if the signal was gone.
         var strength: Double
-        /// The rates that the signal had by then.
+        /// The rates in effect at `stamp`.
         var rates = SignalRates()
     }
 
-    /// The decay per tick, which is the same in the whole cluster.
+    /// The decay factor per tick, which must be the same on all nodes.
     public let lambda: Double
     private(set) var checkpoint: Checkpoint?
-    /// The operations after the checkpoint, by rising stamp.
+    /// The operations after the checkpoint, sorted by stamp.
     private(set) var operations: [Operation] = []
-    /// How many of them change the rates.
+    /// The number of `tune` operations in `operations`.
     private var tunings = 0
-    /// The rates after the last operation. Stored, so that appending an operation or reading the present value does not
-    /// replay all operations.
+    /// The rates after the last operation, cached so that appending and reading need not replay the history.
     public private(set) var rates = SignalRates()
 
     /// A signal without operations. `lambda` must be above 0 and at most `maximumLambda`.
@@ -113,7 +109,7 @@ public struct Signal: Mergeable, Sendable {
         self.lambda = lambda
     }
 
-    /// A signal from the parts that a peer sent. The operations must be in order, and after the checkpoint.
+    /// Creates a signal from decoded state. The operations must be sorted by stamp and later than the checkpoint.
     init(lambda: Double, checkpoint: Checkpoint?, operations: [Operation]) {
         self.init(lambda: lambda)
         self.checkpoint = checkpoint
@@ -122,17 +118,15 @@ public struct Signal: Mergeable, Sendable {
         refold(from: 0)
     }
 
-    /// The number of operations that are not folded.
     public var operationCount: Int { operations.count }
 
-    /// Whether there is neither an operation nor a checkpoint.
     public var isEmpty: Bool { checkpoint == nil && operations.isEmpty }
 
-    /// The packed time from which `collapse` has something to do: fold the oldest operation or, if there is none,
-    /// delete a faded checkpoint. `UInt64.max` if never.
+    /// The packed time at which this signal next needs garbage collection: the stamp of its oldest operation or, if it
+    /// has none, the time at which its checkpoint has faded. `UInt64.max` means never.
     public var due: UInt64 { operations.first?.stamp.time ?? fadesAt ?? 0 }
 
-    /// The packed time from which the checkpoint reads as gone; nil without one.
+    /// The packed time at which the checkpoint decays below `removalThreshold`, or nil if there is no checkpoint.
     private var fadesAt: UInt64? {
         guard let checkpoint else { return nil }
         var strength = checkpoint.strength
@@ -146,13 +140,13 @@ public struct Signal: Mergeable, Sendable {
         return tick * Self.tickMs < 1 << 48 ? (tick * Self.tickMs) << 16 : .max
     }
 
-    /// Inserts an operation by its stamp. Inserting it twice changes nothing while it is not folded.
+    /// Inserts an operation in stamp order. This is idempotent as long as the operation has not been folded.
     @discardableResult
     public mutating func insert(_ operation: SignalOperation, at stamp: HybridTimestamp) -> Insertion {
         if let folded = checkpoint, stamp <= folded.stamp {
             guard stamp < folded.stamp else { return .present }
             let late = Operation(operation, at: stamp)
-            // The effect of an old operation has decayed since.
+            // Approximate the operation by applying it to the checkpoint, scaled by the decay since its stamp.
             let effect = late.strength(after: folded.strength) - folded.strength
             let left = decayed(1, from: stamp.milliseconds, to: folded.stamp.milliseconds, folded.rates)
             let strength = left == 1 ? late.strength(after: folded.strength) : folded.strength + effect * left
@@ -169,8 +163,8 @@ public struct Signal: Mergeable, Sendable {
         return foldBeyondCap() ? .capped : .inserted
     }
 
-    /// Removes an operation, because its event was a later copy of another one. Returns false if the operation was
-    /// folded already.
+    /// Removes the operation of an event that turned out to be a duplicate. Returns false if it is missing or already
+    /// folded.
     @discardableResult public mutating func remove(at stamp: HybridTimestamp) -> Bool {
         let at = firstIndex(from: stamp)
         guard at < operations.count, operations[at].stamp == stamp else { return false }
@@ -185,7 +179,7 @@ public struct Signal: Mergeable, Sendable {
         return at < operations.count && operations[at].stamp == stamp ? operations[at] : nil
     }
 
-    /// The rates after so many operations. A signal that had faded in between has none of its own any more.
+    /// Returns the rates after the first `count` operations. Overrides are reset whenever the signal fades.
     private func rates(after count: Int) -> SignalRates {
         var rates = checkpoint?.rates ?? SignalRates()
         guard tunings > 0 || rates != SignalRates() else { return rates }
@@ -197,7 +191,8 @@ public struct Signal: Mergeable, Sendable {
         return rates
     }
 
-    /// Lets a signal fade until an operation, and takes over what that one tunes.
+    /// Applies the decay from `then` until `operation`, and updates the rates. It does not apply the operation's
+    /// amount.
     private func advance(
         _ operation: Operation, _ strength: inout Double, _ then: inout UInt64, _ rates: inout SignalRates
     ) {
@@ -207,8 +202,8 @@ public struct Signal: Mergeable, Sendable {
         if operation.kind == .tune { rates = operation.rates }
     }
 
-    /// The value at a time, from the operations stamped up to it. Nil if there is no signal then, or if the time is
-    /// before the checkpoint.
+    /// Returns the value at `atMs`, considering only the operations up to that time. Returns nil if the signal does not
+    /// exist then, or if that time is before the checkpoint.
     public func reading(atMs: UInt64) -> Reading? {
         let count = self.count(through: atMs < 1 << 48 ? atMs << 16 | 0xffff : .max)
         let last: (strength: Double, stamp: HybridTimestamp)
@@ -225,9 +220,8 @@ public struct Signal: Mergeable, Sendable {
             ? nil : Reading(strength: strength, lastUpdatedMs: last.stamp.milliseconds)
     }
 
-    /// Folds operations stamped at or before a packed time into the checkpoint, the oldest first, at most `limit`.
-    /// Returns the number folded. No reading at or after that time changes, because the checkpoint takes over the
-    /// strength after the last of them.
+    /// Folds up to `limit` operations stamped at or before the packed time `time` into the checkpoint, and returns
+    /// their number. Readings at or after that time do not change.
     @discardableResult public mutating func collapse(through time: UInt64, atMost limit: Int = .max) -> Int {
         let count = min(limit, self.count(through: time))
         guard count > 0 else { return 0 }
@@ -240,7 +234,6 @@ public struct Signal: Mergeable, Sendable {
         return count
     }
 
-    /// Joins `other` into `self`. Returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing Signal) -> Bool {
         let before = self
         if let theirs = other.checkpoint, checkpoint.map({ $0 < theirs }) ?? true { checkpoint = theirs }
@@ -272,16 +265,16 @@ public struct Signal: Mergeable, Sendable {
         time == .max ? operations.count : firstIndex(from: HybridTimestamp(time: time + 1, replica: ReplicaID(0)))
     }
 
-    /// Whether the checkpoint of another replica's signal replaces operations of this one that it does not include.
-    /// `context` is that of the other replica.
+    /// Returns whether the checkpoint of `other` supersedes local operations that it does not include, so that a merge
+    /// loses them. `context` is the other replica's causal context.
     func hasWrites(beside other: Signal, _ context: CausalContext) -> Bool {
         guard let theirs = other.checkpoint else { return false }
         if let own = checkpoint, own < theirs, !context.covers(own.stamp) { return true }
         return operations[..<countInside(theirs)].contains { !context.covers($0.stamp) }
     }
 
-    /// Whether two signals differ at a packed time up to which both replicas have folded. Then one checkpoint includes an
-    /// operation that the other lacks, which no stamp reveals if it was not the last.
+    /// Returns whether the two signals have different strengths at a packed time up to which both replicas have folded.
+    /// That means one checkpoint includes an operation that the other lacks, which their stamps alone may not reveal.
     func hasOtherHistory(than other: Signal, through time: UInt64) -> Bool {
         guard let own = checkpoint, let theirs = other.checkpoint, own < theirs || theirs < own,
             max(own.stamp.time, theirs.stamp.time) <= time
@@ -292,19 +285,19 @@ public struct Signal: Mergeable, Sendable {
         return a.checkpoint?.strength != b.checkpoint?.strength
     }
 
-    /// The stamps of the operations after a packed time that another replica has applied and then removed from its signal.
-    /// `context` is that of the other replica.
+    /// Returns the stamps of the local operations after the packed time `time` that the other replica has applied and
+    /// then removed. `context` is the other replica's causal context.
     func stamps(removedFrom other: Signal, _ context: CausalContext, after time: UInt64) -> [HybridTimestamp] {
         operations[max(count(through: time), countInside(other.checkpoint))...].map(\.stamp).filter {
             context.covers($0) && other.operation(at: $0) == nil
         }
     }
 
-    /// Drops the oldest part of the history if another replica has folded it and then deleted the faded signal.
+    /// Drops the oldest part of the history if the other replica has folded it and then deleted the faded signal.
     /// `context` and `target` are those of the other replica.
     ///
-    /// The deleted checkpoint would have won the join. It may have included penalties that this replica has missed, so
-    /// the history here need not fade by itself.
+    /// The deleted checkpoint would have won the merge. It may have included penalties that this replica never
+    /// received, so the local history cannot simply be left to fade.
     mutating func dropHistory(deletedFrom other: Signal, _ context: CausalContext, target: UInt64) {
         func isDeleted(_ stamp: HybridTimestamp) -> Bool {
             stamp.time <= target && context.covers(stamp) && other.operations.first.map { stamp < $0.stamp } ?? true
@@ -314,15 +307,15 @@ public struct Signal: Mergeable, Sendable {
         self = Signal(lambda: lambda, checkpoint: nil, operations: Array(operations.drop { isDeleted($0.stamp) }))
     }
 
-    /// The number of operations that a checkpoint of the same history includes.
+    /// Returns the number of operations stamped at or before `checkpoint`.
     func countInside(_ checkpoint: Checkpoint?) -> Int {
         guard let stamp = checkpoint?.stamp else { return 0 }
         let at = firstIndex(from: stamp)
         return at < operations.count && operations[at].stamp == stamp ? at + 1 : at
     }
 
-    /// Computes the strength after each operation from `index` on. All histories are computed here. `known` are the rates
-    /// before that operation, if the caller has them.
+    /// Replays the operations from `index` on and updates their cached strengths. `known` is the rates before that
+    /// operation, if the caller already has them.
     private mutating func refold(from index: Int, rates known: SignalRates? = nil) {
         var rates = known ?? self.rates(after: index)
         var (strength, then) =
@@ -337,7 +330,7 @@ public struct Signal: Mergeable, Sendable {
         self.rates = rates
     }
 
-    /// Multiplies once for each tick, so that all builds agree to the last bit.
+    /// Multiplies once per tick instead of calling `pow`, so that the result is bit-identical on all platforms.
     private func decayed(_ strength: Double, from: UInt64, to: UInt64, _ rates: SignalRates) -> Double {
         let lambda = rates.lambda ?? lambda
         var strength = strength
@@ -349,7 +342,7 @@ public struct Signal: Mergeable, Sendable {
         return strength
     }
 
-    /// Folds the oldest quarter if there are too many operations. Returns whether it did.
+    /// Folds the oldest quarter of the operations if there are more than `maximumOperations`. Returns whether it did.
     @discardableResult private mutating func foldBeyondCap() -> Bool {
         guard operations.count > Self.maximumOperations else { return false }
         collapse(through: .max, atMost: operations.count - Self.maximumOperations * 3 / 4)
@@ -369,8 +362,8 @@ public struct Signal: Mergeable, Sendable {
 }
 
 extension Signal.Checkpoint {
-    /// By stamp. Two checkpoints with one stamp differ only if one of them includes a late operation. Then any order
-    /// will do, if all nodes use the same.
+    /// Orders by stamp. Checkpoints with the same stamp can differ if one includes a late operation; the other fields
+    /// then break the tie in the same way on all nodes.
     static func < (a: Self, b: Self) -> Bool {
         (a.stamp, a.strength, a.rates.bits) < (b.stamp, b.strength, b.rates.bits)
     }

@@ -1,15 +1,17 @@
-/// Transfers signals whole, each with its checkpoint and operations, in chunks that any map can join.
+/// Encodes a signal map as a sequence of chunks, and merges such chunks.
 ///
-/// A chunk is the sender's target (8 bytes), then signals until its end. A signal is its scope and
-/// pattern behind their lengths, 0 or 1 and a checkpoint (time, replica, strength, rates, 8 bytes each), the count of its
-/// operations, and for each of them kind (1 byte), time since the one before (varint), replica (8 bytes) and, unless it
-/// is a touch, the amount (8 bytes). Integers are little-endian, lengths and counts are varints.
+/// A chunk is the sender's `target` (8 bytes) followed by whole signals. Integers are little-endian, and lengths and
+/// counts are varints. Each signal consists of:
 ///
-/// Operations join like the fields of a `DocumentMap`: one that the other replica has applied, and has neither folded nor
-/// kept, was removed there. So was a checkpoint that it has deleted as faded. Pass every chunk of one frozen map to
-/// `merge(chunk:_:)`, then call `finish`.
+/// - the scope and the pattern, each preceded by its length;
+/// - a flag byte and, if it is 1, the checkpoint: time, replica, strength and rates, 8 bytes each;
+/// - the number of operations and, for each, the kind (1 byte), the time since the previous one (varint), the replica
+///   (8 bytes) and, except for a touch, the amount (8 bytes).
+///
+/// Merging follows the rule of `DocumentMap.Join`: an operation or checkpoint that the other replica has applied but no
+/// longer stores was deleted there. Pass every chunk of one snapshot to `merge(chunk:_:)`, then call `finish`.
 extension SignalMap {
-    /// A join in progress.
+    /// The state of an incremental merge with another replica.
     public struct Join: Sendable {
         let mine: CausalContext
         let theirs: CausalContext
@@ -21,25 +23,25 @@ extension SignalMap {
         /// The number of operations dropped because the other replica had removed them.
         public internal(set) var dropped = 0
 
-        /// A join of two replicas with these contexts. Without contexts it is the union of their operations.
+        /// Starts a join between replicas with these causal contexts. With empty contexts, the result is the union of
+        /// their operations.
         public init(mine: CausalContext = .init(), theirs: CausalContext = .init()) {
             (self.mine, self.theirs) = (mine, theirs)
         }
     }
 
-    /// A position in a walk over all signals. The map must not change during the walk, so walk a copy of it.
+    /// The position of `encodeChunk` in a map. The map must not change during a walk, so encode a copy.
     public struct Walk: Sendable {
         fileprivate var slot = 0
 
-        /// The start of a walk.
         public init() {}
     }
 
     /// The maximum number of slots scanned per call, because many may be free.
     private static let slotsPerChunk = 16_384
 
-    /// Appends the next chunk, with at most `limit` bytes, or a single signal if it is larger (about 100 KB at most).
-    /// Returns whether there is more.
+    /// Appends the next chunk and returns whether more follow. A chunk has at most `limit` bytes, unless it holds a
+    /// single larger signal (at most about 100 KB).
     public func encodeChunk(_ walk: inout Walk, atMost limit: Int, into out: inout [UInt8]) -> Bool {
         let start = out.count
         out.append(littleEndian: target)
@@ -63,12 +65,13 @@ extension SignalMap {
         return walk.slot < slots.count
     }
 
-    /// Joins a chunk of another map. Of each signal, the later checkpoint stays, and so do the operations of both sides
-    /// after it. What the sender has folded or deleted up to its target is folded or deleted here by the next
-    /// `collapse`, and reads the same until then.
+    /// Merges a chunk from another replica. Throws and leaves the map unchanged if the chunk is malformed.
     ///
-    /// An operation is lost if it precedes the winning checkpoint and that checkpoint does not include it. The two
-    /// contexts reveal it, and it counts as an approximation. Throws and changes nothing if the chunk is malformed.
+    /// Each signal keeps the later checkpoint and the operations of both sides after it. The map also adopts the
+    /// sender's `target`, so the next `collapse` folds or deletes the same history as the sender did.
+    ///
+    /// An operation is lost if it precedes the winning checkpoint without being included in it. The causal contexts
+    /// detect this case, which is counted in `approximations`.
     public mutating func merge(chunk: RawSpan, _ join: inout Join) throws(DecodeError) {
         let (theirs, signals) = try decode(chunk)
         join.targets = join.targets ?? (target, theirs)
@@ -79,7 +82,7 @@ extension SignalMap {
         _ = collapse(through: target, atMost: 0)
     }
 
-    /// Throws if a chunk is malformed.
+    /// Validates a chunk without merging it.
     public func check(chunk: RawSpan) throws(DecodeError) { _ = try decode(chunk) }
 
     private func decode(
@@ -97,7 +100,8 @@ extension SignalMap {
         return (target, signals)
     }
 
-    /// Ends a join: drops the deleted history and removed operations of the signals that the other replica did not send.
+    /// Completes a join. For the signals that the other replica did not send, this drops the history and operations
+    /// that it has deleted.
     public mutating func finish(_ join: inout Join) {
         let absent = Signal(lambda: lambda)
         var outdated: [StoredSignal] = []
@@ -142,8 +146,8 @@ extension Signal {
         }
     }
 
-    /// Reads what `encode` wrote. Throws for what no map holds: an empty signal, stamps out of order, an impossible
-    /// strength, or too many operations.
+    /// Decodes the output of `encode`. Throws for an empty signal, unsorted stamps, an invalid strength or too many
+    /// operations.
     fileprivate init(_ cursor: inout ByteCursor, _ bytes: RawSpan, lambda: Double) throws(DecodeError) {
         var checkpoint: Checkpoint?
         switch try cursor.u8(bytes) {

@@ -1,8 +1,8 @@
-/// A hash over the operations of all signals for each minute of their stamps, in any order. Two nodes compare these
-/// hashes.
+/// Order-independent hashes of the signal operations in each minute of stamp time. Nodes compare them to detect
+/// divergence.
 ///
-/// Minutes with folded operations are left out, because nodes may have folded to different points. A minute takes about
-/// 50 bytes, and there are as many as lie between the last fold and now.
+/// Minutes with folded operations are excluded, because nodes may have folded up to different times. Each minute
+/// between the last fold and now takes about 50 bytes.
 struct SignalHashes: Sendable {
     private struct Minute: Sendable {
         var count = 0
@@ -29,7 +29,7 @@ struct SignalHashes: Sendable {
         minutes[minute] = rest.count > 0 ? rest : nil
     }
 
-    /// Drops the minutes up to and including that of `time`, for good.
+    /// Permanently drops all minutes up to and including the one that contains the packed time `time`.
     mutating func drop(through time: UInt64) {
         guard Self.minute(time) > lastFolded else { return }
         lastFolded = Self.minute(time)

@@ -1,19 +1,17 @@
-/// All signals, by scope and pattern. Both are bytes of UTF-8 text as JSON writes it.
+/// All signals of a node, keyed by scope and pattern. Both keys are UTF-8 bytes in their JSON-escaped form.
 ///
-/// `collapse` limits the memory: it folds operations that every member has into checkpoints, and deletes signals with
-/// nothing but a faded checkpoint. Neither changes a reading at or after the horizon.
+/// `collapse` limits memory use: it folds the operations that every member has received into checkpoints, and deletes
+/// signals that have faded. Neither step changes a reading at or after `horizon`. The invariant is `horizon <= target
+/// <= foldedThrough`.
 public struct SignalMap: Sendable {
-    /// The value of one signal.
+    /// A signal's keys and its value at the time of a query.
     public struct Entry: Sendable {
-        /// The scope's bytes.
         public let scope: [UInt8]
-        /// The pattern's bytes.
         public let pattern: [UInt8]
-        /// The strength and the time of the last operation.
         public let reading: Signal.Reading
     }
 
-    /// A signal in its slot, which it keeps.
+    /// A signal with its keys, as stored in a slot.
     struct StoredSignal: Sendable {
         var signal: Signal
         let scope: [UInt8]
@@ -22,37 +20,36 @@ public struct SignalMap: Sendable {
         let key: UInt64
     }
 
-    /// The decay per tick of all signals.
+    /// The default decay factor per tick for all signals.
     public let lambda: Double
-    /// How often a value became approximate: an operation arrived when later ones were folded already, or a signal had
-    /// more than `Signal.maximumOperations`. Zero as long as the horizon is causally stable and no signal is that busy.
+    /// How often a value became approximate, because an operation arrived after later ones were folded or because a
+    /// signal exceeded `Signal.maximumOperations`. This stays zero if the horizon is causally stable and no signal is
+    /// that busy.
     public private(set) var approximations = 0
     /// The number of signals, including faded ones that are not deleted yet.
     public private(set) var count = 0
     /// The number of operations that are not folded.
     public private(set) var operationCount = 0
-    /// A packed time. All operations stamped at or before it are folded.
+    /// The packed time up to which all operations have been folded.
     public private(set) var horizon: UInt64 = 0
-    /// A packed time up to which operations are folded or about to be: the latest passed to `collapse` or received in a
-    /// chunk. Above `horizon` while `collapse` has more to do.
+    /// The packed time up to which `collapse` is folding: the highest that was passed to it or received in a chunk. It
+    /// is above `horizon` while work remains.
     public private(set) var target: UInt64 = 0
-    /// A packed time. No operation stamped later was folded. Above `target` only after a signal had too many
-    /// operations. `hashes(after:)` must be later than this value of both nodes.
+    /// The packed time after which no operation has been folded. It exceeds `target` only if a signal was folded early
+    /// for having too many operations.
     public private(set) var foldedThrough: UInt64 = 0
 
     /// The slot of each signal, by scope and pattern.
     private var scopes = ByteMap<ByteMap<Int32>>()
-    /// The signals. Slots keep their numbers while a queue or a walk refers to them.
+    /// The signals, with nil for free slots. `queue` and `scopes` refer to them by index.
     private(set) var slots: [StoredSignal?] = []
     private var freeSlots: [Int32] = []
     private var queue = SignalQueue()
     private var minuteHashes = SignalHashes()
     private var nameBytes = 0
 
-    /// No signals yet.
     public init(lambda: Double) { self.lambda = lambda }
 
-    /// The number of scopes with a signal.
     var scopeCount: Int { scopes.count }
 
     /// Memory used, in bytes, without spare capacity: 32 bytes per operation, about 150 per signal, and the names.
@@ -61,14 +58,13 @@ public struct SignalMap: Sendable {
             + slots.count * (MemoryLayout<StoredSignal?>.stride + SignalQueue.bytesPerSignal)
     }
 
-    /// The earliest time that can be read, in milliseconds since the Unix epoch. Before it, earlier and later
-    /// operations are folded together.
+    /// The earliest time that can be read, in milliseconds since the Unix epoch. Older history has been folded into
+    /// checkpoints.
     public var oldestReadableMs: UInt64 { foldedThrough >> 16 }
 
     // MARK: - Operations
 
-    /// Adds an operation to a signal. An operation at or below the horizon is late and counts as an approximation. If
-    /// the signal's checkpoint is later, the operation takes effect right after it.
+    /// Adds an operation to a signal. An operation at or before `target` is late and is counted in `approximations`.
     public mutating func insert(
         _ operation: SignalOperation, scope: RawSpan, pattern: RawSpan, at stamp: HybridTimestamp
     ) {
@@ -83,8 +79,8 @@ public struct SignalMap: Sendable {
         queue.set(slot, due: slots[slot]!.signal.due)
     }
 
-    /// Removes an operation. A folded one stays and counts as an approximation, unless `mayBeAbsent` says that it may
-    /// never have been here.
+    /// Removes an operation. A folded operation cannot be removed and is counted in `approximations`, unless
+    /// `mayBeAbsent` indicates that it may never have been inserted.
     public mutating func remove(
         scope: RawSpan, pattern: RawSpan, at stamp: HybridTimestamp, mayBeAbsent: Bool = false
     ) {
@@ -101,8 +97,7 @@ public struct SignalMap: Sendable {
         remove(slot, at: stamp)
     }
 
-    /// Removes the operations of the events with these stamps from all signals. Looks at every operation. Returns the
-    /// number removed.
+    /// Removes the operations with these stamps from all signals and returns their number. This scans every operation.
     @discardableResult public mutating func remove(at stamps: Set<HybridTimestamp>) -> Int {
         guard !stamps.isEmpty else { return 0 }
         var found: [(scope: [UInt8], pattern: [UInt8], stamp: HybridTimestamp)] = []
@@ -111,7 +106,7 @@ public struct SignalMap: Sendable {
                 found.append((stored.scope, stored.pattern, operation.stamp))
             }
         }
-        // Removes by name, because a removal may number the slots again.
+        // Look each signal up by its keys, because a removal may renumber the slots.
         for (scope, pattern, stamp) in found {
             remove(scope: scope.span.bytes, pattern: pattern.span.bytes, at: stamp)
         }
@@ -128,12 +123,13 @@ public struct SignalMap: Sendable {
 
     // MARK: - Readings
 
-    /// The value of one signal at a time, which must not be before `oldestReadableMs`.
+    /// Returns the value of a signal at `atMs`, which must not be before `oldestReadableMs`.
     public func reading(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> Signal.Reading? {
         slot(scope, pattern).flatMap { slots[$0]!.signal.reading(atMs: atMs) }
     }
 
-    /// How a signal grows and fades; nil if there is none at a time, which must not be before `oldestReadableMs`.
+    /// Returns a signal's current rates, or nil if it does not exist at `atMs`, which must not be before
+    /// `oldestReadableMs`.
     public func rates(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> SignalRates? {
         guard let signal = slot(scope, pattern).map({ slots[$0]!.signal }), signal.reading(atMs: atMs) != nil else {
             return nil
@@ -141,14 +137,14 @@ public struct SignalMap: Sendable {
         return signal.rates
     }
 
-    /// Whether a scope may have signals; some of them may have faded.
+    /// Returns whether the scope has any signal, including faded ones that have not been deleted yet.
     public func has(scope: RawSpan) -> Bool { scopes.index(of: scope) != nil }
 
     /// The number of signals in a scope, including faded ones that are not deleted yet.
     public func count(scope: RawSpan) -> Int { scopes.index(of: scope).map { scopes.values[$0].count } ?? 0 }
 
-    /// The signals that exist at a time, by scope and then by pattern. The time must not be before `oldestReadableMs`.
-    /// If more than `limit` match, an arbitrary selection of them is returned.
+    /// Returns the matching signals that exist at `atMs`, sorted by scope and pattern. `atMs` must not be before
+    /// `oldestReadableMs`. If more than `limit` match, the selection is arbitrary.
     public func entries(
         scope: [UInt8]?, pattern: [UInt8]?, minimumStrength: Double, atMs: UInt64, atMost limit: Int = .max
     ) -> [Entry] {
@@ -177,8 +173,8 @@ public struct SignalMap: Sendable {
         }
     }
 
-    /// The strongest signals of a scope at a time, the strongest first, ties by pattern. The time must not be before
-    /// `oldestReadableMs`.
+    /// Returns the `limit` strongest signals of a scope at `atMs`, strongest first, with ties sorted by pattern. `atMs`
+    /// must not be before `oldestReadableMs`.
     public func strongest(_ limit: Int, scope: RawSpan, atMs: UInt64) -> [Entry] {
         guard limit > 0, let s = scopes.index(of: scope) else { return [] }
         let scope = scope.withUnsafeBytes { Array($0) }
@@ -191,8 +187,8 @@ public struct SignalMap: Sendable {
         for slot in scopes.values[s].values {
             guard let reading = slots[Int(slot)]!.signal.reading(atMs: atMs) else { continue }
             found.append((reading, Int(slot)))
-            // Sorts and cuts the list at twice the wanted length, so that a scope with many patterns never needs all of
-            // them at once.
+            // Keep the top `limit` by sorting and truncating whenever the list has doubled, which limits memory in a
+            // large scope.
             guard found.count >= 2 * limit else { continue }
             found.sort(by: precedes)
             found.removeLast(found.count - limit)
@@ -202,18 +198,18 @@ public struct SignalMap: Sendable {
         }
     }
 
-    /// A hash over the operations of each minute since the Unix epoch, by rising minute. Includes minutes that lie
-    /// wholly after the packed time `time` and after everything folded here. If `time` is the later `foldedThrough` of
-    /// two nodes, nodes with the same operations have the same hashes.
+    /// Returns a hash of the operations in each minute, in ascending order. Only minutes entirely after the packed time
+    /// `time` and after `foldedThrough` are included. To compare two nodes, pass the later of their `foldedThrough`
+    /// values.
     public func hashes(after time: UInt64) -> [(minute: UInt64, hash: UInt64)] { minuteHashes.list(after: time) }
 
     // MARK: - Collapsing
 
-    /// Folds operations stamped at or before the packed time `time`, and deletes signals that have faded by then, at
-    /// most `limit` operations and signals per call. Returns whether there is more. `horizon` rises when there is none.
+    /// Folds the operations up to the packed time `time` and deletes the signals that have faded by then. Returns
+    /// whether work remains; `horizon` advances once it is all done.
     ///
-    /// `time` must be causally stable: every member has all operations up to it, and none can arrive any more. Costs
-    /// O(log signals) for each signal that is due, and nothing for the others.
+    /// `time` must be causally stable: every member has received all operations up to it. One call handles at most
+    /// `limit` operations and signals. The cost is O(log n) for each signal that is due, and nothing for the others.
     public mutating func collapse(through time: UInt64, atMost limit: Int) -> Bool {
         target = max(target, time)
         foldThrough(target)
@@ -226,11 +222,10 @@ public struct SignalMap: Sendable {
         return false
     }
 
-    /// Folds what is due of one signal, and deletes the signal if only a faded checkpoint is left.
+    /// Folds the due operations of one signal, and deletes the signal if only a faded checkpoint remains.
     ///
-    /// Deleting it changes no value. Strength only falls between operations, so a checkpoint below 0.01 at the target
-    /// stays below it. And below 0.01, each operation acts as if there were no signal: a touch creates it at 0.3, a
-    /// reward adds to 0, a penalty does nothing.
+    /// The deletion changes no reading. Strength only decreases between operations, so a faded checkpoint stays below
+    /// the threshold, and every operation treats such a signal as nonexistent.
     @discardableResult private mutating func collapse(_ slot: Int, atMost limit: Int = .max) -> Int {
         let folded = slots[slot]!.signal.collapse(through: target, atMost: limit)
         operationCount -= folded
@@ -250,21 +245,21 @@ public struct SignalMap: Sendable {
 
     // MARK: - Joining
 
-    /// Notes how far the sender of a chunk has folded. What it has deleted must be deleted here, too.
+    /// Raises `target` to that of a chunk's sender, so that this replica deletes the same history.
     mutating func adopt(target theirs: UInt64) {
         target = max(target, theirs)
         foldThrough(target)
     }
 
-    /// Joins a signal of another map. Call `adopt(target:)` first.
+    /// Merges one signal from another replica. Call `adopt(target:)` first.
     mutating func adopt(_ signal: Signal, scope: RawSpan, pattern: RawSpan, _ join: inout Join) {
         let slot = slot(scope, pattern) ?? add(scope, pattern)
         var joined = slots[slot]!.signal
         let key = slots[slot]!.key
         operationCount -= joined.operationCount
         for operation in joined.operations { minuteHashes.remove(operation, key: key) }
-        // Only a signal with too many operations can have a checkpoint above both targets. It is unknown whether that
-        // checkpoint includes the operations of the other side.
+        // A checkpoint above both targets comes from a signal that was folded early. It may not include the other
+        // side's operations, so count an approximation.
         for checkpoint in [joined.checkpoint, signal.checkpoint] {
             guard let checkpoint, checkpoint.stamp.time > target else { continue }
             if joined.countInside(checkpoint) + signal.countInside(checkpoint) > 0 { approximations += 1 }
@@ -306,7 +301,7 @@ public struct SignalMap: Sendable {
         let s = scopes.index(of: scope, default: ByteMap())
         let p = scopes.values[s].index(of: pattern, default: Int32(slot))
         if slot == slots.count { slots.append(nil) }
-        // Shares the names with the maps, so they are stored once.
+        // Reuse the key arrays of the maps, so that each name is stored only once.
         slots[slot] = StoredSignal(
             signal: Signal(lambda: lambda), scope: scopes.keys[s], pattern: scopes.values[s].keys[p],
             key: XXH64.hash(pattern, seed: XXH64.hash(scope)))
@@ -332,11 +327,11 @@ public struct SignalMap: Sendable {
         if slots.count > Self.renumberThreshold, count < slots.count / 4 { renumber() }
     }
 
-    /// The slots are numbered again only if there are at least this many.
+    /// The number of slots up to which renumbering is not worth its cost.
     static let renumberThreshold = 1_024
 
-    /// Frees the memory of deleted signals. This is rare: three quarters of all signals must have been deleted since
-    /// the last time.
+    /// Compacts the slots to release the memory of deleted signals. This runs only when three quarters of the slots are
+    /// free.
     private mutating func renumber() {
         let kept = slots.compactMap { $0 }
         (scopes, slots, freeSlots, queue) = (ByteMap(), [], [], SignalQueue())

@@ -1,24 +1,22 @@
-/// An ordered queue of the slots of signals, by the time at which they are due. Slots can be moved while they wait.
+/// A priority queue of signal slots, ordered by the time at which each is due for garbage collection.
 ///
-/// A binary heap with an index from slot to position (Sedgewick and Wayne, "Algorithms", 4th edition, section 2.4,
-/// indexed priority queue). Each signal is in it once, and moving one costs O(log n).
+/// It is an indexed binary heap (Sedgewick and Wayne, "Algorithms", 4th edition, section 2.4). Each slot occurs at most
+/// once, and changing its time costs O(log n).
 struct SignalQueue: Sendable {
     private struct Entry: Sendable {
         var due: UInt64
         var slot: Int32
     }
 
-    /// The memory for one signal in this queue, in bytes.
     static let bytesPerSignal = MemoryLayout<Entry>.stride + MemoryLayout<Int32>.stride
 
     private var heap: [Entry] = []
     /// The position of each slot in the heap; -1 if it is not there.
     private var places: [Int32] = []
 
-    /// The first slot, and when it is due.
     var first: (due: UInt64, slot: Int)? { heap.first.map { ($0.due, Int($0.slot)) } }
 
-    /// Adds a slot to the queue, or moves it.
+    /// Inserts a slot, or changes its due time if it is already queued.
     mutating func set(_ slot: Int, due: UInt64) {
         while places.count <= slot { places.append(-1) }
         var place = Int(places[slot])
@@ -33,7 +31,6 @@ struct SignalQueue: Sendable {
         sink(rise(place))
     }
 
-    /// Removes a slot from the queue.
     mutating func remove(_ slot: Int) {
         guard slot < places.count, places[slot] >= 0 else { return }
         let place = Int(places[slot])

@@ -1,44 +1,40 @@
-/// A counter that never falls below zero, on however many sides of a partition it is spent.
+/// A replicated counter that does not fall below zero, even if both sides of a partition decrement it.
 ///
-/// Each node holds a part of the value, of which it may spend without asking anybody, and it may give some to another node. A node
-/// changes only its own slot, and there only upwards. Balegas et al., "Extending Eventually Consistent Cloud Databases for Enforcing
-/// Numeric Invariants" (SRDS 2015), section 4.
+/// The value is divided into shares. Each replica may spend its own share without coordination, or transfer part of it
+/// to another replica. A replica writes only its own slot, whose numbers only increase. See Balegas et al., "Extending
+/// Eventually Consistent Cloud Databases for Enforcing Numeric Invariants" (SRDS 2015), section 4.
 ///
-/// Beyond the paper, a node can take over the part of one that is gone for good. If two do, or if that one comes back, the same amount
-/// can be spent twice, and the value may fall below zero. Nothing is ever lost or made: the value is always what was added less what
-/// was spent.
+/// As an extension of the paper, a replica can inherit the share of one that has left permanently. If two replicas
+/// inherit the same share, or its owner returns, it can be spent twice and the value can become negative. The value
+/// always equals the total added minus the total spent.
 public struct BoundedCounter: Mergeable, Sendable {
-    /// What one node has done so far.
+    /// The cumulative operations of one replica.
     public struct Slot: Equatable, Sendable {
-        /// What it has added to the value.
+        /// The total that the replica has added.
         public var added: UInt64 = 0
-        /// What it has taken off.
+        /// The total that the replica has spent.
         public var spent: UInt64 = 0
-        /// What it has given to other nodes.
+        /// The total that the replica has transferred to each other replica.
         public var given: [ReplicaID: UInt64] = [:]
-        /// What it has taken over from nodes that are gone for good.
+        /// The total that the replica has inherited from each departed replica.
         public var inherited: [ReplicaID: UInt64] = [:]
 
-        /// Nothing done.
         public init() {}
     }
 
-    /// What each node has done.
     public private(set) var slots: [ReplicaID: Slot] = [:]
 
-    /// Zero.
     public init() {}
 
-    /// A counter from what is stored of each node.
+    /// Restores a counter from stored slots.
     public init(_ slots: [ReplicaID: Slot]) { self.slots = slots }
 
-    /// The slot of a node.
     public subscript(replica: ReplicaID) -> Slot { slots[replica] ?? Slot() }
 
-    /// What is left in all.
+    /// The total added minus the total spent, over all replicas.
     public var value: Int64 { slots.values.reduce(0) { $0 &+ Int64(truncatingIfNeeded: $1.added &- $1.spent) } }
 
-    /// What a node may spend or give away by itself.
+    /// Returns the amount that `replica` may spend or transfer without coordination.
     public func share(of replica: ReplicaID) -> UInt64 {
         let mine = self[replica]
         var (got, gone) = (mine.added, mine.spent)
@@ -51,27 +47,27 @@ public struct BoundedCounter: Mergeable, Sendable {
         return got - min(got, gone)
     }
 
-    /// Adds to the value, and to the share of a node.
+    /// Increases the value and the share of `replica`.
     public mutating func add(_ amount: UInt64, by replica: ReplicaID) {
         slots[replica, default: Slot()].added += amount
     }
 
-    /// Takes from the share of a node; false if that is too small. After an overdraft the shares add up to more than the
-    /// value, and then the value is the limit.
+    /// Spends from the share of `replica`, or returns false if it is too small. After a share was inherited twice, the
+    /// shares add up to more than the value, so the value is checked too.
     public mutating func spend(_ amount: UInt64, by replica: ReplicaID) -> Bool {
         guard min(share(of: replica), UInt64(clamping: value)) >= amount else { return false }
         slots[replica, default: Slot()].spent += amount
         return true
     }
 
-    /// Gives a part of a node's share to another; false if it is too small.
+    /// Transfers part of the share of `replica` to `other`, or returns false if it is too small.
     public mutating func give(_ amount: UInt64, from replica: ReplicaID, to other: ReplicaID) -> Bool {
         guard replica != other, share(of: replica) >= amount else { return false }
         slots[replica, default: Slot()].given[other, default: 0] += amount
         return true
     }
 
-    /// Lets a node take over the share of one that is gone for good. Returns how much that was.
+    /// Moves the whole share of a permanently departed replica to `replica`, and returns the amount.
     @discardableResult public mutating func inherit(from gone: ReplicaID, by replica: ReplicaID) -> UInt64 {
         let amount = share(of: gone)
         guard replica != gone, amount > 0 else { return 0 }
@@ -79,7 +75,6 @@ public struct BoundedCounter: Mergeable, Sendable {
         return amount
     }
 
-    /// Joins `other` into `self`. Returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing BoundedCounter) -> Bool {
         let before = slots
         for (replica, theirs) in other.slots {

@@ -1,13 +1,13 @@
-/// A counter that only grows. Each node has a slot, and the value is the sum of all slots.
+/// A grow-only counter. Each replica increments its own slot, and the value is the sum of all slots.
 ///
-/// Shapiro et al., "A comprehensive study of CRDTs" (INRIA RR-7506, 2011), specification 6.
+/// See Shapiro et al., "A comprehensive study of CRDTs" (INRIA RR-7506, 2011), specification 6.
 public struct GCounter: Mergeable, Sendable {
     private var slots: [ReplicaID: UInt64] = [:]
 
-    /// Zero.
+    /// Creates a counter with the value zero.
     public init() {}
 
-    /// The sum of all slots, limited to the highest number.
+    /// The sum of all increments, saturating at `UInt64.max`.
     public var value: UInt64 {
         slots.values.reduce(0) { sum, slot in
             let (next, overflow) = sum.addingReportingOverflow(slot)
@@ -15,14 +15,14 @@ public struct GCounter: Mergeable, Sendable {
         }
     }
 
-    /// Adds to the slot of a node.
+    /// Increments the counter. `replica` must be the local replica's id, or concurrent increments can be lost.
     public mutating func add(_ amount: UInt64, by replica: ReplicaID) {
         guard amount > 0 else { return }
         let (next, overflow) = slots[replica, default: 0].addingReportingOverflow(amount)
         slots[replica] = overflow ? .max : next
     }
 
-    /// Joins `other` into `self`. Returns whether anything changed.
+    /// Takes the maximum of each replica's slot, and returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing GCounter) -> Bool {
         var changed = false
         for (replica, theirs) in other.slots where slots[replica, default: 0] < theirs {
@@ -33,23 +33,23 @@ public struct GCounter: Mergeable, Sendable {
     }
 }
 
-/// A counter that grows and shrinks, made of two that grow.
+/// A counter that can be incremented and decremented, built from two ``GCounter`` values.
 ///
-/// Shapiro et al., "A comprehensive study of CRDTs" (INRIA RR-7506, 2011), specification 7.
+/// See Shapiro et al., "A comprehensive study of CRDTs" (INRIA RR-7506, 2011), specification 7.
 public struct PNCounter: Mergeable, Sendable {
     private var increments = GCounter()
     private var decrements = GCounter()
 
-    /// Zero.
+    /// Creates a counter with the value zero.
     public init() {}
 
-    /// Increments minus decrements, limited to the range of `Int64`.
+    /// The increments minus the decrements, clamped to `-Int64.max...Int64.max`.
     public var value: Int64 {
         let (up, down) = (increments.value, decrements.value)
         return up >= down ? Int64(clamping: up - down) : -Int64(clamping: down - up)
     }
 
-    /// Adds a positive or negative amount to the slot of a node.
+    /// Adds a positive or negative amount. `replica` must be the local replica's id, or concurrent updates can be lost.
     public mutating func add(_ amount: Int64, by replica: ReplicaID) {
         if amount >= 0 {
             increments.add(amount.magnitude, by: replica)
@@ -58,7 +58,7 @@ public struct PNCounter: Mergeable, Sendable {
         }
     }
 
-    /// Joins `other` into `self`. Returns whether anything changed.
+    /// Merges the increments and the decrements of `other`, and returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing PNCounter) -> Bool {
         let up = increments.merge(other.increments)
         return decrements.merge(other.decrements) || up

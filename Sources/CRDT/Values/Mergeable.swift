@@ -1,8 +1,9 @@
-/// A join-semilattice: replicas that have seen the same writes hold the same value, in whatever order and however often
-/// the writes arrived.
+/// A state-based conflict-free replicated data type (CRDT).
 ///
-/// Shapiro et al., "Conflict-Free Replicated Data Types" (SSS 2011), definition 2.
+/// ``merge(_:)`` must be commutative, associative and idempotent, which makes the type a join-semilattice. Replicas
+/// that have received the same writes then have equal values, regardless of order and duplication. See Shapiro et al.,
+/// "Conflict-Free Replicated Data Types" (SSS 2011).
 public protocol Mergeable: Equatable {
-    /// Joins `other` into `self`. Returns whether anything changed.
+    /// Replaces this value with the join of itself and `other`, and returns whether it changed.
     @discardableResult mutating func merge(_ other: borrowing Self) -> Bool
 }

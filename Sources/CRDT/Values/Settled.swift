@@ -1,55 +1,56 @@
-/// Which entries of one log a queue group has settled, and how often each open entry was tried.
+/// A queue group's progress through one log: which entries are settled (need no further delivery), and how often each
+/// open entry has been tried.
 ///
-/// Each entry is in one of three states, in rising order: not reached, open after a number of tries, settled. The join
-/// takes the higher state of each entry, so it is a product of chains: an entry is settled if any replica has settled
-/// it (Shapiro et al., "Conflict-Free Replicated Data Types", SSS 2011, section 3).
+/// An entry moves through three states: unreached, open with an attempt count, and settled. Merging takes the higher
+/// state of each entry, so an entry is settled if any replica has settled it (Shapiro et al., "Conflict-Free Replicated
+/// Data Types", SSS 2011, section 3).
 ///
-/// Entries are reached from a first one on, so those that were not reached make a few ranges. All others are settled,
-/// except those in `open`. So the state is as small as the open work.
+/// Consumers move through the log in order, so the unreached entries form a few ranges. Only those ranges and the open
+/// entries are stored, and everything else is implicitly settled. The size is thus proportional to the work in
+/// progress.
 public struct Settled: Mergeable, Hashable, Sendable {
-    /// An entry that was reached and is not settled.
+    /// An entry that has been reached but not settled.
     public struct Open: Hashable, Sendable {
-        /// Its number in the log.
+        /// The entry's sequence number in the log.
         public let sequence: UInt64
-        /// The number of tries, as the caller counts them. It never falls.
+        /// The attempt count supplied by the caller. It never decreases.
         public internal(set) var attempt: UInt32
     }
 
-    /// The most open entries that can be read from bytes.
+    /// The maximum number of open entries that decoding accepts.
     public static let maximumOpen = 16_384
 
-    /// The entries that were not reached, in order. The last range has no end.
+    /// The sorted ranges of unreached entries. The last one extends to `UInt64.max`.
     private var unreached: [ClosedRange<UInt64>] = [1...(.max)]
-    /// The open entries, by number.
+    /// The open entries, sorted by sequence number.
     public private(set) var open: [Open] = []
 
-    /// No entry was reached.
     public init() {}
 
-    /// The highest entry reached; 0 for none.
+    /// The highest sequence number reached, or 0.
     public var through: UInt64 { unreached[unreached.count - 1].lowerBound - 1 }
 
-    /// The first entry from `first` on that was not reached.
+    /// Returns the first unreached sequence number at or after `first`.
     public func next(from first: UInt64) -> UInt64 {
         unreached.first { $0.upperBound >= first }.map { max(first, $0.lowerBound) } ?? first
     }
 
-    /// Whether an entry is settled.
     public func isSettled(_ sequence: UInt64) -> Bool {
         guard sequence > 0, next(from: sequence) > sequence else { return false }
         let at = index(of: sequence)
         return at == open.count || open[at].sequence != sequence
     }
 
-    /// The number of tries of an open entry; nil if it was not reached or is settled.
+    /// Returns the attempt count of an open entry, or nil if it is unreached or settled.
     public func attempt(of sequence: UInt64) -> UInt32? {
         let at = index(of: sequence)
         return at < open.count && open[at].sequence == sequence ? open[at].attempt : nil
     }
 
-    /// Notes a try of an entry. If it was not reached before, this settles the entries from `first` on that stand right
-    /// before it and were not reached either: the caller has passed them. Returns whether anything changed. A settled entry
-    /// stays settled.
+    /// Records a delivery attempt, and returns whether anything changed. A settled entry stays settled.
+    ///
+    /// If the entry was unreached, the unreached entries directly before it, back to `first`, become settled, because
+    /// the caller has skipped them.
     @discardableResult public mutating func tried(_ sequence: UInt64, attempt: UInt32, from first: UInt64 = 1) -> Bool {
         let at = index(of: sequence)
         if reach(sequence, from: first) {
@@ -61,7 +62,7 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return true
     }
 
-    /// Settles an entry that was reached. Returns whether anything changed.
+    /// Settles an open entry. Returns whether anything changed.
     @discardableResult public mutating func settle(_ sequence: UInt64) -> Bool {
         let at = index(of: sequence)
         guard at < open.count, open[at].sequence == sequence else { return false }
@@ -69,8 +70,7 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return true
     }
 
-    /// Settles an entry that was not reached before, and those that it passes, as `tried` does. Returns whether anything
-    /// changed.
+    /// Settles an unreached entry and, like `tried`, the skipped entries before it. Returns whether anything changed.
     @discardableResult public mutating func pass(_ sequence: UInt64, from first: UInt64 = 1) -> Bool {
         reach(sequence, from: first)
     }
@@ -85,7 +85,6 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return true
     }
 
-    /// Joins `other` into `self`. Returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing Settled) -> Bool {
         var merged: [Open] = []
         var (i, j) = (0, 0)
@@ -111,8 +110,8 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return changed
     }
 
-    /// Settles entries that are open here and settled in `other`, without reaching further ones. Returns whether
-    /// anything changed.
+    /// Settles the open entries that `other` has settled. Unlike `merge`, this leaves unreached entries alone. Returns
+    /// whether anything changed.
     @discardableResult public mutating func prune(_ other: borrowing Settled) -> Bool {
         let before = open.count
         var kept: [Open] = []
@@ -121,14 +120,14 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return kept.count < before
     }
 
-    /// The same state, with no try of any open entry.
+    /// A copy with all attempt counts reset to zero.
     public var untried: Settled {
         var copy = self
         for at in copy.open.indices { copy.open[at].attempt = 0 }
         return copy
     }
 
-    /// The index of an open entry, or where it would be inserted.
+    /// Returns the index of an open entry, or its insertion point, by binary search.
     private func index(of sequence: UInt64) -> Int {
         var (low, high) = (0, open.count)
         while low < high {
@@ -140,9 +139,9 @@ public struct Settled: Mergeable, Hashable, Sendable {
 }
 
 extension Settled {
-    /// Appends `through`; the number of ranges before it that were not reached, and for each the distance of its ends from
-    /// what stands before them; the number of open entries, and for each the distance from the one before it and its tries.
-    /// All are varints.
+    /// Appends the state as varints: `through`; the number of unreached ranges below it, each as a gap and a length;
+    /// and the number of open entries, each as a gap and an attempt count. A gap is the distance from the previous
+    /// item.
     public func encode(into out: inout [UInt8]) {
         out.append(varint: through)
         out.append(varint: UInt64(unreached.count - 1))
@@ -161,7 +160,7 @@ extension Settled {
         }
     }
 
-    /// Reads what `encode` wrote. Throws if it is malformed or bytes are left.
+    /// Decodes the output of `encode`. Throws if it is malformed or followed by extra bytes.
     public init(_ bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         let through = try cursor.varint(bytes)
@@ -170,7 +169,7 @@ extension Settled {
         var last: UInt64 = 0
         for at in 0..<(try cursor.count(bytes, limit: Self.maximumOpen)) {
             let (distance, length) = (try cursor.varint(bytes), try cursor.varint(bytes))
-            // Between two ranges stands an entry that was reached.
+            // Consecutive ranges must be separated by at least one reached entry.
             guard distance > (at == 0 ? 0 : 1), distance < through - last, length < through - last - distance else {
                 throw .badValue(field: "entries that were not reached")
             }

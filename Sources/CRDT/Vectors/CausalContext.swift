@@ -1,14 +1,15 @@
-/// The writes that a replica has applied: for each log, the packed time of the last one.
+/// A summary of the writes that a replica has applied: the packed time of the last write from each replica.
 ///
-/// The stamps of a log rise, and replicas apply a log in order, so one time identifies a whole prefix. A join uses two
-/// contexts to tell a write that the other replica never received from one that it has deleted (Bieniusa et al., "An
-/// optimized conflict-free replicated set", INRIA RR-8083, 2012).
+/// This requires that each replica's writes are applied in stamp order without gaps, so that one time stands for all
+/// earlier writes. A ``DocumentMap/Join`` uses the contexts of both sides to distinguish a write that was never
+/// received from one that was deleted. See Bieniusa et al., "An optimized conflict-free replicated set" (INRIA RR-8083,
+/// 2012).
 public struct CausalContext: Equatable, Sendable {
     private let times: [ReplicaID: UInt64]
 
-    /// A context from the packed time of each log's last applied write. Without an argument it covers nothing.
+    /// Creates a context from the packed time of the last applied write of each replica. The default covers no writes.
     public init(_ times: [ReplicaID: UInt64] = [:]) { self.times = times }
 
-    /// Whether the replica has applied the write with this stamp.
+    /// Returns whether the write with this stamp has been applied.
     public func covers(_ stamp: HybridTimestamp) -> Bool { times[stamp.replica].map { stamp.time <= $0 } ?? false }
 }

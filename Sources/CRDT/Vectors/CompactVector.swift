@@ -1,34 +1,32 @@
-/// A version vector in few bytes for clients. It says how far a client has read each log.
+/// A compact encoding of a version vector for clients, used in the `Hypha-Clock` header and in subscription cursors.
 ///
-/// The header `Hypha-Clock` and the cursors of subscriptions have this form. As text it is base64url without padding
-/// (RFC 4648, section 5), so it fits into a header, a URL and JSON unchanged. Decoded:
+/// The text is unpadded base64url (RFC 4648, section 5), so it needs no escaping in a header, a URL or JSON. The
+/// decoded bytes are:
 ///
 /// | bytes  | field                                                                                  |
 /// |--------|----------------------------------------------------------------------------------------|
 /// | 1      | version, 1                                                                             |
-/// |        | then for each log, by rising prefix:                                                   |
+/// |        | then for each log, by ascending prefix:                                                |
 /// | 1      | how many bytes of the replica id follow, 4 to 8                                        |
-/// | 4–8    | the first bytes of the replica id, as its hexadecimal digits begin                     |
+/// | 4–8    | the most significant bytes of the replica id, big-endian                               |
 /// | varint | the last sequence number read                                                          |
 ///
-/// **Prefixes.** An id is cut to the bytes that distinguish it from the other logs in the same vector, but to no less
-/// than four. A reader may know other logs. For it, an entry counts as read only if *every* known log that begins with
-/// the prefix was read that far, and if there is one. So if two logs match, a request may wait for the wrong one, but
-/// it is never answered too early.
+/// **Prefixes.** Each replica id is truncated to the shortest prefix of at least four bytes that is unique in its
+/// vector. The receiving node may know other logs with the same prefix. It treats an entry as read only if it knows a
+/// matching log and has read *all* matching logs that far. An ambiguous prefix can therefore delay a request, but never
+/// release it early.
 ///
-/// **Limit.** 8 KiB of text, about 680 logs. A longer vector leaves logs out (`shorten`). It then promises less about
-/// those logs, and is still right about the others. A longer text is refused.
+/// **Size limit.** The text has at most 8 KiB, enough for about 680 logs. `shorten` omits logs from a longer vector,
+/// which gives up the guarantee for those logs only. Decoding rejects longer texts.
 public struct CompactVector: Mergeable, Hashable, Sendable {
-    /// A log, given by the first bytes of its id, and how far it was read.
+    /// A position in one log, which is identified by a prefix of its replica id.
     public struct Entry: Hashable, Sendable, CustomStringConvertible {
-        /// The first bytes of the replica id, in the upper bytes. The others are zero.
+        /// The prefix in the most significant bytes, padded with zeros.
         public let prefix: UInt64
-        /// The number of bytes given, 4 to 8.
+        /// The length of the prefix, 4 to 8.
         public let prefixBytes: UInt8
-        /// The last sequence number read.
         public let sequence: UInt64
 
-        /// An entry with the first `bytes` bytes of `replica`.
         public init(_ replica: ReplicaID, bytes: UInt8 = 8, sequence: UInt64) {
             precondition(CompactVector.prefixLengths.contains(bytes), "a prefix of \(bytes) bytes")
             prefix = replica.rawValue & Self.mask(bytes)
@@ -36,24 +34,23 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
             self.sequence = sequence
         }
 
-        /// Whether the prefix matches this log.
         public func matches(_ replica: ReplicaID) -> Bool { replica.rawValue & Self.mask(prefixBytes) == prefix }
 
-        /// Whether every matching log of `vector` was read as far, and there is one.
+        /// Returns whether `vector` has a matching log and has read all matching logs up to `sequence`.
         public func isRead(in vector: VersionVector) -> Bool {
             let logs = logs(in: vector)
             return !logs.isEmpty && logs.allSatisfy { $0.sequence >= sequence }
         }
 
-        /// Whether at least one matching log of `vector` was read as far.
+        /// Returns whether `vector` has read at least one matching log up to `sequence`.
         public func isReadSomewhere(in vector: VersionVector) -> Bool {
             logs(in: vector).contains { $0.sequence >= sequence }
         }
 
-        /// Whether `vector` names a matching log, however far it was read.
+        /// Returns whether `vector` has a matching log, at any position.
         public func isNamed(in vector: VersionVector) -> Bool { !logs(in: vector).isEmpty }
 
-        /// The matching logs of `vector`. They are neighbours, because the vector is sorted.
+        /// Returns the matching entries of `vector`, which are adjacent because it is sorted by replica id.
         private func logs(in vector: VersionVector) -> ArraySlice<VersionVector.Entry> {
             let entries = vector.entries
             var (at, high) = (0, entries.count)
@@ -64,15 +61,15 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
             return entries[at...].prefix { matches($0.replica) }
         }
 
-        /// The digits of the prefix and the number, for messages: `9f3c21aa up to 17`.
+        /// The form used in error messages, such as `9f3c21aa up to 17`.
         public var description: String { "\(digits) up to \(sequence)" }
 
-        /// The digits with which the replica id begins.
+        /// The prefix in hexadecimal.
         public var digits: Substring { hexadecimal(prefix, digits: 16).prefix(Int(prefixBytes) * 2) }
 
         static func mask(_ bytes: UInt8) -> UInt64 { ~0 << (64 - UInt64(bytes) * 8) }
 
-        /// Bytes of the entry before base64.
+        /// The encoded size before base64.
         var byteCount: Int { 1 + Int(prefixBytes) + max(1, (64 - sequence.leadingZeroBitCount + 6) / 7) }
 
         fileprivate static func isBefore(_ a: Entry, _ b: Entry) -> Bool {
@@ -80,9 +77,8 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
         }
     }
 
-    /// The most bytes of text.
     public static let maximumTextBytes = 8 << 10
-    /// The most bytes before base64.
+    /// The size limit before base64.
     static let maximumBytes = maximumTextBytes / 4 * 3
     static let version: UInt8 = 1
     static let prefixLengths: ClosedRange<UInt8> = 4...8
@@ -90,13 +86,11 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
     /// Sorted by prefix, shorter ones first. Each prefix of one length occurs once.
     public private(set) var entries: [Entry] = []
 
-    /// Nothing read.
     public init() {}
 
-    /// One log, by its whole id.
     public init(_ replica: ReplicaID, sequence: UInt64) { entries = [Entry(replica, sequence: sequence)] }
 
-    /// A whole vector, with each id cut to the bytes that distinguish it from the others.
+    /// Compacts a version vector by truncating each replica id to a unique prefix.
     public init(_ vector: VersionVector) {
         let logs = vector.entries
         entries.reserveCapacity(logs.count)
@@ -113,10 +107,8 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
 
     private init(_ entries: [Entry]) { self.entries = entries }
 
-    /// Whether it names no log.
     public var isEmpty: Bool { entries.isEmpty }
 
-    /// Joins `other` into `self`. Returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing CompactVector) -> Bool {
         var joined: [Entry] = []
         joined.reserveCapacity(entries.count + other.entries.count)
@@ -138,12 +130,12 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
         return joined != entries
     }
 
-    /// The entries that do not count as read in `vector`.
+    /// Returns the entries that `vector` has not read yet.
     public func missing(from vector: VersionVector) -> CompactVector {
         CompactVector(entries.filter { !$0.isRead(in: vector) })
     }
 
-    /// Whether every entry counts as read in `vector`.
+    /// Returns whether `vector` has read all entries.
     public func isCovered(by vector: VersionVector) -> Bool { entries.allSatisfy { $0.isRead(in: vector) } }
 
     /// Splits the entries into those for which `isWanted` returns true, and the others.
@@ -154,8 +146,8 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
     /// Whether the text would be longer than `maximumTextBytes`.
     public var isTooLong: Bool { entries.reduce(1) { $0 + $1.byteCount } > Self.maximumBytes }
 
-    /// Removes entries until the text fits into `maximumTextBytes`: first those that do not matter, each group from the
-    /// highest prefix on. Returns the number removed.
+    /// Removes entries until the text fits into `maximumTextBytes`, and returns their number. Entries that satisfy
+    /// `isImportant` are kept first, and lower prefixes before higher ones.
     @discardableResult public mutating func shorten(keeping isImportant: (Entry) -> Bool) -> Int {
         guard isTooLong else { return 0 }
         var available = Self.maximumBytes - 1
@@ -176,7 +168,7 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
 // MARK: - Text
 
 extension CompactVector {
-    /// Appends the text, at most `maximumTextBytes`. Leaves out what does not fit, like `shorten`.
+    /// Appends the text, omitting entries that exceed `maximumTextBytes`.
     public func encode(into out: inout [UInt8]) {
         var short = self
         short.shorten { _ in false }
@@ -186,9 +178,10 @@ extension CompactVector {
         text.finish(into: &out)
     }
 
-    /// Appends the text of one log with its whole id. Allocates nothing but what `out` needs.
+    /// Appends the text of a vector with a single, untruncated entry. This is a fast path that avoids temporary arrays.
     public static func encode(_ replica: ReplicaID, sequence: UInt64, into out: inout [UInt8]) {
-        // The answer to every write carries such a text. Its first nine bytes make whole digits; the others fit into one number.
+        // The response to every write carries this text. Its first nine bytes encode to exactly 12 digits, and for
+        // sequence numbers below 2^42 the remaining bytes fit into one integer.
         guard sequence < 1 << 42 else { return CompactVector(replica, sequence: sequence).encode(into: &out) }
         let id = replica.rawValue
         var (tail, bits, rest) = (id & 0xff, 16, sequence)
@@ -219,8 +212,8 @@ extension CompactVector {
         text.append(UInt8(truncatingIfNeeded: rest), into: &out)
     }
 
-    /// Reads exactly what `encode` wrote. Throws for padding, another alphabet, and entries that are repeated or out of
-    /// order.
+    /// Decodes the output of `encode`. Throws for any non-canonical text: padding, another alphabet, or duplicate or
+    /// unsorted entries.
     public init(text: RawSpan) throws(DecodeError) {
         guard text.byteCount <= Self.maximumTextBytes else { throw .tooLong(limit: Self.maximumTextBytes) }
         let raw = try Base64URL.decode(text)

@@ -1,21 +1,22 @@
-/// The id of one log, which is the sequence of entries that one node writes until its data is lost.
+/// The identity of a replica, and of the log of writes that it produces.
 ///
-/// A random 64-bit number, drawn when the log is created. It belongs to the log and not to the host. A node whose data
-/// was lost, restored or copied writes under a new id. So a replica and a sequence never name two entries.
+/// Choose a random, non-zero number. The id belongs to the data and not to the host: a node whose data was lost,
+/// restored from a backup or copied must write under a new id. Otherwise the same id and sequence number could refer to
+/// two different writes.
 public struct ReplicaID: Hashable, Comparable, BitwiseCopyable, Sendable, CustomStringConvertible {
-    /// The number. No log has the number zero.
+    /// The id as an integer. Zero is reserved.
     public let rawValue: UInt64
 
-    /// Wraps a number that was drawn at random or read from the wire.
+    /// Creates an id from a random or previously stored number.
     @inlinable public init(_ rawValue: UInt64) { self.rawValue = rawValue }
 
-    /// By number.
+    /// Orders ids by ``rawValue``. This order breaks ties between stamps.
     @inlinable public static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 
-    /// 16 lower-case hexadecimal digits, as clients see it.
+    /// The id as 16 lower-case hexadecimal digits.
     public var description: String { hexadecimal(rawValue, digits: 16) }
 
-    /// Reads what `description` returned; nil for any other text.
+    /// Parses exactly 16 hexadecimal digits. Returns nil for any other text.
     public init?(text: some StringProtocol) {
         guard text.utf8.count == 16, let value = parsedHexadecimal(text) else { return nil }
         rawValue = value

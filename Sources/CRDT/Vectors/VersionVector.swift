@@ -1,40 +1,41 @@
-/// How far a node has read each log. Comparing two vectors shows what one of them lacks.
+/// The highest sequence number that a replica has read from each log. Comparing two vectors shows which entries either
+/// side is missing.
 ///
-/// Sequence numbers start at 1. A log that is not listed has not been read at all. Parker et al., "Detection of Mutual
-/// Inconsistency in Distributed Systems" (IEEE TSE 1983).
+/// Each replica numbers its writes from 1, and a log that is not listed counts as 0. See Parker et al., "Detection of
+/// Mutual Inconsistency in Distributed Systems" (IEEE TSE 1983).
 public struct VersionVector: Mergeable, Hashable, Sendable {
-    /// One log and how far it was read.
+    /// A position in one replica's log.
     public struct Entry: Hashable, Sendable {
-        /// The id of the log.
+        /// The replica that writes the log.
         public let replica: ReplicaID
         /// The last sequence number read, at least 1.
         public let sequence: UInt64
 
-        /// An entry from its parts.
+        /// Creates a position in the log of `replica`.
         public init(replica: ReplicaID, sequence: UInt64) {
             self.replica = replica
             self.sequence = sequence
         }
     }
 
-    /// The logs read, by rising replica.
+    /// The non-zero positions, sorted by replica id.
     public private(set) var entries: [Entry] = []
 
-    /// A vector of a node that has read nothing.
+    /// Creates an empty vector.
     public init() {}
 
-    /// A vector from the last number read of each log. Logs with the number zero are left out.
+    /// Creates a vector from the highest sequence number of each log. Zeros are omitted.
     public init(_ heads: [ReplicaID: UInt64]) {
         entries = heads.filter { $0.value > 0 }.sorted { $0.key < $1.key }.map { Entry(replica: $0, sequence: $1) }
     }
 
-    /// The last sequence number read of a log; zero if none.
+    /// The highest sequence number read from the log of `replica`, or 0.
     public subscript(replica: ReplicaID) -> UInt64 {
         let at = index(of: replica)
         return at < entries.count && entries[at].replica == replica ? entries[at].sequence : 0
     }
 
-    /// Notes that a log was read up to `sequence`. Never lowers a number. Returns whether anything changed.
+    /// Raises the position in a log to `sequence`, and returns whether it changed. A position never decreases.
     @discardableResult public mutating func advance(_ replica: ReplicaID, to sequence: UInt64) -> Bool {
         let at = index(of: replica)
         if at < entries.count, entries[at].replica == replica {
@@ -47,22 +48,23 @@ public struct VersionVector: Mergeable, Hashable, Sendable {
         return true
     }
 
-    /// Removes a log from the vector.
+    /// Removes the entry for `replica`. Merging a vector that still has the entry adds it again.
     public mutating func remove(_ replica: ReplicaID) {
         let at = index(of: replica)
         if at < entries.count, entries[at].replica == replica { entries.remove(at: at) }
     }
 
-    /// Joins `other` into `self`. Returns whether anything changed.
+    /// Takes the maximum position in each log, and returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing VersionVector) -> Bool {
         var changed = false
         for entry in other.entries where advance(entry.replica, to: entry.sequence) { changed = true }
         return changed
     }
 
-    /// Whether this vector includes everything in `other`.
+    /// Returns whether this vector is at or beyond `other` in every log. If neither covers the other, they are
+    /// concurrent.
     public func covers(_ other: VersionVector) -> Bool {
-        // Both are in order, so one pass does it.
+        // Both arrays are sorted by replica, so a single pass suffices.
         var at = 0
         for entry in other.entries {
             while at < entries.count, entries[at].replica < entry.replica { at += 1 }
@@ -72,10 +74,10 @@ public struct VersionVector: Mergeable, Hashable, Sendable {
         return true
     }
 
-    /// A hash that does not depend on the order of changes. Equal vectors have equal hashes.
+    /// A hash that is the same in every process, unlike `hashValue`.
     public var hash64: UInt64 { entries.reduce(0) { $0 &+ Self.hash64($1.replica, $1.sequence) } }
 
-    /// What one log adds to `hash64`, so that the hash can be updated entry by entry.
+    /// Returns one entry's term in `hash64`, so that callers can maintain the sum incrementally.
     public static func hash64(_ replica: ReplicaID, _ sequence: UInt64) -> UInt64 {
         sequence == 0 ? 0 : XXH64.avalanche(replica.rawValue ^ XXH64.avalanche(sequence))
     }
@@ -93,10 +95,10 @@ public struct VersionVector: Mergeable, Hashable, Sendable {
 extension VersionVector {
     /// The valid sequence numbers. A log with a million entries a second takes 146,000 years to reach the end.
     public static let sequences: Range<UInt64> = 1..<1 << 62
-    /// The most logs that a vector from the wire may name.
+    /// The maximum number of entries that decoding accepts.
     public static let maximumEntries = 65_536
 
-    /// Appends the count (varint), then 8 bytes of replica and a varint of sequence for each log.
+    /// Appends the number of entries as a varint, then each entry as an 8-byte replica id and a varint sequence number.
     public func encode(into out: inout [UInt8]) {
         out.append(varint: UInt64(entries.count))
         for entry in entries {
@@ -105,11 +107,15 @@ extension VersionVector {
         }
     }
 
-    /// Reads what `encode` wrote. Throws if a log is repeated or out of order, or if a sequence is not valid.
+    /// Decodes the output of ``encode(into:)`` and advances the cursor past it.
+    ///
+    /// - Throws: ``DecodeError`` if the input is truncated, has duplicate, unsorted or too many entries, or has a
+    ///   sequence number outside ``sequences``.
     public init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         for _ in 0..<(try cursor.count(bytes, limit: Self.maximumEntries)) {
             let replica = try cursor.replica(bytes)
-            // Rising replicas make reading linear. The limit on sequences prevents overflow in sums.
+            // Requiring sorted ids keeps decoding linear. Limiting sequence numbers keeps later arithmetic from
+            // overflowing.
             if let last = entries.last, last.replica >= replica { throw .badValue(field: "order of replicas") }
             let sequence = try cursor.varint(bytes)
             guard Self.sequences.contains(sequence) else { throw .badValue(field: "sequence") }

@@ -1,9 +1,10 @@
 import Glibc
 
-/// Bytes that wait to be sent, or for the rest of a message. An empty buffer takes no memory.
+/// A growable FIFO byte buffer for unsent output and incomplete input. It frees its memory whenever it becomes empty,
+/// so idle connections hold no buffers.
 ///
-/// The pointer is safe: only this value has the memory, which cannot be copied; every access stays within `start ..<
-/// end`, which stays within `0 ..< capacity`; and the memory is freed when the buffer becomes empty, or with the value.
+/// Memory safety: the value is noncopyable and the sole owner of `base`, and `0 <= start <= end <= capacity` always
+/// holds.
 struct ByteBuffer: ~Copyable {
     private var base: UnsafeMutableRawPointer?
     private var capacity = 0
@@ -16,22 +17,22 @@ struct ByteBuffer: ~Copyable {
 
     var count: Int { end - start }
     var isEmpty: Bool { end == start }
-    /// The size of the memory, for tests.
+    /// The allocated capacity, exposed for tests.
     var reserved: Int { capacity }
 
-    /// The bytes in the buffer; valid until the next change.
+    /// The buffered bytes. The pointer is valid until the next mutation.
     var readable: UnsafeMutableRawBufferPointer {
         UnsafeMutableRawBufferPointer(start: base.map { $0 + start }, count: count)
     }
 
-    /// Makes room for `extra` more bytes.
     @inline(__always) mutating func reserve(_ extra: Int) { if capacity &- end < extra { grow(by: extra) } }
 
     private mutating func grow(by extra: Int) {
         if start > 0, capacity - count >= extra, start >= count {
             memmove(base!, base! + start, count)
         } else {
-            // Exact at first, since most buffers are filled once. Larger by half when a buffer grows again.
+            // Allocate the exact size at first, because most buffers are filled only once. Add 50 % when a buffer grows
+            // again.
             let wanted = max(256, count + extra + (capacity == 0 ? 0 : (count + extra) / 2))
             guard let fresh = malloc(wanted) else { fatalError("out of memory: \(wanted) bytes for a buffer") }
             if let base { memcpy(fresh, base + start, count) }
@@ -62,7 +63,7 @@ struct ByteBuffer: ~Copyable {
         end += 1
     }
 
-    /// Appends a number that is not negative, in decimal digits.
+    /// Appends a non-negative number as decimal digits.
     mutating func append(decimal number: Int) {
         reserve(20)
         var (rest, digits, limit) = (UInt(number), 1, UInt(10))
@@ -76,23 +77,22 @@ struct ByteBuffer: ~Copyable {
         }
     }
 
-    /// Removes the first `count` bytes. An empty buffer frees its memory.
+    /// Removes the first `count` bytes.
     mutating func consume(_ count: Int) {
-        precondition(count <= self.count, "more was consumed than was there")
+        precondition(count <= self.count, "cannot consume more bytes than are buffered")
         start += count
         if start == end { clear() }
     }
 
-    /// Removes `range`, counted from the first byte, and moves the bytes behind it.
+    /// Removes `range`, which is relative to the first buffered byte, and closes the gap.
     mutating func remove(_ range: Range<Int>) {
-        precondition(range.upperBound <= count, "a range to remove is not there")
+        precondition(range.upperBound <= count, "the range to remove is out of bounds")
         guard let base, !range.isEmpty else { return }
         memmove(base + start + range.lowerBound, base + start + range.upperBound, count - range.upperBound)
         end -= range.count
         if start == end { clear() }
     }
 
-    /// Removes everything and frees the memory.
     mutating func clear() {
         free(base)
         base = nil

@@ -1,7 +1,7 @@
 import Glibc
 
-/// Fast searches in bytes. The caller lends memory and bounds, both taken from a span, for one call. No pointer is
-/// kept.
+/// Byte searches for the parsers. They work on raw pointers without bounds checks, so callers must pass ranges within
+/// their span.
 enum ByteScan {
     typealias Base = UnsafePointer<UInt8>
 
@@ -12,16 +12,16 @@ enum ByteScan {
         return UnsafeRawPointer(hit) - UnsafeRawPointer(base)
     }
 
-    /// Whether a byte may stand in a token (RFC 9110, section 5.6.2).
+    /// Returns whether a byte is allowed in an HTTP token (RFC 9110, section 5.6.2).
     @inline(__always)
     static func isToken(_ byte: UInt8) -> Bool {
-        // One bit per byte: !#$%&'*+-. and digits; then letters and ^_`|~
+        // Bitmaps of the allowed bytes: `low` has !#$%&'*+-. and the digits, and `high` has the letters and ^_`|~
         let low: UInt64 = 0x03ff_6cfa_0000_0000
         let high: UInt64 = 0x57ff_ffff_c7ff_fffe
         return byte < 64 ? low >> UInt64(byte) & 1 != 0 : byte < 128 && high >> UInt64(byte & 63) & 1 != 0
     }
 
-    /// Whether `range` holds a control byte other than a tab: eight bytes at a time.
+    /// Returns whether `range` contains a control character other than a tab. Checks eight bytes at a time.
     @inline(__always)
     static func hasControl(_ base: Base, _ range: Range<Int>) -> Bool {
         let ones: UInt64 = 0x0101_0101_0101_0101
@@ -29,7 +29,8 @@ enum ByteScan {
         var at = range.lowerBound
         while range.upperBound - at >= 8 {
             let word = UnsafeRawPointer(base + at).loadUnaligned(as: UInt64.self)
-            // A byte below 0x20 borrows into its top bit; one that equals 0x7f becomes zero first.
+            // Subtracting 0x20 from a smaller byte sets its top bit. DEL (0x7f) is found by XOR-ing it to zero and
+            // subtracting 1.
             let below = (word &- ones &* 0x20) & ~word & tops
             let delete = word ^ (ones &* 0x7f)
             let isDelete = (delete &- ones) & ~delete & tops
@@ -48,7 +49,7 @@ enum ByteScan {
     @inline(__always)
     private static func isControl(_ byte: UInt8) -> Bool { (byte < 0x20 && byte != 9) || byte == 0x7f }
 
-    /// `range` without spaces and tabs at its ends.
+    /// Returns `range` without leading and trailing spaces and tabs.
     @inline(__always)
     static func trimmed(_ base: Base, _ range: Range<Int>) -> Range<Int> {
         var (start, end) = (range.lowerBound, range.upperBound)
@@ -57,7 +58,8 @@ enum ByteScan {
         return start..<end
     }
 
-    /// Compares with `text`, which is in lower case and made of token bytes (so that setting bit 5 only folds letters).
+    /// Compares with `text`, ignoring ASCII case. It folds case by setting bit 5, so `text` must be a lower-case HTTP
+    /// token.
     @inline(__always)
     static func equalsIgnoringCase(_ base: Base, _ range: Range<Int>, _ text: StaticString) -> Bool {
         guard range.count == text.utf8CodeUnitCount else { return false }
@@ -66,7 +68,6 @@ enum ByteScan {
         return true
     }
 
-    /// The value of a hexadecimal digit.
     @inline(__always)
     static func hex(_ byte: UInt8) -> UInt8? {
         switch byte {
@@ -90,7 +91,7 @@ enum ByteScan {
 }
 
 extension RawSpan {
-    /// Whether a text stands somewhere in the bytes.
+    /// Returns whether the bytes contain `text`, which must not be empty.
     public func contains(_ text: StaticString) -> Bool {
         withUnsafeBytes { bytes in
             guard var at = bytes.baseAddress else { return false }
@@ -111,7 +112,7 @@ extension RawSpan {
         }
     }
 
-    /// The bytes in `range` as text; bytes that are no UTF-8 are replaced.
+    /// Decodes `range` as UTF-8, replacing invalid sequences with U+FFFD.
     public func text(_ range: Range<Int>) -> String {
         withUnsafeBytes { String(decoding: UnsafeRawBufferPointer(rebasing: $0[range]), as: UTF8.self) }
     }

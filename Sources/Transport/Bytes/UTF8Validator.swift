@@ -1,7 +1,6 @@
-/// Checks that bytes are UTF-8 (RFC 3629) as they arrive in pieces: no overlong forms, surrogates or values above
-/// U+10FFFF.
+/// An incremental UTF-8 validator (RFC 3629). It rejects overlong forms, surrogates and code points above U+10FFFF.
 struct UTF8Validator: Sendable {
-    /// Continuation bytes still to come, and the bounds of the next one.
+    /// The number of continuation bytes still expected. The next one must be in `lowest...highest`.
     private var missing: UInt8 = 0
     private var lowest: UInt8 = 0x80
     private var highest: UInt8 = 0xbf
@@ -9,7 +8,7 @@ struct UTF8Validator: Sendable {
     /// Whether the bytes so far end with a whole character.
     var isAtBoundary: Bool { missing == 0 }
 
-    /// Takes the bytes in `range`; false as soon as no continuation can make them valid.
+    /// Consumes more input. Returns false as soon as the input can no longer be valid.
     mutating func accept(_ bytes: UnsafeRawBufferPointer) -> Bool {
         guard let base = bytes.baseAddress else { return true }
         let count = bytes.count

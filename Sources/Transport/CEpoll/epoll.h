@@ -1,5 +1,5 @@
 // The parts of glibc that Swift's Glibc module does not export. Header only; nothing here is compiled on its own.
-// Headers that Glibc does export are left out: a type that comes from two modules is two types to Swift.
+// Do not include headers that Glibc exports: Swift treats a C type imported through two modules as two distinct types.
 #pragma once
 #include <malloc.h>
 #include <sys/epoll.h>
@@ -10,18 +10,18 @@
 
 long syscall(long number, ...);
 
-// accept4 is declared only under _GNU_SOURCE, which would change other types of Glibc; the system call is the same.
+// accept4 is declared only under _GNU_SOURCE, which would change other Glibc types, so call it directly.
 static inline int cepoll_accept(int listener, void *address, unsigned int *length, int flags) {
     return (int)syscall(SYS_accept4, listener, address, length, flags);
 }
 
-// A pipe whose ends no program inherits that another thread starts at the same moment. Declared only under _GNU_SOURCE, too.
+// Sets O_CLOEXEC atomically, so that a child spawned by another thread cannot inherit the pipe. Needs _GNU_SOURCE too.
 int pipe2(int ends[2], int flags);
 
-// The working directory of a program that is started (glibc 2.29); `actions` is a posix_spawn_file_actions_t.
+// Sets the working directory of a spawned process (glibc 2.29). `actions` points to a posix_spawn_file_actions_t.
 int posix_spawn_file_actions_addchdir_np(void *actions, const char *path);
 
-// When the file of a descriptor was made, in nanoseconds since 1970; 0 where the file system does not keep it.
+// Returns a file's creation time in nanoseconds since the Unix epoch, or 0 if the file system does not record it.
 static inline unsigned long long cepoll_birth(int file) {
     struct statx about;
     const int empty_path = 0x1000;  // AT_EMPTY_PATH, which fcntl.h declares only under _GNU_SOURCE

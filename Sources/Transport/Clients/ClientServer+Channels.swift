@@ -1,9 +1,10 @@
-/// Sends messages to WebSockets and event streams: to one, or to all of a channel.
+/// Sends messages to WebSockets, event streams and line-protocol connections, individually or through broadcast
+/// channels.
 extension ClientServer {
     // MARK: One connection
 
-    /// Sends one message to a WebSocket or an event stream, for which the kind makes no difference and an empty message
-    /// is nothing. Ignored if the connection is closing, has overrun, or is gone.
+    /// Sends one message to a WebSocket or an event stream. An event stream ignores `kind` and empty messages. Does
+    /// nothing if the connection is closing, has overrun or is gone.
     public func send(_ id: ConnectionID, _ kind: WebSocketMessage = .text, _ bytes: RawSpan) {
         guard let connection = connection(id), connection.isOpen, !connection.hasOverrun, !connection.isCutOff else {
             return
@@ -18,22 +19,22 @@ extension ClientServer {
         }
     }
 
-    /// Asks for one call of `emptied`, once the socket has taken everything that was sent and broadcast to this
-    /// connection so far. Several calls before that have the effect of one. No call comes for a connection that is
-    /// closing.
+    /// Requests one call of `ClientHandler.emptied` when everything sent or broadcast to this connection so far has
+    /// been written to its socket. Repeated requests are coalesced, and a closing connection gets no call.
     public func notify(_ id: ConnectionID) {
         guard let connection = connection(id), connection.isOpen else { return }
         connection.wantsNotice = true
-        // The answer comes from `flush`.
+        // `flush` queues the notification.
         markDirty(connection)
     }
 
-    /// Closes a WebSocket or an event stream, after everything that was sent and broadcast to it before.
+    /// Closes a WebSocket, event stream or line-protocol connection after its pending messages.
     ///
     /// - Parameters:
-    ///   - code: what `closed` will say, too.
-    ///   - reason: for WebSockets, cut to 123 bytes; where lines are spoken, the last of them, with CR LF.
-    ///   - abruptly: without the close frame or the last chunk, so that the client takes it for a lost connection.
+    ///   - code: The WebSocket close code, which is also passed to `ClientHandler.closed`.
+    ///   - reason: For a WebSocket, the close reason, truncated to 123 bytes. For a line protocol, the last line
+    ///     including its CR LF.
+    ///   - abruptly: Omits the close frame or the last chunk, so that the client sees a lost connection.
     public func close(_ id: ConnectionID, code: UInt16, reason: String, abruptly: Bool = false) {
         guard let connection = connection(id), connection.isOpen else { return }
         setChannel(id, nil)
@@ -52,11 +53,11 @@ extension ClientServer {
         connection.deadline = seconds + settings.closeSeconds
     }
 
-    /// The handler has heard that a connection overran (`ClientHandler.overran`): what it sends from now on follows that
-    /// gap. Everything until then was dropped.
+    /// Acknowledges `ClientHandler.overran` and lets the handler send again. Messages sent between the overrun and this
+    /// call are dropped.
     public func resumeSending(_ id: ConnectionID) { connection(id)?.isCutOff = false }
 
-    /// A subscriber reads too slowly. Its unsent frames of the channel are dropped, and the handler is told.
+    /// Handles a slow subscriber: drops its unsent broadcasts and queues a call of `ClientHandler.overran`.
     private func overrun(_ connection: ClientConnection) {
         count { $0.slowSubscribers += 1 }
         let mark = connection.fanout?.mark(connection.member, behind: connection.joinedAt)
@@ -65,7 +66,7 @@ extension ClientServer {
         notices.append(.overran(connection.id, mark: mark))
     }
 
-    /// Appends a frame for this connection alone.
+    /// Queues a WebSocket frame for this connection only.
     func appendFrame(_ connection: ClientConnection, _ opcode: WebSocketFrame.Opcode, _ payload: RawSpan) {
         holdMember(connection)
         FrameHeader(opcode.rawValue, payload.byteCount).withBytes { connection.output.append($0) }
@@ -73,17 +74,17 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// Reads nothing more from a connection of lines until it is released, which has to be soon.
+    /// Stops reading from a line-protocol connection, as backpressure. The caller must call `release` soon.
     public func hold(_ id: ConnectionID) { connection(id)?.isHeld = true }
 
-    /// Reads on from a connection that was held.
+    /// Resumes reading from a connection after `hold`.
     public func release(_ id: ConnectionID) {
         guard let connection = connection(id), connection.isHeld else { return }
         connection.isHeld = false
         resume(connection)
     }
 
-    /// Sends three pieces that belong together to a connection of lines.
+    /// Sends the concatenation of three pieces to a line-protocol connection.
     public func send(_ id: ConnectionID, _ first: RawSpan, _ second: RawSpan, _ third: RawSpan) {
         guard let connection = lineConnection(id) else { return }
         connection.output.append(first)
@@ -92,7 +93,7 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// The same with a number in the middle, in decimal digits.
+    /// Sends `first`, `number` in decimal, and `third` to a line-protocol connection.
     public func send(_ id: ConnectionID, _ first: RawSpan, _ number: Int, _ third: RawSpan) {
         guard let connection = lineConnection(id) else { return }
         connection.output.append(first)
@@ -101,7 +102,7 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// A connection of lines, unless it reads too slowly.
+    /// Returns the line-protocol connection if it can take more output. Reports an overrun if too much is pending.
     private func lineConnection(_ id: ConnectionID) -> ClientConnection? {
         guard let connection = connection(id), connection.phase == .lines, !connection.hasOverrun else { return nil }
         guard connection.output.count > settings.subscriberBytes else { return connection }
@@ -115,7 +116,7 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// Appends a piece of an event stream for this connection alone.
+    /// Queues event-stream data for this connection only.
     func appendPiece(_ connection: ClientConnection, _ bytes: RawSpan) {
         holdMember(connection)
         if connection.framing == .chunks {
@@ -126,7 +127,8 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// A connection's own bytes go before those of the channel, but never into the middle of a frame.
+    /// Pauses broadcasts to the connection, because its direct output goes first. A partly sent broadcast frame is
+    /// moved to the output buffer so that nothing is inserted into it.
     private func holdMember(_ connection: ClientConnection) {
         guard let channel = connection.fanout else { return }
         channel.takeFrameRest(connection.member, into: &connection.output)
@@ -135,9 +137,9 @@ extension ClientServer {
 
     // MARK: Channels
 
-    /// Moves a WebSocket or an event stream to `channel`: from now on it gets the messages of that channel and of no
-    /// other. Nil for none. Unsent messages of its former channel still come, first. The members of a channel must all
-    /// be WebSockets, or all event streams.
+    /// Subscribes a WebSocket or an event stream to `channel` instead of its current one, or to none if `channel` is
+    /// nil. Pending messages of the old channel are delivered first. A channel must not mix WebSockets and event
+    /// streams.
     public func setChannel(_ id: ConnectionID, _ channel: BroadcastChannel?) {
         guard let connection = connection(id), connection.isOpen, !connection.isCutOff, let framing = connection.framing
         else { return }
@@ -158,12 +160,12 @@ extension ClientServer {
             isHeld: connection.isFull || !connection.output.isEmpty)
     }
 
-    /// The members of a channel with this framing; made if there are none.
+    /// Returns the channel's `Fanout` for this framing, creating it if necessary.
     private func fanout(_ index: UInt32, _ framing: Framing) -> Fanout {
         let base: Framing = framing.isStream ? .chunks : .frames
         let found: Fanout
         if let fanout = channels[index], fanout.ring.framing == base || fanout.totalCount > 0 {
-            precondition(fanout.ring.framing == base, "channel \(index) has members of the other form")
+            precondition(fanout.ring.framing == base, "channel \(index) mixes WebSockets and event streams")
             found = fanout
         } else {
             found = Fanout(base, budget: settings.subscriberBytes)
@@ -175,7 +177,7 @@ extension ClientServer {
         return bare
     }
 
-    /// Removes a connection from its channel. The rest of a partly sent frame becomes its own bytes.
+    /// Removes a connection from its channel. The rest of a partly sent frame moves to its output buffer.
     func leaveChannel(_ connection: ClientConnection) {
         guard let channel = connection.fanout else { return }
         if !connection.isDead { channel.takeFrameRest(connection.member, into: &connection.output) }
@@ -185,10 +187,11 @@ extension ClientServer {
         connection.member = -1
     }
 
-    /// Sends one message to every connection of a channel. It leaves at the end of the turn, or earlier if there are
-    /// many.
+    /// Sends one message to every member of a channel. It is written at the end of the loop iteration, or earlier if
+    /// the channel's ring fills up.
     ///
-    /// - Parameter mark: what `overran` says of the last one that a member got.
+    /// - Parameter mark: A position chosen by the caller. `ClientHandler.overran` reports the mark of the last message
+    ///   that a slow member receives.
     public func broadcast(_ channel: BroadcastChannel, _ bytes: RawSpan, mark: UInt64 = 0) {
         guard let fanout = channels[channel.rawValue] else { return }
         broadcast(fanout, bytes, mark)
@@ -198,7 +201,8 @@ extension ClientServer {
     private func broadcast(_ fanout: Fanout, _ bytes: RawSpan, _ mark: UInt64) {
         guard fanout.count > 0, bytes.byteCount > 0 || !fanout.ring.framing.isStream else { return }
         if !fanout.hasCapacity(forMessage: bytes.byteCount) {
-            // All connections, since members with bytes of their own would keep the ring full.
+            // Flush all connections and not only this channel, because a member with pending direct output cannot drain
+            // the ring.
             flushAll()
             if !fanout.hasCapacity(forMessage: bytes.byteCount) {
                 fanout.findSlow(beforeMessage: bytes.byteCount, into: &report)
@@ -213,7 +217,8 @@ extension ClientServer {
         }
     }
 
-    /// Ends a channel. Members still get their unsent messages. The number may then be used again.
+    /// Removes all members from a channel, after which its number can be reused. They still receive their pending
+    /// messages.
     public func closeChannel(_ channel: BroadcastChannel) {
         guard let fanout = channels.removeValue(forKey: channel.rawValue) else { return }
         empty(fanout)
@@ -226,12 +231,12 @@ extension ClientServer {
                 preconditionFailure("a member of a channel has no connection")
             }
             setChannel(connection.id, nil)
-            // A closing connection has left its channel already, and a doomed one gets nothing more.
+            // `setChannel` ignores a connection that is closing or cut off, so remove it directly.
             if connection.fanout != nil { leaveChannel(connection) }
         }
     }
 
-    /// Handles the members that a flush could not serve.
+    /// Updates the counters after a channel flush, and handles the members that were full, failed or too slow.
     func handleFlushReport() {
         guard !report.isEmpty || report.sends > 0 else { return }
         let found = report

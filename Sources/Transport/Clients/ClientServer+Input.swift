@@ -1,10 +1,10 @@
 import Glibc
 
-/// Turns bytes into requests and messages.
+/// Reads from client sockets and parses the input into requests and messages.
 extension ClientServer {
-    /// How many bytes may wait behind an unanswered request.
+    /// Reading pauses when this many bytes are buffered after a request that awaits its response.
     static let waitingBytes = 64 << 10
-    /// How many requests of one connection the handler may have at once.
+    /// The maximum number of pipelined requests of one connection that the handler processes concurrently.
     private static let maximumWaiting = 256
 
     func read(_ connection: ClientConnection) {
@@ -37,7 +37,7 @@ extension ClientServer {
         settle(connection)
     }
 
-    /// Reserves memory for the whole of a large body, so that the buffer does not grow with every piece.
+    /// Reserves memory for the whole body at once, so that the buffer does not grow with each read.
     private func reserveBody(_ connection: ClientConnection) {
         if connection.phase == .http, let expected = connection.parser.expectedBytes, expected > connection.input.count
         {
@@ -53,7 +53,8 @@ extension ClientServer {
         reserveBody(connection)
     }
 
-    /// Continues with bytes that waited for an answer or for the socket.
+    /// Processes buffered input that was waiting for a response, for the socket to drain, or for a later loop
+    /// iteration.
     func processWaiting(_ connection: ClientConnection) {
         guard !connection.isDead else { return }
         if !connection.input.isEmpty { processInput(connection) }
@@ -62,10 +63,10 @@ extension ClientServer {
         settle(connection)
     }
 
-    /// Whether a connection has to leave its next request or message to a later turn.
+    /// Returns whether the connection must defer its next request or message to a later loop iteration.
     ///
-    /// One client can pipeline thousands of expensive requests. When a turn is overdue, connections therefore line up, and
-    /// later turns serve them in order. Timers and peers are served between these turns.
+    /// A single client can pipeline thousands of expensive requests. Once an iteration is overdue, connections
+    /// therefore join a queue that later iterations serve in order, so that timers and peers get to run in between.
     private func mustYield(_ connection: ClientConnection) -> Bool {
         let isContinuing = continuing?.id == connection.id
         if isContinuing, continuing?.isFirst == true {
@@ -78,7 +79,7 @@ extension ClientServer {
         return true
     }
 
-    /// Serves connections that have yielded, until the turn is overdue.
+    /// Serves the queue of deferred connections until this iteration is overdue.
     func continueYielding() {
         var isFirst = yielding[0].turn != loop.now
         defer { continuing = nil }
@@ -89,7 +90,7 @@ extension ClientServer {
         }
     }
 
-    /// Decides whether to read on.
+    /// Discards input that will never be processed, and updates the socket's epoll interest.
     private func settle(_ connection: ClientConnection) {
         guard !connection.isDead else { return }
         switch connection.phase {
@@ -99,7 +100,7 @@ extension ClientServer {
         updateInterest(connection)
     }
 
-    /// The client sends no more. Its earlier requests are still answered.
+    /// Handles the end of the client's input. Requests that it has already sent still get their responses.
     private func ended(_ connection: ClientConnection) {
         guard !connection.isYielding else { return }
         switch connection.phase {
@@ -113,14 +114,15 @@ extension ClientServer {
         }
     }
 
-    /// Closes the connection after its unsent bytes.
+    /// Closes the connection once its pending output has been sent.
     func finish(_ connection: ClientConnection) {
         connection.phase = .finishing
         connection.deadline = seconds + settings.closeSeconds
         markDirty(connection)
     }
 
-    /// Handles the bytes. Returns how many were used, and a range behind them that is no longer needed.
+    /// Processes input. Returns the number of bytes consumed, and a later range that holds already decoded chunks and
+    /// can be discarded.
     private func process(
         _ connection: ClientConnection, _ bytes: UnsafeMutableRawBufferPointer
     ) -> (used: Int, drop: Range<Int>) {
@@ -136,7 +138,7 @@ extension ClientServer {
         case .lines:
             guard !connection.isHeld, !mustYield(connection) else { break }
             used = handler.received(connection.id, UnsafeRawBufferPointer(bytes).bytes)
-            // The handler stops early when the turn is overdue.
+            // The handler stops early when the iteration is overdue, so queue the connection for the remaining input.
             if used > 0, used < bytes.count { _ = mustYield(connection) }
         case .http, .eventStream, .finishing, .lingering: used = bytes.count
         }
@@ -149,7 +151,7 @@ extension ClientServer {
         let handler = handler
         reading: while connection.phase == .http, used < bytes.count {
             if connection.output.count > settings.unsentBytes { break }
-            // Requests behind a waiting one are only collected.
+            // Pipelined requests need not yield, because the handler only queues them.
             if !connection.isWaiting, mustYield(connection) { break }
             let rest = UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes
             let known = connection.parser.isAtStart ? heads.head(of: rest) : nil
@@ -164,7 +166,7 @@ extension ClientServer {
             switch connection.parser.read(rest, limits: settings.request) {
             case .needMore where connection.requestStart == 0 && Links.isFrame(rest),
                 .refused where connection.requestStart == 0 && Links.isFrame(rest):
-                // The other end waits for an answer, and sends no more.
+                // A peer has connected to the client port. It is waiting for a reply and will never complete a request.
                 if let remote = SocketAddress.remote(of: connection.descriptor) { handler.receivedPeerFrame(remote) }
                 refuse(connection, .badMethod)
                 used = bytes.count
@@ -180,7 +182,8 @@ extension ClientServer {
                 }
                 return drop.isEmpty ? used..<used : used + drop.lowerBound..<used + drop.upperBound
             case .request where connection.isWaiting && !heads.contains(connection.parser.head.serial):
-                // Its head was forgotten while its body arrived. It is read again after the answers to earlier requests.
+                // The head was evicted from the cache while the body arrived. Parse the request again after the earlier
+                // responses.
                 connection.requestStart = 0
                 connection.parser.reset()
                 break reading
@@ -189,7 +192,7 @@ extension ClientServer {
                 count { $0.requests += 1 }
                 connection.waiting += 1
                 connection.route = 0
-                // The handler promises the order anew with each request.
+                // The handler must call `allowPipelining` again for each request.
                 connection.orderedHead = 0
                 connection.requestedAt = loop.now
                 connection.isHead = connection.parser.head.method == .head
@@ -209,7 +212,7 @@ extension ClientServer {
                 connection.parser.reset()
                 used += size
             case .refused where connection.isWaiting:
-                // The refusal comes after the answers to earlier requests, and then this one is read again.
+                // The error response must follow the earlier responses, so parse this request again after them.
                 connection.parser.reset()
                 break reading
             case .refused(let failure):
@@ -223,7 +226,7 @@ extension ClientServer {
     private func processFrames(
         _ connection: ClientConnection, _ bytes: UnsafeMutableRawBufferPointer, _ used: inout Int
     ) {
-        // Taken out, so that a message in several frames is never copied.
+        // Move the receiver out of the connection, so that appending a fragment does not copy the message on write.
         guard var receiver = connection.receiver.take() else { return }
         defer { connection.receiver = receiver }
         var span = bytes.mutableBytes
@@ -242,7 +245,7 @@ extension ClientServer {
                 receiver.assembly.withUnsafeBytes { handler.message(connection.id, kind, $0.bytes) }
             case .ping(let range):
                 guard connection.phase == .webSocket else { continue }
-                // A client that pings and does not read gets no memory for pongs.
+                // Skip the pong if the client is not reading, so that a flood of pings cannot exhaust memory.
                 if connection.output.count > settings.unsentBytes { continue }
                 appendFrame(connection, .pong, UnsafeRawBufferPointer(rebasing: bytes[range]).bytes)
             case .pong: continue
@@ -263,7 +266,7 @@ extension ClientServer {
         }
     }
 
-    /// Answers a close frame with the same code, unless it is the answer to ours.
+    /// Handles the client's close frame, and echoes its code unless the server has already sent its own.
     private func peerClosed(_ connection: ClientConnection, _ code: UInt16?) {
         if connection.phase == .webSocket {
             leaveChannel(connection)

@@ -1,17 +1,17 @@
 import Glibc
 
-/// Turns answers and messages into bytes.
+/// Writes responses and flushes pending output to client sockets.
 extension ClientServer {
     // MARK: HTTP
 
-    /// Answers the request of this connection. Ignored if there is none.
+    /// Sends the response to the connection's oldest pending request. Does nothing if there is none.
     ///
     /// - Parameters:
-    ///   - contentType: nil leaves the header out.
-    ///   - header: the name of a header that most answers have. It is left out if `value` is empty. `value` is copied unchecked,
-    ///     so it must not come from a client.
-    ///   - headers: further whole lines, each ending with CR LF (see `HTTPHeaderLines`).
-    ///   - body: copied; left out in the answer to `HEAD` (with its length kept) and with status 204.
+    ///   - contentType: The `Content-Type`, or nil to omit the header.
+    ///   - header: The name of one extra header, which is omitted if `value` is empty. `value` is not sanitized, so it
+    ///     must not come from a client.
+    ///   - headers: More header lines, each ending with CR LF (see `HTTPHeaderLines`).
+    ///   - body: Omitted for `HEAD` requests and for the statuses 204 and 304.
     public func respond(
         _ id: ConnectionID, status: UInt16, contentType: StaticString? = "application/json",
         header: StaticString = "", value: RawSpan = RawSpan(), headers: RawSpan = RawSpan(), body: RawSpan
@@ -19,7 +19,7 @@ extension ClientServer {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return }
         connection.waiting -= 1
         countResponse(connection, status: status)
-        // The answers to the requests behind this one are likely to be as long.
+        // Reserve space for the remaining pipelined responses too, which are probably of similar size.
         let size = 384 + value.byteCount + headers.byteCount + body.byteCount
         connection.output.reserve(
             size + (connection.output.isEmpty ? min(size * Int(connection.waiting), 64 << 10) : 0))
@@ -32,12 +32,12 @@ extension ClientServer {
         didRespond(connection)
     }
 
-    /// What the next answer says about the connection.
+    /// Returns whether the connection stays open after the next response.
     private func persistence(_ connection: ClientConnection) -> ResponseHeadWriter.Persistence {
         connection.closesAfterResponse && !connection.isWaiting ? .close : connection.isHTTP10 ? .keepHTTP10 : .keep
     }
 
-    /// A whole answer was appended to the output.
+    /// Closes the connection or resumes its input after a complete response has been queued.
     private func didRespond(_ connection: ClientConnection) {
         if connection.closesAfterResponse, !connection.isWaiting {
             finish(connection)
@@ -53,7 +53,7 @@ extension ClientServer {
         resuming.append(Int32(connection.id.slot))
     }
 
-    /// Answers a request that cannot be read, and closes the connection.
+    /// Responds to a malformed request with an error, and closes the connection.
     func refuse(_ connection: ClientConnection, _ failure: HTTPRequestError) {
         count { $0.badRequests += 1 }
         connection.waiting += 1
@@ -64,7 +64,7 @@ extension ClientServer {
         refuse(connection, failure.status, failure.message)
     }
 
-    /// Responds with an error in the form of the node's own: a code and a message.
+    /// Responds with an error in the API's format, a JSON object with `code` and `message`. Always returns false.
     @discardableResult private func refuse(
         _ connection: ClientConnection, _ status: UInt16, _ message: StaticString, _ headers: StaticString = ""
     ) -> Bool {
@@ -83,10 +83,10 @@ extension ClientServer {
 
     private static let shuttingDown: StaticString = "this node is shutting down; connect to another one"
 
-    /// Turns the connection into a WebSocket. Only during `request`, with its arguments. False if the client's
-    /// handshake is wrong; then it was answered with 400, or with 426 and the version to use.
+    /// Upgrades the connection to a WebSocket. Call this only from `ClientHandler.request`, with its arguments. Returns
+    /// false after responding with 400 or 426 if the handshake is invalid, or with 503 if the server is draining.
     ///
-    /// - Parameter messageBytes: the longest message that is taken; nil for that of the settings.
+    /// - Parameter messageBytes: The maximum message size, or nil for `ClientSettings.messageBytes`.
     public func upgrade(
         _ id: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, messageBytes: Int? = nil
     ) -> Bool {
@@ -95,15 +95,16 @@ extension ClientServer {
         switch WebSocketHandshake.check(head, bytes) {
         case .notUpgrade:
             return refuse(
-                connection, 426, "this is a WebSocket; send a GET with Connection: Upgrade and Upgrade: websocket",
+                connection, 426,
+                "this is a WebSocket endpoint; send a GET with Connection: Upgrade and Upgrade: websocket",
                 "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n")
         case .wrongVersion:
             return refuse(
-                connection, 426, "this version of WebSocket is not spoken here; send Sec-WebSocket-Version: 13",
+                connection, 426, "this WebSocket version is not supported; send Sec-WebSocket-Version: 13",
                 "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n")
         case .badKey:
             return refuse(
-                connection, 400, "Sec-WebSocket-Key has to be 16 bytes in base64; let a WebSocket library make it")
+                connection, 400, "Sec-WebSocket-Key must be 16 bytes in base64; use a WebSocket library")
         case .accept(let value):
             connection.waiting -= 1
             connection.phase = .webSocket
@@ -121,11 +122,11 @@ extension ClientServer {
         }
     }
 
-    /// Answers the request of this connection with an event stream (`text/event-stream`, status 200), which goes on
-    /// until `close`, or until the client closes the connection. Messages are sent as they are. False if there is no
-    /// stream: the connection has no request, the request is `HEAD` and gets only the head, or the server drains (503).
+    /// Responds to the pending request with an event stream (`text/event-stream`), which lasts until either side closes
+    /// it. The caller formats the events. Returns false if no stream was started: there is no pending request, the
+    /// method is `HEAD`, or the server is draining (503).
     ///
-    /// - Parameter headers: further whole lines, each ending with CR LF.
+    /// - Parameter headers: More header lines, each ending with CR LF.
     public func stream(_ id: ConnectionID, headers: RawSpan = RawSpan()) -> Bool {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return false }
         if isDraining { return refuse(connection, 503, Self.shuttingDown) }
@@ -148,7 +149,7 @@ extension ClientServer {
         Socket.setUserTimeout(connection.descriptor, seconds: settings.unacknowledgedSeconds)
         count { $0.eventStreams += 1 }
         markDirty(connection)
-        // Bytes behind the request are ignored. If the client has sent its end, the stream ends.
+        // Discard any input after the request, and end the stream if the client has already closed its side.
         if !connection.isProcessing, !connection.input.isEmpty || connection.hasEnded { resume(connection) }
         return true
     }
@@ -161,7 +162,7 @@ extension ClientServer {
         dirty.append(Int32(connection.id.slot))
     }
 
-    /// Flushes the connections' own bytes first, then the channels.
+    /// Flushes the direct output of all connections, then the channels.
     func flushAll() {
         if !dirty.isEmpty {
             let count = dirty.count
@@ -183,7 +184,7 @@ extension ClientServer {
         }
     }
 
-    /// Sends the unsent bytes of one connection, as far as its socket takes them.
+    /// Writes as much of a connection's pending output as its socket accepts.
     func flush(_ connection: ClientConnection) {
         guard !connection.isDead else { return }
         if !connection.output.isEmpty {
@@ -195,7 +196,8 @@ extension ClientServer {
                 switch connection.phase {
                 case .http: connection.lastActivity = seconds
                 case .finishing: connection.deadline = seconds + settings.closeSeconds
-                // For a subscriber this is no sign of life: the system's buffers take bytes for a dead client, too.
+                // A successful write does not show that a subscriber is alive, because the kernel also buffers data for
+                // a dead client.
                 case .webSocket, .lines, .eventStream, .closing, .lingering: break
                 }
             }
@@ -241,7 +243,7 @@ extension ClientServer {
         markDead(connection)
     }
 
-    /// Watches the socket as the connection's state requires. Calls the system only after a change.
+    /// Updates the events that epoll watches for on this socket, skipping the system call if they are unchanged.
     func updateInterest(_ connection: ClientConnection) {
         guard !connection.isDead else { return }
         var wanted: Readiness = []

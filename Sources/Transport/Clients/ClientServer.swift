@@ -1,16 +1,16 @@
 import Glibc
 
-/// HTTP/1.1, WebSocket and event streams for clients, on one loop.
+/// A single-threaded server for HTTP/1.1, WebSocket, server-sent events and line protocols such as NATS.
 ///
-/// The answers and messages of a turn leave at its end, with one system call for each connection. A broadcast message
-/// is framed once and leaves from a shared ring (`Fanout`). A connection's own bytes (answers, `send`, pongs) go before
-/// the broadcasts of the same turn.
+/// Output is buffered and written at the end of each event loop iteration, so that many responses share a system call.
+/// A broadcast message is framed once and sent from a ring that all members of its channel share (see `Fanout`). A
+/// connection's direct output (responses, `send` and pongs) precedes the broadcasts of the same iteration.
 public final class ClientServer: EventHandler, LoopObserver {
     let loop: EventLoop
     let settings: ClientSettings
     unowned let handler: any ClientHandler
     var connections: [ClientConnection?] = []
-    /// The connections beyond the limit, the oldest first (`ClientSettings.spareConnections`).
+    /// The connections accepted beyond the limit, oldest first. See `ClientSettings.spareConnections`.
     private var spares: [ConnectionID] = []
     private var freeSlots: [Int32] = []
     private var serial: UInt64 = 0
@@ -20,19 +20,19 @@ public final class ClientServer: EventHandler, LoopObserver {
         let isLineProtocol: Bool
     }
     private var listeners: [Endpoint] = []
-    /// TLS for the listeners that have it, and for those among them where lines are spoken.
+    /// Terminate TLS for HTTP listeners and for line-protocol listeners, respectively.
     private var proxy: TLSProxy?
     private var lineProxy: TLSProxy?
     private(set) var isDraining = false
-    /// After `drain`, the last connection is gone. The handler hears it at the end of the turn.
+    /// Set when the last connection closes after `drain`. The handler is notified at the end of the iteration.
     private var isDrainComplete = false
     private var nextSweep = UInt64.max
-    /// All connections read into this memory. Bytes that are not used at once move to the connection's own buffer.
+    /// The buffer that all connections read into. Input that is not consumed immediately is copied to the connection.
     let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 256 << 10, alignment: 64)
     var channels: [UInt32: Fanout] = [:]
     var dirty: [Int32] = []
     var dirtyChannels: [Fanout] = []
-    /// Calls to the handler that wait for the end of the turn, since it must not be called inside another call.
+    /// A handler callback that is deferred to the end of the iteration, so that the handler is never re-entered.
     enum Notice {
         case overran(ConnectionID, mark: UInt64?)
         case emptied(ConnectionID)
@@ -43,19 +43,20 @@ public final class ClientServer: EventHandler, LoopObserver {
     var report = Fanout.FlushReport()
     var head = ResponseHeadWriter()
     var heads = HeadCache()
-    /// Connections whose input waits because a turn took too long, in order, each with the start of that turn.
+    /// The queue of connections whose input was deferred, each with the start time of the iteration that deferred it.
     var yielding: [(id: ConnectionID, turn: UInt64)] = []
-    /// Set while one of those continues: whether it may handle a request even if the turn is overdue.
+    /// The deferred connection that is being served. If `isFirst` is set, it may process one request even if the
+    /// iteration is overdue.
     var continuing: (id: ConnectionID, isFirst: Bool)?
     private var counts = TransportCounters()
 
-    /// So many requests were answered or refused alike: their number from `setMetricsLabel` (0 for none), the status, and the loop's
-    /// clock in the turn that brought them. Called inside other calls, so it must not call the server.
+    /// Reports `count` responses for metrics. They share a label from `setMetricsLabel` (0 for none), a status, and the
+    /// start time of the iteration in which their requests arrived. The callback must not call the server.
     public var onResponses: ((_ route: UInt8, _ status: UInt16, _ since: UInt64, _ count: UInt64) -> Void)?
-    /// The last answers, which `onResponses` has not been told of.
+    /// The current run of similar responses, not yet reported to `onResponses`.
     private var responses: (route: UInt8, status: UInt16, since: UInt64, count: UInt64) = (0, 0, 0, 0)
 
-    /// Does not listen yet, and does not keep the handler alive.
+    /// Creates a server that is not listening yet. The caller must keep `handler` alive.
     public init(_ loop: EventLoop, handler: any ClientHandler, settings: ClientSettings = ClientSettings()) {
         self.loop = loop
         self.handler = handler
@@ -66,7 +67,6 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     deinit { readBuffer.deallocate() }
 
-    /// The counts so far.
     public var counters: TransportCounters {
         var now = counts
         now.refusedConnections += listeners.reduce(0) { $0 + $1.listener.errors }
@@ -75,7 +75,7 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     func count(_ change: (inout TransportCounters) -> Void) { change(&counts) }
 
-    /// Counts the answer to a connection's request.
+    /// Records a response for `onResponses`, batching consecutive similar ones.
     func countResponse(_ connection: ClientConnection, status: UInt16) {
         if (responses.route, responses.status, responses.since) != (connection.route, status, connection.requestedAt) {
             reportResponses()
@@ -84,39 +84,40 @@ public final class ClientServer: EventHandler, LoopObserver {
         responses.count &+= 1
     }
 
-    /// Tells `onResponses` of all answers so far.
+    /// Passes all unreported responses to `onResponses`.
     public func reportResponses() {
         guard responses.count > 0 else { return }
         onResponses?(responses.route, responses.status, responses.since, responses.count)
         responses.count = 0
     }
 
-    /// Gives the current request of a connection a number, for `onResponses`.
+    /// Sets the label under which `onResponses` reports the connection's current request.
     public func setMetricsLabel(_ id: ConnectionID, _ route: UInt8) { connection(id)?.route = route }
 
-    /// The handler will answer the current request, and all that have the same head, in the order in which they come. So it may
-    /// get the next one of a connection before it has answered.
+    /// Lets the server pass on further requests with the same head before this one has its response. The handler must
+    /// then respond to them in order. This also sets the metrics label.
     ///
-    /// Gives the request its number for `onResponses`, too. Does nothing and returns false for a connection that is spare or has TLS:
-    /// there, the head alone does not say what becomes of a request.
+    /// Returns false without effect for a spare or TLS connection, or if `isLocal` does not match the connection,
+    /// because the head alone does not determine how such a request is handled.
     public func allowPipelining(_ id: ConnectionID, _ head: HTTPRequestHead, label: UInt8, isLocal: Bool) -> Bool {
         guard let connection = connection(id), !connection.isSpare, !connection.isSecured, connection.isLocal == isLocal
         else { return false }
-        // What is wrong with a body in chunks shows too late.
+        // Do not pipeline chunked requests, because an error in their body is detected too late.
         connection.orderedHead = head.flags.contains(.chunked) ? 0 : head.serial
         connection.route = label
         return true
     }
 
-    /// Takes back what `allowPipelining` has promised: the next request of each connection waits for the answers before it.
+    /// Revokes every `allowPipelining`, so that the next request on each connection waits for the earlier responses.
     public func clearHeadCache() { heads.removeAll() }
 
-    /// Accepts clients at `address`. Returns it with the port that the system chose for port 0.
+    /// Starts accepting clients, and returns the bound address, which has the assigned port if `address` has port 0.
     ///
     /// - Parameters:
-    ///   - option: the flag that chose the address, for the text of the error.
-    ///   - identity: clients speak TLS there, and see this.
-    ///   - isLineProtocol: no HTTP there, but what the handler understands. The server speaks first, and TLS begins after that.
+    ///   - option: The command-line flag that set the address, for error messages.
+    ///   - identity: The certificate for TLS, or nil for plaintext.
+    ///   - isLineProtocol: Passes raw input to `ClientHandler.received` instead of parsing HTTP. The server sends
+    ///     `ClientHandler.greeting` first, before any TLS handshake.
     @discardableResult
     public func listen(
         on address: SocketAddress, option: String = "--http", as identity: TLSIdentity? = nil,
@@ -131,7 +132,7 @@ public final class ClientServer: EventHandler, LoopObserver {
         return listener.address
     }
 
-    /// Shows this to clients with TLS from now on.
+    /// Presents this certificate to new TLS clients.
     public func use(_ identity: TLSIdentity) {
         guard proxy == nil else {
             proxy?.identity = identity
@@ -151,7 +152,7 @@ public final class ClientServer: EventHandler, LoopObserver {
     private func accept(
         _ descriptor: consuming FileDescriptor, from remote: SocketAddress?, isSecured: Bool, isLineProtocol: Bool
     ) {
-        // A socket that was just accepted takes as much as that.
+        // The greeting always fits into the empty send buffer of a new socket.
         if isLineProtocol {
             handler.greeting(remote, isSecured: isSecured).withUnsafeBytes { _ = Socket.send(descriptor.raw, $0) }
         }
@@ -159,7 +160,8 @@ public final class ClientServer: EventHandler, LoopObserver {
             adopt(descriptor, from: remote, isLineProtocol: isLineProtocol)
             return
         }
-        // The spare ones are for those who ask how the node is, on its own machine.
+        // A TLS connection needs three descriptors. It gets no spare slot, since those are meant for local health
+        // checks.
         guard taken + 3 <= settings.connections else {
             counts.refusedConnections += 1
             return handler.connectionLimitReached()
@@ -167,11 +169,11 @@ public final class ClientServer: EventHandler, LoopObserver {
         proxy.accept(descriptor, from: remote)
     }
 
-    /// The connections, where one with TLS counts as three: it takes as many open files.
+    /// The file descriptors used by connections: one for plaintext and three for TLS.
     private var taken: Int { counts.open + (proxy?.descriptors ?? 0) + (lineProxy?.descriptors ?? 0) }
 
-    /// Accepts clients wherever another server listens, which has a loop and a thread of its own: whichever is idle takes the
-    /// next one.
+    /// Accepts clients on the listening sockets of another server, which runs on another thread. Whichever server is
+    /// idle takes the next connection.
     public func listen(sharingWith other: ClientServer) throws(SocketError) {
         if let identity = other.proxy?.identity { use(identity) }
         for endpoint in other.listeners {
@@ -183,7 +185,7 @@ public final class ClientServer: EventHandler, LoopObserver {
         }
     }
 
-    /// Takes over a connected stream socket. Tests use this for socket pairs.
+    /// Starts serving a connected stream socket. Returns nil and closes the socket if the server is full or draining.
     @discardableResult
     public func adopt(
         _ descriptor: consuming FileDescriptor, from remote: SocketAddress? = nil, isLineProtocol: Bool = false
@@ -228,36 +230,36 @@ public final class ClientServer: EventHandler, LoopObserver {
         return id
     }
 
-    /// A number that no connection has or gets, for requests that the handler makes by itself.
+    /// Returns a unique id that belongs to no connection, for requests that the handler generates internally.
     public func makeConnectionID() -> ConnectionID {
         serial += 1
         return ConnectionID(serial: serial, server: settings.server, slot: 0xff_ffff)
     }
 
-    /// Whether a connection is one too many, and closes after one answer.
+    /// Returns whether the connection was accepted beyond the limit, and so closes after one response.
     public func isSpare(_ id: ConnectionID) -> Bool { connection(id)?.isSpare ?? false }
 
-    /// Whether a connection came through TLS, from wherever.
+    /// Returns whether the connection uses TLS.
     public func isSecured(_ id: ConnectionID) -> Bool { proxy != nil && connection(id)?.isSecured ?? false }
 
-    /// Whether a client is on this machine and speaks no TLS.
+    /// Returns whether the client connected from a loopback address without TLS.
     public func isLocal(_ id: ConnectionID) -> Bool { connection(id)?.isLocal ?? false }
 
-    /// Whom the client's certificate names, if it has one.
+    /// Returns the subject of the client's certificate, if it presented one.
     public func peer(_ id: ConnectionID) -> TLSPeer? { connection(id)?.peer }
 
-    /// Which host a connection came from; nil for socket pairs.
+    /// Returns the client's address with port 0, or nil if it is unknown.
     public func host(_ id: ConnectionID) -> SocketAddress? {
         connection(id)?.remote.map { SocketAddress(high: $0.high, low: $0.low, port: 0) }
     }
 
-    /// Whether a connection came over the loopback interface.
+    /// Returns whether the server's end of the connection has a loopback address.
     public func isOverLoopback(_ id: ConnectionID) -> Bool {
         connection(id).flatMap { SocketAddress.local(of: $0.descriptor) }?.isLoopback ?? false
     }
 
-    /// Closes the oldest spare connection that has asked nothing yet if there is no room for another one: whoever asks how the
-    /// node is does so at once.
+    /// If all spare slots are in use, closes the oldest spare connection that has not sent a request. A health check
+    /// sends its request immediately, so it is unlikely to be evicted.
     private func evictIdleSpare() {
         spares.removeAll { connection($0) == nil }
         guard spares.count >= settings.spareConnections else { return }
@@ -267,8 +269,8 @@ public final class ClientServer: EventHandler, LoopObserver {
         if let silent { destroy(silent) }
     }
 
-    /// Lets no page of another origin embed the answer to the current request, or learn whether there was one (Fetch standard,
-    /// section 3.7; CSP level 3, section 6.4.2).
+    /// Adds headers to the next response that keep pages of other origins from embedding it or detecting it (Fetch
+    /// standard, section 3.7; CSP level 3, section 6.4.2).
     public func forbidEmbedding(_ id: ConnectionID) {
         var lines = HTTPHeaderLines()
         lines.add("Cross-Origin-Resource-Policy", "same-origin")
@@ -276,7 +278,7 @@ public final class ClientServer: EventHandler, LoopObserver {
         connection(id)?.originLines = lines.bytes
     }
 
-    /// Lets a page of another origin read the answer to the current request, with all of its headers (Fetch standard,
+    /// Adds CORS headers to the next response that let pages of `origin` read it and all its headers (Fetch standard,
     /// section 3.3).
     public func allowOrigin(_ id: ConnectionID, _ origin: RawSpan) {
         var lines = HTTPHeaderLines()
@@ -294,20 +296,20 @@ public final class ClientServer: EventHandler, LoopObserver {
         return found
     }
 
-    // MARK: The loop's side
+    // MARK: Event loop callbacks
 
-    /// The latest time of the next turn.
+    /// Zero if work is pending, so that the loop does not sleep. Otherwise the time of the next timeout check.
     public var deadline: UInt64 {
         dirty.isEmpty && dirtyChannels.isEmpty && resuming.isEmpty && dead.isEmpty && notices.isEmpty
             && !isDrainComplete && yielding.isEmpty ? nextSweep : 0
     }
 
-    /// A client's socket is ready.
     public func ready(_ token: UInt32, _ readiness: Readiness) {
         guard let connection = connections[Int(token)] else { return }
         if readiness.contains(.write) { flush(connection) }
         if !readiness.isDisjoint(with: [.read, .failed]), !connection.isDead {
-            // Reading a failed socket shows the error. If the socket is not read, epoll would report it for ever.
+            // Reading a failed socket surfaces the error. If reading is paused, close it instead, or epoll would report
+            // it forever.
             if connection.watched.contains(.read) {
                 read(connection)
             } else if !readiness.isDisjoint(with: .failed) {
@@ -317,10 +319,11 @@ public final class ClientServer: EventHandler, LoopObserver {
         if connection.isDead { destroy(connection) }
     }
 
-    /// Sends the bytes of this turn, and checks the time limits.
+    /// Flushes the output of this iteration, runs deferred callbacks, and checks timeouts.
     public func endTurn(now: UInt64) {
         if !yielding.isEmpty { continueYielding() }
-        // Limited: bytes that the handler adds after that leave in the next turn, which `deadline` asks for.
+        // Callbacks can produce more output. After eight rounds, leave the rest to the next iteration, which `deadline`
+        // schedules immediately.
         for _ in 0..<8 {
             flushAll()
             resumeAll()
@@ -369,9 +372,9 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     private func isOpen(_ id: ConnectionID) -> Bool { connection(id).map { $0.isOpen && !$0.isDead } ?? false }
 
-    // MARK: Ends
+    // MARK: Closing
 
-    /// The connection has failed. It is destroyed once no call uses it any more.
+    /// Marks a connection to be destroyed later, when no caller on the stack is using it.
     func markDead(_ connection: ClientConnection) {
         guard !connection.isDead else { return }
         connection.isDead = true
@@ -402,9 +405,9 @@ public final class ClientServer: EventHandler, LoopObserver {
         if isDraining, counts.open == 0 { isDrainComplete = true }
     }
 
-    /// Accepts no more clients, finishes the current requests, and calls `drained` at the end of the turn in which the
-    /// last connection closes. The handler has to close WebSockets and event streams itself, since it may have a last
-    /// message for them. This cannot be undone.
+    /// Starts a graceful shutdown: stops accepting clients, finishes pending requests, and calls
+    /// `ClientHandler.drained` when the last connection has closed. The handler must close WebSockets and event streams
+    /// itself, so that it can send them a final message.
     public func drain() {
         for endpoint in listeners { endpoint.listener.close() }
         counts.refusedConnections += listeners.reduce(0) { $0 + $1.listener.errors }
@@ -423,7 +426,7 @@ public final class ClientServer: EventHandler, LoopObserver {
         isDrainComplete = counts.open == 0
     }
 
-    /// Closes everything at once, without calls to the handler: for the end of the process and of tests.
+    /// Closes all listeners and connections immediately, without notifying the handler.
     public func shutDown() {
         for endpoint in listeners { endpoint.listener.close() }
         listeners = []
@@ -443,8 +446,8 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     // MARK: Time
 
-    /// Checks once a second which clients are late or silent. `late` says how many seconds later than asked it comes: the
-    /// machine slept, or the process was stopped, and clients are not to blame for that.
+    /// Enforces timeouts and sends keep-alives, once per second. `late` is the number of seconds by which this call is
+    /// overdue, for example because the process was suspended. That time does not count against clients.
     private func sweep(late: UInt32) {
         let now = seconds
         if late > 1 { for case let connection? in connections { connection.shiftDeadlines(late, now: now) } }
@@ -476,7 +479,7 @@ public final class ClientServer: EventHandler, LoopObserver {
                     }
                 }
             case .eventStream:
-                // An empty comment (WHATWG HTML, section 9.2.6).
+                // Send an empty comment as a keep-alive (WHATWG HTML, section 9.2.6).
                 if silence >= settings.pingSeconds, !connection.isFull {
                     connection.lastActivity = now
                     let comment: StaticString = ":\n\n"
@@ -496,10 +499,12 @@ public final class ClientServer: EventHandler, LoopObserver {
         flushAll()
     }
 
-    /// Why the request that is arriving has taken too long; nil if it is in time.
+    /// Returns the timeout error for an incomplete request, or nil if it still has time. This defends against slowloris
+    /// attacks.
     ///
-    /// A request starts with `requestSeconds`. Each `bodyBytesPerSecond` bytes that arrive earn one more second, but the
-    /// time left never exceeds `requestSeconds`. So neither a large declared length nor a fast start lets a client trickle.
+    /// A request starts with `requestSeconds` and earns one second for every `bodyBytesPerSecond` bytes received. The
+    /// remaining time never exceeds `requestSeconds`, so neither a large declared length nor a fast start lets a client
+    /// trickle.
     private func lateness(of connection: ClientConnection) -> HTTPRequestError? {
         guard connection.parser.hasHead else {
             return seconds &- connection.requestStart >= settings.headSeconds ? .slowHead : nil

@@ -1,178 +1,167 @@
 import Glibc
 
-/// One connection of a client. Numbers are never reused while the process lives.
+/// Identifies a client connection. Ids are never reused within a process.
 public struct ConnectionID: Hashable, Comparable, Sendable {
-    /// The server's number.
     public let rawValue: UInt64
-    /// Wraps a number that the server gave.
     public init(_ rawValue: UInt64) { self.rawValue = rawValue }
-    /// Orders by number, that is by age.
+    /// Orders connections from oldest to newest.
     public static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 
-    /// From the lowest bit: 24 for the slot in the table, 6 for the server, 34 that count connections.
+    /// Packs a 34-bit serial number, a 6-bit server number and a 24-bit slot, from most to least significant.
     init(serial: UInt64, server: Int, slot: Int) { rawValue = serial << 30 | UInt64(server) << 24 | UInt64(slot) }
     var slot: Int { Int(rawValue & 0xff_ffff) }
-    /// The number of the server that has the connection (`ClientSettings.server`).
+    /// The `ClientSettings.server` of the server that owns the connection.
     public var server: Int { Int(rawValue >> 24 & 0x3f) }
 }
 
-/// A group of connections that get the same messages: either WebSockets or event streams. The caller chooses small
-/// numbers, since they are indexes of an array.
+/// A group of connections that receive the same broadcasts: either all WebSockets or all event streams. The caller
+/// assigns the numbers.
 public struct BroadcastChannel: Hashable, Sendable {
-    /// The caller's number.
     public let rawValue: UInt32
-    /// Wraps the caller's number.
     public init(_ rawValue: UInt32) { self.rawValue = rawValue }
 }
 
-/// Answers clients. All calls come on the loop's thread, between calls into the server and never inside one.
+/// The application side of a `ClientServer`. Methods are called on the event loop's thread and, except where noted,
+/// never from within a call to the server.
 public protocol ClientHandler: AnyObject {
-    /// A whole request came. Answer it with `answer`, `upgrade` or `stream`, now or later (but `upgrade` only now). The
-    /// next request of this connection comes after the answer, unless `allowPipelining` was called. The ranges of `head` point into `bytes`. These and
-    /// `body` are lent for the call.
+    /// A complete request has arrived. Complete it with `respond` or `stream`, now or later, or with `upgrade` during
+    /// this call.
+    ///
+    /// The connection's next request is held back until then, unless `allowPipelining` was called. The ranges in `head`
+    /// refer to `bytes`. Both spans are valid only during this call.
     func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan)
-    /// The client went away before its request was answered.
+    /// The client disconnected before it received its response.
     func abandoned(_ connection: ConnectionID)
-    /// The client has closed its side while its request waits for the answer. Most such clients are gone.
+    /// The client has half-closed the connection while waiting for a response. This usually means that it is gone.
     func closing(_ connection: ConnectionID)
-    /// A whole message came from a WebSocket client. It is lent for the call.
+    /// A complete WebSocket message has arrived. The bytes are valid only during this call.
     func message(_ connection: ConnectionID, _ kind: WebSocketMessage, _ bytes: RawSpan)
-    /// A client connected where lines are spoken (`ClientServer.listen(on:isLineProtocol:)`). Returns what it is told first, before
-    /// it has to speak TLS if the connection is to be secured.
+    /// Returns the bytes to send to a new line-protocol client. They are sent in plaintext, before any TLS handshake.
     func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8]
-    /// Such a client has sent something. Returns how many bytes were used; the rest comes again, with more behind it. The bytes
-    /// are lent for the call.
+    /// A line-protocol client has sent data. Returns the number of bytes consumed; the rest is passed again with later
+    /// input. The bytes are valid only during this call.
     func received(_ connection: ConnectionID, _ bytes: RawSpan) -> Int
-    /// A WebSocket, an event stream or a connection of lines is closed, by either side. The code is 1006 if the client closed it without a
-    /// close frame.
+    /// A WebSocket, event stream or line-protocol connection was closed by either side. The code is 1006 if the client
+    /// disconnected without a close frame.
     func closed(_ connection: ConnectionID, code: UInt16)
-    /// A WebSocket or an event stream reads too slowly: it exceeds `ClientSettings.subscriberBytes`. It was removed
-    /// from its channel, and its unsent messages were dropped. `mark` is that of the last broadcast that it gets, nil
-    /// if it got none from this channel. Messages to it are dropped until `resumeSending`; for good if its own bytes exceed the
-    /// limit.
+    /// A subscriber fell more than `ClientSettings.subscriberBytes` behind. It was removed from its channel and its
+    /// pending broadcasts were dropped.
+    ///
+    /// `mark` belongs to the last broadcast that it receives, and is nil if it received none on this channel. Further
+    /// messages are dropped until `resumeSending`, or permanently if its direct output exceeded the limit.
     func overran(_ connection: ConnectionID, mark: UInt64?)
-    /// The answer to `notify`: the socket has taken everything that was sent and broadcast to the connection before.
+    /// Completes `notify`: everything sent or broadcast before that call has been written to the socket.
     func emptied(_ connection: ConnectionID)
-    /// The server has passed on requests that had waited, at the end of a turn. A handler that collects requests until
-    /// `EventLoop.onTurnEnd` has to act on these now.
+    /// The server has just passed on requests that were waiting in a buffer. This can happen after
+    /// `EventLoop.onTurnEnd`, so a handler that batches requests until that callback must process its batch now.
     func passedWaitingRequests()
-    /// After `drain`: the last connection is gone.
+    /// The last connection has closed after `drain`.
     func drained()
-    /// All connections are taken (`ClientSettings.connections`), and another client came. Must not call the server.
+    /// A client connected while the server was at `ClientSettings.connections`. Must not call the server.
     func connectionLimitReached()
-    /// A peer's frame came instead of a request: somebody took this port for the one for peers. Must not call the server.
+    /// A connection sent a peer-protocol frame instead of a request, so a peer is configured with the wrong port. Must
+    /// not call the server.
     func receivedPeerFrame(_ remote: SocketAddress)
 }
 
 extension ClientHandler {
-    /// Waits for the rest.
     public func closing(_ connection: ConnectionID) {}
-    /// Collects nothing.
     public func passedWaitingRequests() {}
-    /// Says nothing.
     public func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] { [] }
-    /// Ignores it.
     public func received(_ connection: ConnectionID, _ bytes: RawSpan) -> Int { bytes.byteCount }
 }
 
-/// The limits of client connections.
+/// The limits and timeouts of a `ClientServer`.
 public struct ClientSettings: Sendable {
-    /// Limits of a request in bytes.
+    /// The size limits for HTTP requests.
     public var request = HTTPParser.Limits()
-    /// The longest message of a WebSocket client, in bytes.
+    /// The maximum size of an incoming WebSocket message.
     public var messageBytes = 1 << 20
-    /// How long a head may take to arrive (408), in seconds.
+    /// The time allowed for a request head to arrive before the server responds with 408.
     public var headSeconds: UInt32 = 10
-    /// How far a request may fall behind the rate `bodyBytesPerSecond` before it gets 408, in seconds.
+    /// How far a request may fall behind the rate `bodyBytesPerSecond` before the server responds with 408.
     public var requestSeconds: UInt32 = 30
-    /// The slowest sustained rate at which a body may arrive.
+    /// The minimum sustained upload rate for a request body.
     public var bodyBytesPerSecond = 1 << 10
-    /// How long a connection may be silent before it is closed, in seconds.
+    /// The idle time after which a connection is closed.
     public var idleSeconds: UInt32 = 75
-    /// After how many silent seconds a WebSocket client is pinged, and how often an event stream gets an empty comment,
-    /// which keeps proxies from ending it.
+    /// The idle time after which a WebSocket or line-protocol client is pinged. Event streams get an empty comment at
+    /// this interval, so that proxies keep them open.
     public var pingSeconds: UInt32 = 30
-    /// After how many seconds without an acknowledgement by the client's system an event stream is closed
-    /// (`TCP_USER_TIMEOUT`). There is no other sign of life from such a client. The time is long, because an agent that
-    /// pauses for a while looks the same as a dead one.
+    /// The `TCP_USER_TIMEOUT` for event streams, whose clients send nothing but TCP acknowledgements. It is long
+    /// because a paused agent is indistinguishable from a dead one.
     public var unacknowledgedSeconds: UInt32 = 300
-    /// How long the client may take to close a conversation after us, in seconds.
+    /// The time allowed for a connection to finish closing.
     public var closeSeconds: UInt32 = 5
-    /// While a connection has more unsent bytes of answers than this, its requests are not read.
+    /// Reading from a connection pauses while its pending output exceeds this.
     public var unsentBytes = 1 << 20
-    /// How many bytes of its channel a subscriber may lag behind, and how many bytes of its own may wait.
+    /// How far a subscriber may lag behind its channel. The same limit applies to its pending direct messages.
     public var subscriberBytes = 8 << 20
-    /// The number of this server among those that share a handler, 0...63.
+    /// Distinguishes the servers of one process in `ConnectionID`. Must be in 0...63.
     public var server = 0
-    /// The most open connections. Beyond them, `spareConnections` more are accepted for one request each
-    /// (`ClientServer.isSpare`), so that a full server can still be asked how it is. For a further one, the oldest of these
-    /// that has asked nothing is closed.
+    /// The maximum number of open connections.
     public var connections = 100_000
-    /// See `connections`.
+    /// The extra connections accepted beyond `connections`, for one request each, so that a full server still responds
+    /// to health checks. When these run out, the oldest one that has not sent a request is closed.
     public var spareConnections = 16
-    /// Whole header lines, each ending with CR LF, that every answer carries.
+    /// Header lines added to every response, each ending with CR LF.
     public var standardHeaders = "X-Content-Type-Options: nosniff\r\n"
 
-    /// The defaults.
     public init() {}
 }
 
-/// Counts since the start, unless said otherwise.
+/// Statistics of a `ClientServer`. They are totals since startup, except for the numbers of open connections.
 public struct TransportCounters: Equatable, Sendable {
-    /// Connections taken in.
     public var accepted = 0
-    /// Connections that are open now.
+    /// Currently open connections of all kinds.
     public var open = 0
-    /// WebSocket connections that are open now.
+    /// Currently open WebSockets.
     public var webSockets = 0
-    /// Connections where lines are spoken that are open now.
+    /// Currently open line-protocol connections.
     public var lineClients = 0
-    /// Event streams that are open now.
+    /// Currently open event streams.
     public var eventStreams = 0
-    /// Connections that the operating system or the limit refused.
+    /// Connections rejected because of the connection limit or a system error.
     public var refusedConnections = 0
-    /// Whole requests.
+    /// Complete requests passed to the handler.
     public var requests = 0
-    /// Requests refused before they reached the handler.
+    /// Requests rejected before they reached the handler.
     public var badRequests = 0
-    /// WebSocket messages from clients.
+    /// WebSocket messages received.
     public var messages = 0
-    /// WebSocket clients that broke the protocol.
+    /// WebSockets closed for a protocol violation.
     public var badFrames = 0
-    /// Bytes read from clients.
     public var bytesIn = 0
-    /// Bytes handed to the operating system for clients.
     public var bytesOut = 0
-    /// Writes of broadcast messages to one subscriber's socket.
+    /// Socket writes of broadcasts. One write can carry many messages.
     public var deliveries = 0
     /// How often a subscriber lost messages because it read too slowly.
     public var slowSubscribers = 0
-    /// Connections that failed while they were written to.
+    /// Connections that failed during a write.
     public var sendErrors = 0
-    /// Connections closed because they were silent or did not finish in time.
+    /// Connections closed for being idle or too slow.
     public var timeouts = 0
 
-    /// All zero.
     public init() {}
 }
 
-/// One connection: its state, and the bytes that wait. Empty buffers take no memory.
+/// The state and buffers of one client connection.
 final class ClientConnection {
     enum Phase {
-        /// Requests and answers.
+        /// Exchanging HTTP requests and responses.
         case http
-        /// Frames.
+        /// Exchanging WebSocket frames.
         case webSocket
-        /// Bytes either way, which the handler understands.
+        /// Passing raw bytes of a line protocol to and from the handler.
         case lines
-        /// An endless answer. Bytes from the client are ignored.
+        /// Sending an unbounded response. Input is discarded.
         case eventStream
-        /// We have sent a close frame, and wait for that of the client.
+        /// The server has sent a WebSocket close frame and is waiting for the client's.
         case closing
-        /// The unsent bytes are sent, then the connection ends. Nothing more is read.
+        /// Sending the remaining output before closing. Input is discarded.
         case finishing
-        /// Our side is closed. We wait for the client's end, since closing earlier could reset the connection before it
-        /// reads the last answer.
+        /// The sending side is shut down and the server is waiting for the client to close. Closing the socket earlier
+        /// could reset the connection before the client has read the last response.
         case lingering
     }
 
@@ -183,77 +172,76 @@ final class ClientConnection {
     var output = ByteBuffer()
     var parser = HTTPParser()
     var receiver: WebSocketReceiver?
-    /// What epoll watches for.
+    /// The events currently registered with epoll.
     var watched: Readiness = .read
-    /// How many requests the handler has and has not answered. More than one only if they have the head `orderedHead`.
+    /// The number of requests that await a response from the handler. This exceeds 1 only after `allowPipelining`.
     var waiting = 0
     var isWaiting: Bool { waiting > 0 }
-    /// A head whose requests the handler answers in order (`HTTPRequestHead.serial`); 0 for none.
+    /// The `HTTPRequestHead.serial` of the head whose requests may be pipelined, or 0.
     var orderedHead: UInt64 = 0
-    /// The number of the current request from `setMetricsLabel`; 0 for none.
+    /// The label of the current request from `setMetricsLabel`, or 0.
     var route: UInt8 = 0
-    /// The start of the turn that brought the whole request, in microseconds of the loop's clock.
+    /// The start of the iteration in which the request became complete, in microseconds of the loop's clock.
     var requestedAt: UInt64 = 0
-    /// The current request is a `HEAD`.
+    /// Whether the current request's method is `HEAD`.
     var isHead = false
-    /// The connection closes after the current answer.
     var closesAfterResponse = false
     var isProcessing = false
-    /// In the list of connections to flush.
+    /// Whether the connection is in `ClientServer.dirty`, the list of connections to flush.
     var isDirty = false
-    /// In the list of connections with input to process.
+    /// Whether the connection is in `ClientServer.resuming`, the list of connections with buffered input to process.
     var isResuming = false
-    /// The socket is full.
+    /// Whether the socket's send buffer is full.
     var isFull = false
-    /// The client will send no more.
+    /// Whether the client has closed its sending side.
     var hasEnded = false
-    /// The connection has failed, and is destroyed at the end of the turn.
+    /// Whether the connection will be destroyed by the end of this iteration.
     var isDead = false
     var wasPinged = false
-    /// The framing of messages to this connection; nil unless it is or was a WebSocket or an event stream.
+    /// How messages are framed. Nil while the connection carries plain HTTP requests.
     var framing: Framing?
-    /// `notify` was called and not answered yet.
+    /// Whether a `notify` is outstanding.
     var wantsNotice = false
-    /// Its own bytes exceeded the limit, so all further messages are dropped.
+    /// Whether the direct output exceeded `subscriberBytes`. All further messages are then dropped.
     var hasOverrun = false
-    /// It was removed from its channel, and the handler has not heard it yet. Messages from the handler until then
-    /// would follow a gap, so they are dropped.
+    /// Set from an overrun until `resumeSending`. Messages are dropped meanwhile, because the handler does not yet know
+    /// that they would follow a gap.
     var isCutOff = false
-    /// The handler takes no more lines now (`ClientServer.hold`).
+    /// Whether reading is paused by `ClientServer.hold`.
     var isHeld = false
-    /// The client and the handler speak lines, no HTTP.
+    /// HTTP/1.0 event streams also use bare framing, so they are excluded here.
     var isLineProtocol: Bool { framing == .bare && !isHTTP10 }
-    /// One of `ClientSettings.spareConnections`.
+    /// Whether this is one of the `ClientSettings.spareConnections`.
     var isSpare = false
-    /// The client speaks TLS.
+    /// Whether the client uses TLS.
     var isSecured = false
     var remote: SocketAddress?
-    /// Its input waits for a later turn of the loop.
+    /// Whether input processing is deferred to a later iteration.
     var isYielding = false
-    /// The client is on this machine and speaks no TLS.
+    /// Whether the client connected from a loopback address without TLS.
     var isLocal: Bool { !isSecured && remote?.isLoopback == true }
     var peer: TLSPeer?
-    /// Header lines that let a page of another origin read the next answer; mostly empty.
+    /// Cross-origin header lines for the next response.
     var originLines: [UInt8] = []
-    /// The client speaks HTTP/1.0: it knows no chunks, and has to be told if the connection stays open.
+    /// HTTP/1.0 has no chunked encoding, and keep-alive must be confirmed in each response.
     var isHTTP10 = false
-    /// The number of its channel; -1 for none.
+    /// The number of the subscribed channel, or -1.
     var channel: Int32 = -1
-    /// The index of the member in `fanout`.
+    /// The connection's index in `fanout`.
     var member: Int32 = -1
-    /// The channel of which it is a member.
     var fanout: Fanout?
-    /// The position of the channel when it joined.
+    /// The channel's ring position when the connection joined.
     var joinedAt: UInt64 = 0
-    /// The close code for `closed`.
+    /// The code to pass to `ClientHandler.closed`.
     var closeCode: UInt16 = 1006
-    /// When the last byte came or went, in seconds of the loop's clock.
+    /// The time of the last activity, in seconds of the loop's clock.
     var lastActivity: UInt32
-    /// When the first byte of the arriving request came, plus the seconds that its body has earned; 0 for none.
+    /// The arrival time of the current request's first byte plus the seconds that its body has earned, or 0 between
+    /// requests.
     var requestStart: UInt32 = 0
-    /// The bytes of that request that have already earned time.
+    /// The bytes of the current request that have already earned time.
     var creditedBytes = 0
-    /// When to stop waiting for the client, while closing.
+    /// When to stop waiting for a closing connection, in seconds of the loop's clock.
     var deadline: UInt32 = .max
 
     /// Whether the handler can send messages.
@@ -265,7 +253,7 @@ final class ClientConnection {
         lastActivity = now
     }
 
-    /// Moves all times of the connection by the seconds for which this process did not run.
+    /// Shifts all timers by the seconds for which the process was not running.
     func shiftDeadlines(_ late: UInt32, now: UInt32) {
         lastActivity = min(now, lastActivity + late)
         if requestStart != 0 { requestStart = min(now, requestStart + late) }

@@ -1,26 +1,26 @@
 import Glibc
 
-/// One broadcast channel: a ring of frames, and the connections that get all of them.
+/// One broadcast channel: a ring of frames, and the member connections that each read from it at their own position.
 ///
-/// Members are 32-byte values in one plain array, so that a delivery costs neither reference counting nor exclusivity
-/// checks. This is safe: only this object has the memory, `count` bounds every access, and the loop calls no other
-/// object.
+/// Members are stored as plain 32-byte values in manually managed memory, so that a delivery needs neither reference
+/// counting nor exclusivity checks. This object is the sole owner of that memory, every access is limited by `count`,
+/// and `flush` calls no code that could change the members.
 final class Fanout {
     struct Member {
         var reader: FrameReader
         let descriptor: Int32
-        /// The slot of the connection.
+        /// The connection's index in `ClientServer.connections`.
         let slot: Int32
-        /// `flush` skips this member: its socket is full, or bytes of its own go first.
+        /// Whether `flush` skips this member, because its socket is full or its direct output must go first.
         var isHeld: Bool
     }
 
-    /// The slots of members that the server has to handle after a flush.
+    /// The outcome of a flush, with the connection slots that need the server's attention.
     struct FlushReport {
         var full: [Int32] = []
         var failed: [Int32] = []
         var slow: [Int32] = []
-        /// Bytes and deliveries that sockets took.
+        /// The bytes written and the number of writes.
         var bytes = 0
         var sends = 0
         var isEmpty: Bool { full.isEmpty && failed.isEmpty && slow.isEmpty }
@@ -30,12 +30,12 @@ final class Fanout {
     private(set) var count = 0
     private var members: UnsafeMutablePointer<Member>
     private var capacity = 16
-    /// How far a member may lag, in bytes.
+    /// The maximum lag of a member, in bytes.
     private let budget: Int
 
-    /// Members that speak HTTP/1.0. Their frames look different, so they form a second channel beside this one.
+    /// A companion channel for HTTP/1.0 members, which need the same messages without chunk framing.
     var bare: Fanout?
-    /// Including the members of `bare`.
+    /// The number of members, including those of `bare`.
     var totalCount: Int { count + (bare?.count ?? 0) }
 
     init(_ framing: Framing, budget: Int) {
@@ -46,10 +46,10 @@ final class Fanout {
 
     deinit { members.deallocate() }
 
-    /// In the server's list of channels to flush.
+    /// Whether the channel is in `ClientServer.dirtyChannels`.
     var isDirty = false
 
-    /// Adds a member, which gets all messages from now on. Returns its index.
+    /// Adds a member that receives all future messages, and returns its index.
     func add(_ descriptor: Int32, slot: Int32, isHeld: Bool) -> Int32 {
         if count == capacity {
             let larger = UnsafeMutablePointer<Member>.allocate(capacity: capacity * 2)
@@ -64,7 +64,7 @@ final class Fanout {
         return Int32(count - 1)
     }
 
-    /// Removes a member. The last member takes its index; if that is another one, its slot is returned.
+    /// Removes a member by moving the last one to its index. Returns the connection slot of the moved member, if any.
     func remove(_ index: Int32) -> Int32? {
         let at = checked(index)
         count -= 1
@@ -82,7 +82,7 @@ final class Fanout {
     func setHeld(_ index: Int32, _ isHeld: Bool) { members[checked(index)].isHeld = isHeld }
     func owes(_ index: Int32) -> Bool { members[checked(index)].reader.position < ring.head }
 
-    /// Moves the rest of a partly sent frame to `buffer`, so that other bytes may follow.
+    /// Moves the rest of a partly sent frame to `buffer`, so that direct output can follow at a frame boundary.
     func takeFrameRest(_ index: Int32, into buffer: inout ByteBuffer) {
         let at = checked(index)
         guard members[at].reader.isInsideFrame else { return }
@@ -103,21 +103,19 @@ final class Fanout {
         buffer.append(second)
     }
 
-    /// Whether a message fits into the present memory.
     func hasCapacity(forMessage length: Int) -> Bool { ring.hasCapacity(forMessage: length) }
 
-    /// Frames a message for all members.
     func append(_ payload: borrowing RawSpan, mark: UInt64) { ring.append(payload, mark: mark) }
 
-    /// The mark of the last frame after `start` that a member got. A partly sent frame counts, since its rest still
-    /// goes.
+    /// Returns the mark of the last frame after `start` that the member has been sent. A partly sent frame counts,
+    /// because it will be completed.
     func mark(_ index: Int32, behind start: UInt64) -> UInt64? {
         let boundary = members[checked(index)].reader.boundary
         return boundary > start ? ring.mark(endingAt: boundary) : nil
     }
 
-    /// Reports the members that would exceed the budget with a message of this length. The caller removes them and then
-    /// calls `release`.
+    /// Reports the members that another message of this length would put over the budget. The caller must remove them
+    /// and then call `release`.
     func findSlow(beforeMessage length: Int, into report: inout FlushReport) {
         let limit = max(0, budget - ring.framing.size(ofMessage: length))
         guard ring.held > limit else { return }
@@ -126,7 +124,7 @@ final class Fanout {
         }
     }
 
-    /// Drops the frames that all members have got.
+    /// Discards the frames that have been sent to all members.
     func release() {
         var least = ring.head
         for at in 0..<count { least = min(least, members[at].reader.position) }
@@ -170,7 +168,7 @@ final class Fanout {
         ring.release(upTo: least)
     }
 
-    /// Sends the unsent frames to one member. Returns whether all were sent, or nil if the connection is gone.
+    /// Sends the pending frames to one member. Returns whether all were sent, or nil if the connection has failed.
     func flush(_ index: Int32, bytes: inout Int) -> Bool? {
         let at = checked(index)
         let position = members[at].reader.position
@@ -186,7 +184,7 @@ final class Fanout {
         return false
     }
 
-    /// Frees memory that only slow members needed.
+    /// Shrinks the ring again after it grew for slow members.
     func tidy() {
         release()
         ring.shrink()

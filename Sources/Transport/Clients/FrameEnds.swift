@@ -1,7 +1,7 @@
-/// The ends of the frames in a ring, the oldest first, and their marks.
+/// The end position and the mark of each frame in a `FrameRing`, oldest first.
 ///
-/// It takes 16 bytes for each frame. Released frames are removed in bulk, so that each entry moves at most once on
-/// average.
+/// Each frame takes 16 bytes. Released entries are removed in batches, which makes releasing take amortized constant
+/// time.
 struct FrameEnds {
     private struct Entry {
         let end: UInt64
@@ -10,16 +10,15 @@ struct FrameEnds {
 
     private var entries: [Entry] = []
     private var first = 0
-    /// The newest frame that was released.
+    /// The most recently released frame. Its mark is kept for members that have read exactly up to it.
     private var released = Entry(end: 0, mark: 0)
 
-    /// Frames held.
     var count: Int { entries.count - first }
 
     @inline(__always)
     mutating func append(end: UInt64, mark: UInt64) { entries.append(Entry(end: end, mark: mark)) }
 
-    /// Drops the frames that end at or before `position`, except for the mark of the last one.
+    /// Discards the frames that end at or before `position`.
     @inline(__always)
     mutating func release(upTo position: UInt64) {
         guard first < entries.count, entries[first].end <= position else { return }
@@ -37,7 +36,7 @@ struct FrameEnds {
         }
     }
 
-    /// Frees memory. Only while there are no frames.
+    /// Frees the storage if no frames are held.
     mutating func shrink() {
         if count == 0 {
             entries = []
@@ -45,10 +44,10 @@ struct FrameEnds {
         }
     }
 
-    /// The end of the frame that holds the byte before `position`: `position` itself if a frame ends there.
+    /// Rounds `position` up to the next frame boundary.
     func end(around position: UInt64) -> UInt64 {
         let at = index(endingFrom: position)
-        // Outside of the held frames, every valid position is a boundary.
+        // A valid position outside the stored frames is always a boundary.
         return at < entries.count && released.end < position ? entries[at].end : position
     }
 
@@ -59,7 +58,7 @@ struct FrameEnds {
         return at < entries.count && entries[at].end == boundary ? entries[at].mark : nil
     }
 
-    /// The first frame that ends at or behind `position`.
+    /// Returns the index of the first frame that ends at or after `position`.
     private func index(endingFrom position: UInt64) -> Int {
         var (low, high) = (first, entries.count)
         while low < high {

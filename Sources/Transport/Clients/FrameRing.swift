@@ -1,15 +1,14 @@
 import Glibc
 
-/// The frames of one channel, made once for all members: a ring of bytes, in which each member has a position.
+/// A ring buffer of framed messages, shared by all members of a channel.
 ///
-/// Positions count bytes since the channel began and never wrap. The ring holds `tail ..< head`. The pointer is safe:
-/// only this object has the memory, positions are checked against `tail` and `head`, and an address is the position
-/// modulo the capacity, a power of two.
+/// Positions count bytes since the channel was created and never wrap. The ring holds `tail..<head`, and a position
+/// maps to memory modulo the capacity, which is a power of two. The value is the sole owner of its memory, and every
+/// read is checked against `tail` and `head`.
 struct FrameRing: ~Copyable {
     private var base: UnsafeMutableRawPointer
     private(set) var capacity: Int
     private let smallest: Int
-    /// How messages are framed.
     let framing: Framing
     private var ends = FrameEnds()
     /// The end of the newest frame.
@@ -17,7 +16,7 @@ struct FrameRing: ~Copyable {
     /// The position of the oldest byte in the ring.
     private(set) var tail: UInt64 = 0
 
-    /// Takes `smallest` bytes of memory (a power of two) until more are needed.
+    /// `smallest` is the initial capacity in bytes and must be a power of two.
     init(_ framing: Framing = .frames, smallest: Int = 64 << 10) {
         precondition(smallest.nonzeroBitCount == 1, "the size of a ring is a power of two")
         self.framing = framing
@@ -33,16 +32,14 @@ struct FrameRing: ~Copyable {
         return memory
     }
 
-    /// Bytes held.
     var held: Int { Int(head - tail) }
 
     /// How many frames are in the ring, wholly or partly.
     var heldFrames: Int { ends.count }
 
-    /// Whether a message fits into the present memory.
     func hasCapacity(forMessage length: Int) -> Bool { held + framing.size(ofMessage: length) <= capacity }
 
-    /// Frames a message, as text if the framing has kinds. Takes more memory if needed.
+    /// Frames and appends a message, growing the ring if necessary. WebSocket messages are framed as text.
     mutating func append(_ payload: borrowing RawSpan, mark: UInt64 = 0) {
         let length = payload.byteCount
         if !hasCapacity(forMessage: length) { grow(toHold: held + framing.size(ofMessage: length)) }
@@ -81,7 +78,7 @@ struct FrameRing: ~Copyable {
         let fresh = Self.memory(size)
         var at = tail
         while at < head {
-            // Up to the end of either ring.
+            // Copy up to the point where either ring wraps around.
             let from = Int(truncatingIfNeeded: at) & (capacity - 1)
             let to = Int(truncatingIfNeeded: at) & (size - 1)
             let count = min(Int(head - at), capacity - from, size - to)
@@ -93,22 +90,22 @@ struct FrameRing: ~Copyable {
         capacity = size
     }
 
-    /// Drops the bytes that every member has got.
+    /// Discards the bytes before `position`.
     @inline(__always)
     mutating func release(upTo position: UInt64) {
-        precondition(position >= tail && position <= head, "a ring is released within what it holds")
+        precondition(position >= tail && position <= head, "the release position is outside the ring")
         tail = position
         ends.release(upTo: position)
     }
 
-    /// Frees memory that only slow members needed.
+    /// Returns to the initial capacity if the ring is empty.
     mutating func shrink() {
         guard tail == head, capacity > smallest else { return }
         resize(to: smallest)
         ends.shrink()
     }
 
-    /// The bytes from `position` to `end`, in one piece or two.
+    /// Returns the bytes from `position` to `end`. The second piece is empty unless the range wraps around.
     @inline(__always)
     func pieces(_ position: UInt64, to end: UInt64) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer) {
         precondition(position >= tail && end <= head && position <= end, "a position is not in the ring")
@@ -121,21 +118,22 @@ struct FrameRing: ~Copyable {
         )
     }
 
-    /// The end of the frame that holds the byte before `position`: `position` itself if it is a boundary.
+    /// Rounds `position` up to the next frame boundary.
     func frameEnd(around position: UInt64) -> UInt64 { ends.end(around: position) }
 
-    /// The mark of the frame that ends at `boundary`, which is not before `tail`; nil if none ends there.
+    /// Returns the mark of the frame that ends at `boundary`, or nil if none does. `boundary` must not be before
+    /// `tail`.
     func mark(endingAt boundary: UInt64) -> UInt64? { ends.mark(endingAt: boundary) }
 }
 
-/// The position of one member of a channel.
+/// One member's read position in a `FrameRing`.
 struct FrameReader: Equatable {
-    /// The socket has taken all bytes before this position.
+    /// All bytes before this position have been written to the socket.
     private(set) var position: UInt64
-    /// The end of the frame that was sent in part, if it is above `position`. Else `position` is between two frames.
+    /// The end of a partly sent frame. If this is not above `position`, the reader is at a frame boundary.
     private(set) var frameEnd: UInt64
 
-    /// A member that gets the frames from now on.
+    /// Starts at the end of the ring, so that the member receives only future frames.
     init(at ring: borrowing FrameRing) {
         position = ring.head
         frameEnd = ring.head
@@ -145,16 +143,16 @@ struct FrameReader: Equatable {
     /// The end of the last frame that was sent wholly or partly.
     var boundary: UInt64 { max(position, frameEnd) }
 
-    /// Everything up to `head` was sent.
+    /// Records that everything up to `head` was sent.
     @inline(__always)
     mutating func sentAll(to head: UInt64) { position = head }
 
-    /// Only `count` bytes were sent.
+    /// Records a partial write of `count` bytes.
     mutating func sent(_ count: Int, of ring: borrowing FrameRing) {
         position += UInt64(count)
         frameEnd = ring.frameEnd(around: position)
     }
 
-    /// Skips the rest of the partly sent frame, which the caller has taken over.
+    /// Skips the rest of a partly sent frame, after the caller has copied it.
     mutating func skipFrame() { position = boundary }
 }

@@ -1,13 +1,13 @@
-/// How messages look on the wire.
+/// How messages are delimited on the wire.
 enum Framing: UInt8 {
-    /// Frames of WebSocket (RFC 6455, section 5.2).
+    /// WebSocket frames (RFC 6455, section 5.2).
     case frames
-    /// Chunks of an endless answer (RFC 9112, section 7.1).
+    /// HTTP chunks (RFC 9112, section 7.1).
     case chunks
-    /// Without framing, for clients of HTTP/1.0. The stream ends with the connection.
+    /// No framing, for line protocols and for event streams over HTTP/1.0.
     case bare
 
-    /// How many bytes a message takes with its frame.
+    /// Returns the size of a message including its framing.
     func size(ofMessage length: Int) -> Int {
         switch self {
         case .frames: length + (length < 126 ? 2 : length < 65_536 ? 4 : 10)
@@ -16,8 +16,8 @@ enum Framing: UInt8 {
         }
     }
 
-    /// Whether connections with that framing may join a channel with this one. The caller knows event streams, not
-    /// versions of HTTP.
+    /// Whether this is a byte stream. Chunked and bare streams can share a channel, because the handler does not
+    /// distinguish HTTP versions.
     var isStream: Bool { self != .frames }
 }
 

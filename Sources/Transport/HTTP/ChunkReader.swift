@@ -1,21 +1,23 @@
 import Glibc
 
-/// Decodes a chunked body (RFC 9112, section 7.1) as it arrives. Extensions and trailers are checked and dropped.
+/// An incremental decoder for a chunked HTTP body (RFC 9112, section 7.1). Chunk extensions and trailers are validated
+/// and discarded.
 package struct ChunkReader: Sendable {
     private enum State: Sendable {
-        /// In the line with a chunk's length.
+        /// Reading the line with the chunk size.
         case length
-        /// In a chunk, with so many bytes to come.
+        /// Reading chunk data, with this many bytes remaining.
         case bytes(Int)
-        /// At the CR LF behind a chunk.
+        /// Expecting the CR LF after the chunk data.
         case end
-        /// In the lines behind the last chunk.
+        /// Reading trailer lines after the last chunk.
         case trailer
         case done
     }
 
     private var state = State.length
-    /// Bytes of trailers and extensions so far. They are limited, since clients have no reason to send many.
+    /// The total size of extensions and trailers so far. It is limited separately, because it does not count towards
+    /// the body.
     private var extra = 0
     private static let extraLimit = 16 << 10
 
@@ -23,8 +25,10 @@ package struct ChunkReader: Sendable {
 
     package var isDone: Bool { if case .done = state { true } else { false } }
 
-    /// Reads from `start` on, appends the decoded bytes to `body`, and returns the end of the bytes that are no longer
-    /// needed.
+    /// Decodes `bytes` from offset `start`, appends the data to `body`, and returns the offset of the first unconsumed
+    /// byte.
+    ///
+    /// - Throws: ``HTTPRequestError`` if the encoding is malformed or `body` would exceed `limit` bytes.
     package mutating func read(
         _ bytes: RawSpan, from start: Int, limit: Int, into body: inout [UInt8]
     ) throws(HTTPRequestError) -> Int {
@@ -70,7 +74,7 @@ package struct ChunkReader: Sendable {
         if extra > Self.extraLimit { throw .headTooLong }
     }
 
-    /// The line that begins at `start`, without its CR LF; nil if it is not whole.
+    /// Returns the line at `start` without its CR LF, or nil if it is incomplete.
     private func line(_ bytes: RawSpan, _ start: Int) throws(HTTPRequestError) -> Range<Int>? {
         let feed = bytes.withUnsafeBytes { all in
             all.baseAddress.flatMap { ByteScan.find(10, $0.assumingMemoryBound(to: UInt8.self), start, all.count) }
@@ -116,7 +120,7 @@ package struct ChunkReader: Sendable {
 }
 
 extension RawSpan {
-    /// One byte; a wrong offset stops the process.
+    /// Returns the byte at `offset`, trapping if it is out of bounds.
     @inline(__always)
     func byte(_ offset: Int) -> UInt8 { unsafeLoad(fromByteOffset: offset, as: UInt8.self) }
 }

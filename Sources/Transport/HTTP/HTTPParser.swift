@@ -1,81 +1,78 @@
 import Glibc
 
-/// Reads HTTP/1.x requests from bytes of the caller (RFC 9112). No I/O and no clock.
+/// An incremental parser for HTTP/1.x requests (RFC 9112) that performs no I/O.
 ///
-/// The caller keeps the bytes that were not consumed, and passes them again with the bytes behind them:
+/// The caller owns the input buffer. It appends received bytes, calls ``read(_:limits:)`` with the whole buffer, and
+/// acts on the returned ``Step``. Only chunked bodies are copied; everything else is reported as ranges of the buffer.
 ///
-///     switch parser.read(bytes) {
-///     case .needMore(let drop):        // forget `drop` (it was decoded), then wait for more
-///     case .request(let consumed):     // `parser.head` and the body; then forget `consumed` bytes
-///     case .refused(let why):          // answer with why.status and close
-///     }
-///
-/// The parser is strict where two lenient programs could read the same bytes differently: see `HTTPRequestError`.
+/// To prevent request smuggling, the parser rejects input that lenient implementations interpret in different ways.
+/// ``HTTPRequestError`` lists those cases.
 public struct HTTPParser: Sendable {
-    /// The result of one read.
+    /// The result of ``HTTPParser/read(_:limits:)``.
     public enum Step: Equatable, Sendable {
-        /// The request is not whole. The bytes of `drop` were decoded: the caller removes them, and passes the rest
-        /// again with more bytes.
+        /// The request is incomplete. Remove the range `drop`, which holds chunks that are already decoded, from the
+        /// buffer, and read again when more bytes have arrived.
         case needMore(drop: Range<Int>)
-        /// A request is whole and takes this many bytes.
+        /// A request is complete. Handle it, remove the first `consumed` bytes from the buffer, and call
+        /// ``HTTPParser/reset()``.
         case request(consumed: Int)
-        /// Nothing more can be read from this connection.
+        /// The request is invalid, and nothing more can be parsed from this connection.
         case refused(HTTPRequestError)
     }
 
-    /// The limits of one request, in bytes.
+    /// The size limits for one request, in bytes.
     public struct Limits: Sendable {
-        /// Request line and headers; at most 60,000.
+        /// The maximum size of the request line and the headers together. Must be in 64...60,000.
         public var head: Int
-        /// Body, decoded.
+        /// The maximum size of the body after decoding. Must fit into 32 bits.
         public var body: Int
-        /// Bodies that may be longer, by the exact path of the request.
+        /// Higher body limits for requests to these exact paths.
         public var longBodies: [(path: [UInt8], bytes: Int)] = []
 
-        /// By default 16 KiB and 1 MiB.
+        /// Creates limits, by default 16 KiB for the head and 1 MiB for the body.
         public init(head: Int = 16 << 10, body: Int = 1 << 20) {
             precondition((64...60_000).contains(head) && body >= 0 && body <= Int(UInt32.max), "limits out of range")
             self.head = head
             self.body = body
         }
 
-        /// The most bytes of the body behind a head.
+        /// Returns the body limit for the request's path.
         func body(behind head: HTTPRequestHead, _ bytes: RawSpan) -> Int {
             let path = bytes.extracting(head.path.range)
             return longBodies.first { long in path.withUnsafeBytes { $0.elementsEqual(long.path) } }?.bytes ?? body
         }
     }
 
-    /// The head of the request being read; whole once `hasHead`.
+    /// The head of the current request. It is valid once ``hasHead`` is true.
     public private(set) var head = HTTPRequestHead()
-    /// Whether the head is whole.
+    /// Whether the head of the current request has been parsed.
     public private(set) var hasHead = false
-    /// The decoded body of a chunked request.
+    /// The body decoded so far, if ``isChunked`` is true.
     public private(set) var decoded: [UInt8] = []
     private var chunks = ChunkReader()
-    /// Line ends were searched up to here, and the current line begins at `lineStart`.
+    /// The offset up to which line ends have been searched, so that no byte is scanned twice.
     private var scanned = 0
     private var lineStart = 0
 
-    /// A parser at the start of a connection.
+    /// Creates a parser for a new connection.
     public init() {}
 
-    /// Whether the client waits for `100 Continue` before it sends the body.
+    /// Whether the client is waiting for a `100 Continue` response before it sends the body.
     public var awaitsContinue: Bool { hasHead && head.flags.contains(.expectsContinue) }
 
-    /// `100 Continue` was sent.
+    /// Clears ``awaitsContinue``. Call this after sending `100 Continue`.
     public mutating func sentContinue() { head.flags.remove(.expectsContinue) }
 
-    /// Where the body of a request lies in the bytes, unless it was chunked.
+    /// The range of the body in the buffer, if ``isChunked`` is false.
     public var bodyRange: Range<Int> { Int(head.end)..<Int(head.end) + Int(head.contentLength) }
 
-    /// Whether the body was chunked and lies in `decoded`.
+    /// Whether the body uses chunked encoding, and so is in ``decoded`` instead of ``bodyRange``.
     public var isChunked: Bool { head.flags.contains(.chunked) }
 
-    /// How many bytes the whole request takes, if that is known.
+    /// The size of the whole request, if it is known yet.
     var expectedBytes: Int? { hasHead && !isChunked ? bodyRange.upperBound : nil }
 
-    /// Goes on behind a head that was not read, but compared (`HeadCache`). Only before anything of the request was read.
+    /// Skips parsing the head by using one from the `HeadCache`. Requires `isAtStart`.
     mutating func begin(with head: HTTPRequestHead) {
         self.head = head
         hasHead = true
@@ -84,7 +81,7 @@ public struct HTTPParser: Sendable {
     /// Whether nothing of a request was read yet.
     var isAtStart: Bool { !hasHead && scanned == 0 }
 
-    /// Prepares for the next request, after this one was handled and its bytes were consumed.
+    /// Prepares for the next request on the same connection.
     public mutating func reset() {
         hasHead = false
         scanned = 0
@@ -96,7 +93,7 @@ public struct HTTPParser: Sendable {
         head.flags = []
     }
 
-    /// Reads on. `bytes` begin with the first byte that was neither consumed nor dropped.
+    /// Continues parsing. `bytes` must start at the first byte of the current request, with any dropped ranges removed.
     public mutating func read(_ bytes: RawSpan, limits: Limits = Limits()) -> Step {
         do throws(HTTPRequestError) {
             if !hasHead {
@@ -119,14 +116,14 @@ public struct HTTPParser: Sendable {
         }
     }
 
-    /// Looks for the end of the head, line by line, and reads it once it is there.
+    /// Searches for the empty line that ends the head, and parses the head once it is complete. Returns whether it is.
     private mutating func findHead(_ bytes: RawSpan, _ limits: Limits) throws(HTTPRequestError) -> Bool {
         var failure: HTTPRequestError?
         let isWhole = bytes.withUnsafeBytes { all -> Bool in
             guard let start = all.baseAddress, all.count > 0 else { return false }
             let base = start.assumingMemoryBound(to: UInt8.self)
             let end = min(all.count, limits.head)
-            // Another protocol, such as TLS, is refused at once instead of after a timeout.
+            // Reject another protocol, such as TLS, at its first byte instead of waiting for a timeout.
             let isStart = lineStart == 0 && base[0] != 13 && base[0] != 10
             if isStart, !ByteScan.isToken(base[0]) {
                 failure = .badMethod
@@ -165,9 +162,9 @@ public struct HTTPParser: Sendable {
     }
 }
 
-/// Reads a whole head. A separate type shows that its pointers live for one call only.
+/// Parses a complete head. It has no state, so no pointer outlives a call.
 private enum HeadReader {
-    /// `end` is the offset of the empty line. Every line before it ends with CR LF (the caller has seen each).
+    /// `end` is the offset of the empty line. The caller has checked that all earlier lines end with CR LF.
     static func read(_ base: ByteScan.Base, to end: Int, into head: inout HTTPRequestHead) throws(HTTPRequestError) {
         var at = 0
         while at + 1 < end, base[at] == 13, base[at + 1] == 10 { at += 2 }
@@ -203,7 +200,7 @@ private enum HeadReader {
         head.methodName = HeadSlice(method)
         head.method = methodNamed(base, method)
         let target = at + 1
-        // From the end, so that the error for a space in the target names the target and not the version.
+        // Search from the end, so that a space in the target is reported as a bad target and not as a bad version.
         var space = line.upperBound - 1
         while space > target, base[space] != 32 { space -= 1 }
         guard space > target else { throw space == target && base[target] == 32 ? .badTarget : .badVersion }
@@ -301,7 +298,7 @@ private enum HeadReader {
             head.contentType = HeadSlice(value)
         case 14 where isNamed("content-length"): try contentLength(base, value, into: &head)
         case 17 where isNamed("transfer-encoding"):
-            // Only one coding: programs differ in how they read two.
+            // Accept only a single coding, because implementations disagree on how to interpret several.
             guard !head.flags.contains(.hasTransferEncoding), ByteScan.equalsIgnoringCase(base, value, "chunked") else {
                 throw .unknownCoding
             }
@@ -340,7 +337,7 @@ private enum HeadReader {
         }
         head.flags.insert(.hasLength)
         head.lengthDigits = HeadSlice(value)
-        // Longer bodies exceed every limit.
+        // Clamping is safe, because a longer body exceeds any practical limit.
         head.contentLength = UInt32(clamping: length)
     }
 }

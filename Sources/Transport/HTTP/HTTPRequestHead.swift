@@ -1,4 +1,4 @@
-/// A range in the head of a request, in four bytes, since every connection keeps a head.
+/// A byte range in a request head, packed into four bytes because every connection stores a head.
 public struct HeadSlice: Equatable, Sendable {
     var start: UInt16 = 0
     var length: UInt16 = 0
@@ -10,17 +10,17 @@ public struct HeadSlice: Equatable, Sendable {
         length = UInt16(range.count)
     }
 
-    /// The range as offsets into the bytes that came with the head.
+    /// The offsets into the bytes that were passed to the parser.
     public var range: Range<Int> { Int(start)..<Int(start) + Int(length) }
     /// Whether the range is empty.
     public var isEmpty: Bool { length == 0 }
 }
 
-/// The method of a request.
+/// The method of an HTTP request (RFC 9110, section 9).
 public enum HTTPMethod: UInt8, Sendable {
     /// `GET`.
     case get
-    /// `HEAD`; answered as `GET`, without the body.
+    /// `HEAD`.
     case head
     /// `POST`.
     case post
@@ -32,40 +32,42 @@ public enum HTTPMethod: UInt8, Sendable {
     case delete
     /// `OPTIONS`.
     case options
-    /// Any other token; see `HTTPRequestHead.methodName`.
+    /// Any other method. Its name is in ``HTTPRequestHead/methodName``.
     case other
 }
 
-/// The head of one request, as ranges in the bytes that are passed beside it (RFC 9112, sections 3 and 5).
+/// The parsed request line and headers of an HTTP/1.x request (RFC 9112, sections 3 and 5).
+///
+/// The head stores ranges and copies nothing. Resolve them against the bytes that were passed to
+/// ``HTTPParser/read(_:limits:)``.
 public struct HTTPRequestHead: Sendable {
-    /// The method.
+    /// The request method, which is case-sensitive.
     public internal(set) var method = HTTPMethod.other
-    /// The method as it was written.
+    /// The method as it appears in the request line.
     public internal(set) var methodName = HeadSlice()
-    /// The path without the query, still percent-encoded; begins with `/`, or is `*`.
+    /// The percent-encoded path without the query. It starts with `/`, or is `*`.
     public internal(set) var path = HeadSlice()
-    /// The part behind `?`, still percent-encoded; empty if there is none.
+    /// The percent-encoded query after `?`. Empty if there is none.
     public internal(set) var query = HeadSlice()
-    /// The value of `Content-Type`.
+    /// The value of the `Content-Type` header. Empty if there is none.
     public internal(set) var contentType = HeadSlice()
-    /// The value of `Host`.
+    /// The value of the `Host` header, which is optional only in HTTP/1.0.
     public internal(set) var host = HeadSlice()
-    /// All header lines, for `header(_:in:)`.
+    /// All header lines, including their line ends.
     public internal(set) var lines = HeadSlice()
-    /// The value of `Sec-WebSocket-Key`.
     var webSocketKey = HeadSlice()
-    /// The value of `Sec-WebSocket-Version`.
     var webSocketVersion = HeadSlice()
-    /// Where the head ends: the body, if it is not chunked, begins here.
+    /// The offset at which the body starts.
     var end: UInt16 = 0
-    /// Length of a body that is not chunked.
+    /// The value of `Content-Length`, or 0 if there is none.
     var contentLength: UInt32 = 0
-    /// Heads with the same number above 0 are equal but for the length of the body.
+    /// Identifies a head in the `HeadCache`; 0 if it did not come from there. Heads with the same serial differ only in
+    /// `Content-Length`.
     public internal(set) var serial: UInt64 = 0
-    /// The digits of that length; empty if the head does not say it.
+    /// The digits of `Content-Length`. Empty if there is no such header.
     var lengthDigits = HeadSlice()
-    /// The lengths of all header names, one bit for each (31 for longer ones). Most missing headers are found out by
-    /// this, without a search.
+    /// A bitmap of the lengths of all header names, with bit 31 for 31 or more. Most lookups of absent headers stop
+    /// here without a scan.
     var nameLengths: UInt32 = 0
     var flags = Flags()
 
@@ -86,19 +88,19 @@ public struct HTTPRequestHead: Sendable {
         static let hasExpectation = Flags(rawValue: 4_096)
     }
 
-    /// Whether the connection stays open after the answer (RFC 9112, section 9.3).
+    /// Whether the connection should stay open after the response (RFC 9112, section 9.3).
     public var keepsAlive: Bool {
         if flags.contains(.close) { return false }
         return !flags.contains(.http10) || flags.contains(.keepAlive)
     }
-    /// Whether the request came with a body, even an empty one.
+    /// Whether the request declares a body, even an empty one.
     public var hasBody: Bool { flags.contains(.chunked) || flags.contains(.hasLength) }
-    /// Whether the client asks to change to WebSocket (RFC 6455, section 4.2.1).
+    /// Whether the request asks for an upgrade to WebSocket (RFC 6455, section 4.2.1).
     public var wantsWebSocket: Bool {
         method == .get && flags.contains([.connectionUpgrade, .upgradeWebSocket]) && !flags.contains(.http10)
     }
 
-    /// The value of the first header with this name, in lower case; nil if there is none.
+    /// Returns the range of the value of the first header called `name`, or nil. Pass `name` in lower case.
     public func header(_ name: StaticString, in bytes: RawSpan) -> Range<Int>? {
         guard mayHave(name) else { return nil }
         var found: Range<Int>?
@@ -109,8 +111,8 @@ public struct HTTPRequestHead: Sendable {
         return found
     }
 
-    /// Calls `item` for each element of the comma-separated lists in all headers with this name, in lower case and in
-    /// order (RFC 9110, sections 5.3 and 5.6.1). Empty elements are skipped.
+    /// Calls `item` for each non-empty element of the comma-separated lists in all headers called `name` (RFC 9110,
+    /// sections 5.3 and 5.6.1). Pass `name` in lower case.
     public func eachListItem(of name: StaticString, in bytes: RawSpan, _ item: (Range<Int>) -> Void) {
         guard mayHave(name) else { return }
         eachValue(of: name, bytes) { base, value in
@@ -119,8 +121,8 @@ public struct HTTPRequestHead: Sendable {
         }
     }
 
-    /// The values of all headers with a name, joined with commas (RFC 9110, section 5.3); nil if there is none. It
-    /// allocates, unlike the methods that take a constant name.
+    /// Returns the values of all headers called `name`, joined with commas (RFC 9110, section 5.3), or nil if there are
+    /// none. Unlike ``header(_:in:)``, this accepts a dynamic name and allocates.
     public func values(of name: String, in bytes: RawSpan) -> String? {
         let prefix = Array(name.lowercased().utf8) + [UInt8(ascii: ":")]
         guard nameLengths & Self.lengthBit(prefix.count - 1) != 0 else { return nil }
@@ -162,52 +164,53 @@ public struct HTTPRequestHead: Sendable {
     }
 }
 
-/// Why a request is refused and its connection closed.
+/// The reason for rejecting an HTTP request. Respond with ``status`` and close the connection, because the start of the
+/// next request is unknown.
 public enum HTTPRequestError: Error, Equatable, Sendable, CaseIterable {
-    /// A line does not end with CR LF, or a CR stands alone.
+    /// A line ends with LF instead of CR LF.
     case bareLineEnd
-    /// The method is not a token.
+    /// The method is not a token of at most 32 bytes.
     case badMethod
-    /// The target is not a path.
+    /// The request target is not a path, an `http` URL or `*`, or it contains an invalid byte.
     case badTarget
-    /// The request line has no version, or one that is no version.
+    /// The HTTP version is missing or malformed.
     case badVersion
-    /// A version other than 1.0 and 1.1.
+    /// The major HTTP version is not 1.
     case unsupportedVersion
-    /// A header name is empty or has a byte that is not allowed, such as a space before the colon.
+    /// A header name is empty or contains an invalid byte, such as a space before the colon.
     case badHeaderName
-    /// A header's value has a control byte.
+    /// A header value contains a control character.
     case badHeaderValue
-    /// A header line begins with white space.
+    /// A header line starts with white space (obsolete line folding).
     case foldedHeader
-    /// HTTP/1.1 without `Host`.
+    /// An HTTP/1.1 request has no `Host` header.
     case missingHost
-    /// More than one `Host`, or one that is no host.
+    /// The `Host` header is repeated or invalid.
     case badHost
-    /// `Content-Length` is no number or stands twice.
+    /// The `Content-Length` header is repeated or is not a decimal number.
     case badContentLength
-    /// Both `Content-Length` and `Transfer-Encoding`.
+    /// The request has both `Content-Length` and `Transfer-Encoding`.
     case twoLengths
-    /// A transfer coding other than `chunked`.
+    /// The request uses a transfer coding other than a single `chunked`.
     case unknownCoding
-    /// `Transfer-Encoding` in HTTP/1.0.
+    /// An HTTP/1.0 request has a `Transfer-Encoding` header.
     case codingInOldVersion
-    /// A chunk's length or end is malformed.
+    /// A chunk has a malformed size, extension or terminator.
     case badChunk
-    /// The head is above its limit.
+    /// The head exceeds its limit, or the chunk extensions and trailers exceed 16 KiB.
     case headTooLong
-    /// The body is above its limit.
+    /// The body exceeds its limit.
     case bodyTooLong
-    /// The head did not arrive in time.
+    /// The head did not arrive in time. This is for servers to raise; the parser has no clock.
     case slowHead
-    /// The body did not arrive in time.
+    /// The body did not arrive in time. This is for servers to raise; the parser has no clock.
     case slowBody
-    /// `Expect` with anything but `100-continue`.
+    /// The `Expect` header has a value other than `100-continue`.
     case unknownExpectation
-    /// A header that may occur once occurs twice.
+    /// The `Content-Type` or `Sec-WebSocket-Key` header is repeated.
     case repeatedHeader
 
-    /// The status of the answer.
+    /// The HTTP status code to respond with.
     public var status: UInt16 {
         switch self {
         case .bareLineEnd, .badMethod, .badTarget, .badVersion, .badHeaderName, .badHeaderValue, .foldedHeader,
@@ -222,31 +225,34 @@ public enum HTTPRequestError: Error, Equatable, Sendable, CaseIterable {
         }
     }
 
-    /// What is wrong, and what to send instead. Without quotes and backslashes, so that it needs no escapes in JSON.
+    /// The error message for clients, which quotes the node's default limits. It contains no quotes or backslashes, so
+    /// it can be embedded in JSON without escaping.
     public var message: StaticString {
         switch self {
-        case .bareLineEnd: "a line ends without CR LF; end every line of the head with both (RFC 9112, section 2.2)"
-        case .badMethod: "the request line does not begin with a method; if you speak TLS, use http:// instead"
+        case .bareLineEnd:
+            "a line does not end with CR LF; use CR LF after the request line and every header (RFC 9112, section 2.2)"
+        case .badMethod:
+            "the request line does not begin with a method; this port does not use TLS, so use http:// instead of https://"
         case .badTarget: "the target is not a path; send one that begins with / and percent-encode other bytes"
         case .badVersion: "the request line does not end with a version; end it with HTTP/1.1"
-        case .unsupportedVersion: "this version of HTTP is not spoken here; use HTTP/1.1"
+        case .unsupportedVersion: "this HTTP version is not supported; use HTTP/1.1"
         case .badHeaderName:
-            "a header name is empty or has a byte that is not allowed, such as a space before the colon"
+            "a header name is empty or contains an invalid character, such as a space before the colon"
         case .badHeaderValue: "a header value has a control character; remove it"
-        case .foldedHeader: "a header goes on in the next line; write each header in one line"
+        case .foldedHeader: "a header continues on the next line; send each header on a single line"
         case .missingHost: "the Host header is missing; HTTP/1.1 needs exactly one"
-        case .badHost: "Host has to stand once and name one host"
-        case .badContentLength: "Content-Length has to be one decimal number and to stand once"
-        case .twoLengths: "both Content-Length and Transfer-Encoding; send only one of them"
-        case .unknownCoding: "the only transfer coding understood here is chunked, alone; send the body without others"
+        case .badHost: "the Host header must appear once and contain a single host"
+        case .badContentLength: "Content-Length must appear once and be a decimal number"
+        case .twoLengths: "the request has both Content-Length and Transfer-Encoding; send only one of them"
+        case .unknownCoding: "unsupported Transfer-Encoding; use only chunked"
         case .codingInOldVersion: "Transfer-Encoding is not part of HTTP/1.0; use HTTP/1.1 or Content-Length"
         case .badChunk: "a chunk is malformed; write its length in hexadecimal digits, CR LF, its bytes, CR LF"
-        case .headTooLong: "the head of the request is above 16 KiB; send shorter or fewer headers"
-        case .bodyTooLong: "the body is above the limit of 1 MiB, or 4 MiB for a batch; split it into several requests"
-        case .slowHead: "the head of the request did not arrive within 10 s; send it at once"
+        case .headTooLong: "the request headers exceed 16 KiB; send shorter or fewer headers"
+        case .bodyTooLong: "the body exceeds the limit of 1 MiB, or 4 MiB for a batch; split it into several requests"
+        case .slowHead: "the request headers did not arrive within 10 s; send them without delay"
         case .slowBody: "the body fell 30 s behind a rate of 1 KiB/s; send it faster, or in several requests"
-        case .unknownExpectation: "the only expectation met here is 100-continue; leave the Expect header out"
-        case .repeatedHeader: "a header that may stand only once stands twice; send it once"
+        case .unknownExpectation: "only Expect: 100-continue is supported; remove the Expect header"
+        case .repeatedHeader: "Content-Type or Sec-WebSocket-Key is repeated; send it only once"
         }
     }
 }

@@ -1,29 +1,31 @@
-/// The head of an answer, for clients: status, length and headers (RFC 9112, sections 4 and 6). Offsets point into
-/// the bytes it was read from.
+/// The parsed status line and headers of an HTTP/1.x response (RFC 9112, sections 4 and 6).
+///
+/// The head stores offsets and copies nothing, so keep the bytes that were passed to ``read(_:)``.
 public struct HTTPResponseHead: Equatable, Sendable {
-    /// The status code.
+    /// The three-digit status code.
     public let status: Int
-    /// Where the head ends and the body begins.
+    /// The offset at which the body starts.
     public let end: Int
-    /// The length of the body; nil if it is chunked or goes on until the connection ends.
+    /// The length of the body in bytes, or nil if it is chunked or ends when the connection closes. It is 0 for the
+    /// statuses 1xx, 204 and 304.
     public let contentLength: Int?
-    /// Whether the body is chunked.
+    /// Whether the body uses chunked encoding. Decode it with ``ChunkReader``.
     public let isChunked: Bool
-    /// Whether the server will close the connection after this answer.
+    /// Whether the response has `Connection: close` or uses HTTP/1.0.
     public let closes: Bool
     private let lines: Range<Int>
 
-    /// The result of a read.
+    /// The result of parsing a response head.
     public enum Result: Equatable, Sendable {
-        /// The head is not whole.
+        /// The head is incomplete. Call again with more bytes.
         case needMore
-        /// A whole head.
+        /// The head is complete.
         case head(HTTPResponseHead)
-        /// This is not an answer of HTTP/1.x.
+        /// The bytes are not an HTTP/1.x response, or the head exceeds 64 KiB.
         case malformed
     }
 
-    /// Reads the head at the beginning of `bytes`.
+    /// Parses the head at the start of `bytes`.
     public static func read(_ bytes: RawSpan) -> Result {
         bytes.withUnsafeBytes { all in
             guard let start = all.baseAddress, all.count > 0 else { return .needMore }
@@ -73,7 +75,7 @@ public struct HTTPResponseHead: Equatable, Sendable {
                 closes: closes, lines: first + 1..<end))
     }
 
-    /// The value of the first header with this name, in lower case; nil if there is none.
+    /// Returns the range of the value of the first header called `name`, or nil. Pass `name` in lower case.
     public func header(_ name: StaticString, in bytes: RawSpan) -> Range<Int>? {
         bytes.withUnsafeBytes { all in
             let base = all.baseAddress!.assumingMemoryBound(to: UInt8.self)

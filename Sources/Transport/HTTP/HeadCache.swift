@@ -1,17 +1,19 @@
 import Glibc
 
-/// The heads that were read last. A client sends the same head again and again, but for the length of the body; so most heads
-/// need not be read, only compared.
+/// A cache of the four most recently parsed request heads.
 ///
-/// The pointers are safe: only this value has the memory, slots are numbers below 4, and each text stays within its `slotBytes`.
+/// Clients tend to repeat the same head with a different `Content-Length`, and comparing bytes is cheaper than parsing
+/// them. The value is the sole owner of its memory, slot numbers are masked to 0...3, and a stored head never exceeds
+/// `slotBytes`.
 struct HeadCache: ~Copyable {
-    /// Longer heads are read each time.
+    /// Longer heads are not cached.
     private static var slotBytes: Int { 2_048 }
 
-    /// A serial of 0 marks a free slot. Not an inline array, which would be copied whole for every request.
+    /// A serial of 0 marks a free slot. This is not an `InlineArray`, which would be copied for every request.
     private let heads = UnsafeMutablePointer<HTTPRequestHead>.allocate(capacity: 4)
     private let texts = UnsafeMutableRawPointer.allocate(byteCount: 4 * slotBytes, alignment: 16)
-    /// Too wide to wrap around: a handler takes equal numbers for equal heads, and so for the same caller.
+    /// Must never wrap around, because handlers assume that equal serials mean equal heads and hence the same
+    /// credentials.
     private var serial: UInt64 = 0
 
     init() { heads.initialize(repeating: HTTPRequestHead(), count: 4) }
@@ -21,9 +23,9 @@ struct HeadCache: ~Copyable {
         texts.deallocate()
     }
 
-    /// The head with which the bytes begin, if it is one of these.
+    /// Returns the cached head that `bytes` starts with, if any, with the actual content length filled in.
     func head(of bytes: RawSpan) -> HTTPRequestHead? {
-        // The newest first.
+        // Try the newest head first.
         for age in 0..<UInt64(4) {
             let slot = Int((serial &- age) & 3)
             guard heads[slot].serial != 0, let length = bodyLength(bytes, ifHeadIn: slot) else { continue }
@@ -53,15 +55,16 @@ struct HeadCache: ~Copyable {
         }
     }
 
-    /// Whether the head with this serial number is still remembered.
+    /// Returns whether the head with this serial number is still cached.
     func contains(_ serial: UInt64) -> Bool { serial != 0 && heads[Int(serial & 3)].serial == serial }
 
-    /// Forgets all heads. Their serial numbers are not used again.
+    /// Empties the cache. Serial numbers are not reused.
     mutating func removeAll() { heads.update(repeating: HTTPRequestHead(), count: 4) }
 
-    /// Remembers a head that was read from the start of these bytes, in place of the oldest one.
+    /// Caches a head that was parsed from the start of `bytes`, evicting the oldest one.
     mutating func note(_ head: HTTPRequestHead, _ bytes: RawSpan) {
-        // What these say depends on the length.
+        // Skip heads with `Expect`, whose effect depends on the content length, and heads whose length or size is too
+        // large.
         guard !head.flags.contains(.hasExpectation), head.lengthDigits.range.count < 9, head.end <= Self.slotBytes
         else {
             return

@@ -1,8 +1,8 @@
-/// Takes paths and queries apart (RFC 3986).
+/// Decodes percent-encoded paths and query strings (RFC 3986, section 2.1).
 public enum PercentEncoding {
-    /// Decodes `range` to text; nil if an escape is malformed or the result is not UTF-8.
+    /// Decodes `range` of `bytes`. Returns nil if an escape is malformed or the result is not valid UTF-8.
     ///
-    /// - Parameter plusIsSpace: what forms do in queries.
+    /// Set `plusIsSpace` for query parameters, where HTML forms encode a space as `+`.
     public static func decode(_ bytes: RawSpan, _ range: Range<Int>, plusIsSpace: Bool = false) -> String? {
         var decoded: [UInt8] = []
         decoded.reserveCapacity(range.count)
@@ -23,7 +23,8 @@ public enum PercentEncoding {
         return String(validating: decoded, as: UTF8.self)
     }
 
-    /// Takes a query apart into names and values, each still encoded (`plusIsSpace` applies); no `=` is an empty value.
+    /// Splits a query string at `&` and `=`, and calls `parameter` with the still-encoded name and value of each part.
+    /// A part without `=` has an empty value.
     public static func forEachParameter(
         _ bytes: RawSpan, _ query: Range<Int>, _ parameter: (_ name: Range<Int>, _ value: Range<Int>) -> Void
     ) {

@@ -1,20 +1,18 @@
 import Glibc
 
-/// Header lines of an answer.
+/// A builder for response header lines, each ending with CR LF.
 public struct HTTPHeaderLines: Sendable {
-    /// Whole lines, each ending with CR LF.
     public private(set) var bytes: [UInt8] = []
 
-    /// No lines.
     public init() {}
 
-    /// Adds a line. Control bytes in `value` become spaces, so that no value can begin another line.
+    /// Adds a header. Control characters in `value` are replaced by spaces to prevent header injection.
     public mutating func add(_ name: StaticString, _ value: String) {
         var value = value
         value.withUTF8 { add(name, UnsafeRawBufferPointer($0).bytes) }
     }
 
-    /// Adds a line. Control bytes in `value` become spaces, so that no value can begin another line.
+    /// Adds a header whose value is given as bytes, with the same replacement.
     public mutating func add(_ name: StaticString, _ value: RawSpan) {
         name.withUTF8Buffer { bytes += $0 }
         bytes += ": ".utf8
@@ -22,14 +20,12 @@ public struct HTTPHeaderLines: Sendable {
         bytes += "\r\n".utf8
     }
 
-    /// Whether there are no lines.
     public var isEmpty: Bool { bytes.isEmpty }
 
-    /// Removes the lines and keeps the memory.
+    /// Removes all lines and keeps the capacity.
     public mutating func removeAll() { bytes.removeAll(keepingCapacity: true) }
 
-    /// The answer to the `OPTIONS` request that browsers send before a request to another origin: any method and header
-    /// is allowed.
+    /// The headers of a response to a CORS preflight request, which allow the usual methods and any header.
     public static let preflight: HTTPHeaderLines = {
         var lines = HTTPHeaderLines()
         lines.add("Access-Control-Allow-Methods", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")
@@ -39,22 +35,23 @@ public struct HTTPHeaderLines: Sendable {
     }()
 }
 
-/// Writes the head of answers (RFC 9112, section 4; RFC 9110, section 6.6.1 for the date).
+/// Writes response heads (RFC 9112, section 4). The status line, content type and date are cached, because consecutive
+/// responses usually share them.
 struct ResponseHeadWriter {
-    /// What happens to the connection after the answer. Clients of HTTP/1.0 have to be told if it stays open.
+    /// Whether the connection stays open after the response. HTTP/1.0 needs an explicit `Connection: keep-alive`.
     enum Persistence { case keep, keepHTTP10, close }
 
-    /// How the client finds the end of the body.
+    /// How the end of the body is signalled.
     enum Length {
         case bytes(Int)
         case chunked
-        /// By the end of the connection.
+        /// By closing the connection.
         case untilClose
     }
 
-    /// Lines that every answer carries.
+    /// Header lines that are added to every response.
     var standard: [UInt8] = []
-    /// The lines with which answers of one status, type and second begin.
+    /// The cached start of the head, valid for the status, content type and second in `openingIsFor`.
     private var opening: [UInt8] = []
     private var openingIsFor: (status: UInt16, type: UnsafePointer<UInt8>?, second: UInt32)?
 
@@ -69,7 +66,8 @@ struct ResponseHeadWriter {
             opening = open(status, contentType)
         }
         opening.withUnsafeBytes { out.append($0) }
-        // 204 has neither body nor length, and 304 no body (RFC 9110, sections 8.6 and 15.4.5).
+        // Responses with status 204 or 304 have no body and get no `Content-Length` (RFC 9110, sections 8.6 and
+        // 15.4.5).
         switch length {
         case .bytes(let count) where status != 204 && status != 304:
             out.append("Content-Length: ")
@@ -102,7 +100,7 @@ struct ResponseHeadWriter {
             + Array("Date: \(date)\r\n".utf8)
     }
 
-    /// The phrase for a status.
+    /// Returns the reason phrase for a status code.
     static func reason(_ status: UInt16) -> StaticString {
         switch status {
         case 200: "OK"
@@ -139,7 +137,7 @@ struct ResponseHeadWriter {
     }
 }
 
-/// Dates as HTTP writes them (RFC 9110, section 5.6.7).
+/// Formats dates for the `Date` header (RFC 9110, section 5.6.7).
 enum HTTPDate {
     static func text(unixSeconds: Int) -> String {
         var time = time_t(unixSeconds)

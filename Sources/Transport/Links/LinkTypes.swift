@@ -1,109 +1,95 @@
-/// One TCP connection to another process. Numbers are never reused while the process lives.
+/// Identifies a link, which is a TCP connection to a peer. Ids are never reused within a process.
 public struct TransportLinkID: Hashable, Comparable, Sendable {
-    /// The number.
     public let rawValue: UInt64
-    /// Wraps a number that `Links` gave.
     public init(_ rawValue: UInt64) { self.rawValue = rawValue }
-    /// Orders by number, that is by age.
+    /// Orders links from oldest to newest.
     public static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 }
 
-/// Receives the frames of links. All calls come on the loop's thread, between calls into `Links` and never inside one.
+/// Receives the events of `Links`. Methods are called on the event loop's thread, and never from within a call to
+/// `Links`.
 public protocol LinksHandler: AnyObject {
-    /// A connection is open. `dialled` is the address that was given to `dial`, nil if the other side dialled. Both ends have
-    /// proven that they have `key`; nil if they need none.
+    /// A link is open. `dialled` is the address passed to `dial`, or nil for an inbound link. `key` is the pre-shared
+    /// key that authenticated both ends, or nil for a plaintext link.
     func linkOpened(_ link: TransportLinkID, dialled: SocketAddress?, key: LinkKey?)
-    /// `dial` has failed. `isRefused` if somebody listens there who has none of the realm's keys.
+    /// A `dial` has failed. `isRefused` is true if TCP connected but the handshake failed, usually for lack of a common
+    /// key.
     func dialFailed(_ address: SocketAddress, realm: String, isRefused: Bool)
-    /// Somebody connected, but has none of this node's keys.
+    /// An inbound connection failed the TLS handshake, usually for lack of a common key.
     func handshakeFailed(_ remote: SocketAddress, reason: String)
-    /// A whole frame came. Its bytes, without the length, are lent for the call.
+    /// A complete frame has arrived. `body` excludes the length prefix and is valid only during this call.
     func linkFrame(_ link: TransportLinkID, _ body: RawSpan)
-    /// The socket has taken the written frames, except for less than 64 KiB. Called once after each time that frames
-    /// had to wait.
+    /// After frames were written, the link's pending output has fallen below `LinkSettings.drainedBytes`.
     func linkDrained(_ link: TransportLinkID)
-    /// The link is closed, by either side. Not called after `dialFailed`.
+    /// An open link was closed by either side.
     func linkClosed(_ link: TransportLinkID)
 }
 
-/// The limits of links.
+/// The limits and timeouts of `Links`.
 public struct LinkSettings: Sendable {
-    /// The longest frame in bytes, without its length field. A longer one closes the link.
+    /// The maximum frame size without the length prefix. A larger frame closes the link.
     public var frameBytes = 16 << 20
-    /// The longest first frame in bytes: the other end has not said who it is yet.
+    /// The maximum size of a link's first frame. It is lower because the peer has not identified itself yet.
     public var helloBytes = 64 << 10
-    /// The most links from one address that have sent no frame.
+    /// The maximum number of inbound links per host that have not sent a frame yet.
     public var silent = 16
-    /// The most unsent bytes of one link. More close it.
+    /// The maximum pending output of a link. Exceeding it closes the link.
     public var unsentBytes = 64 << 20
-    /// The most links that others may open. Further ones are closed at once.
+    /// The maximum number of inbound links. Further connections are closed immediately.
     public var inbound = 1_024
-    /// How long a dial may take, in milliseconds.
+    /// The timeout for connecting, and separately for the outbound TLS handshake.
     public var dialMs: UInt64 = 2_000
-    /// How long bytes may stay without an acknowledgement before the system closes the link (RFC 5482), in
-    /// milliseconds.
+    /// The `TCP_USER_TIMEOUT`: how long sent data may remain unacknowledged before the kernel closes the link (RFC
+    /// 5482).
     public var unacknowledgedMs: Int32 = 5_000
-    /// After how many silent seconds the system checks whether the other end still exists. Dead peers are noticed
-    /// earlier, by their silence on UDP. This only frees lost links, and keeps firewalls from dropping an idle
-    /// connection after an hour. It is rare, because its cost grows with the size of the cluster even if all peers are
-    /// idle.
+    /// The idle time before TCP keep-alive probes start. Failure detection runs over UDP and is much faster, so these
+    /// probes only clean up lost links and keep firewalls from dropping idle ones. They are infrequent because their
+    /// cost grows with the cluster size even when it is idle.
     public var keepAliveSeconds: Int32 = 1_800
-    /// Below this many unsent bytes a link counts as drained.
+    /// The threshold for `LinksHandler.linkDrained`.
     public var drainedBytes = 64 << 10
-    /// How long the two ends may take to prove that they have the same key, in milliseconds.
+    /// The timeout for an inbound TLS handshake.
     public var handshakeMs: UInt64 = 10_000
-    /// The most connections of others that have not proven it yet. Of more, the oldest are closed.
+    /// The maximum number of concurrent inbound handshakes. Beyond it, the oldest is aborted.
     public var handshakes = 64
-    /// How many such connections one host may open in a second: each costs about a millisecond of processor time.
+    /// The rate limit for inbound handshakes per remote host, which protects the CPU. Loopback addresses are exempt.
     public var handshakesPerSecond = 20
-    /// How long a link that is being closed may take to send its last frames, in milliseconds.
+    /// The time allowed for a closing link to send its last frames.
     public var hangUpMs: UInt64 = 5_000
 
-    /// The defaults.
     public init() {}
 }
 
-/// Counts since the start, unless said otherwise.
+/// Statistics of `Links`. They are totals since startup, except for `open`.
 public struct LinkCounters: Equatable, Sendable {
-    /// Open links.
+    /// Currently connected links, including those in the handshake.
     public var open = 0
-    /// Dials that failed.
     public var dialsFailed = 0
-    /// Incoming connections that the limit or the system refused.
+    /// Inbound connections rejected because of a limit or a system error.
     public var refused = 0
-    /// Frames that came.
     public var framesIn = 0
-    /// Frames that were written.
     public var framesOut = 0
-    /// Bytes read.
     public var bytesIn = 0
-    /// Bytes handed to the operating system.
     public var bytesOut = 0
-    /// Links closed for a frame above the limit.
+    /// Links closed because a frame exceeded the size limit.
     public var oversized = 0
-    /// Links closed for too many unsent bytes.
+    /// Links closed because their pending output exceeded the limit.
     public var overflowed = 0
-    /// Links that failed.
+    /// Links closed because of a socket or TLS error.
     public var errors = 0
-    /// Connections of others who have none of this node's keys.
+    /// Inbound connections that failed the TLS handshake.
     public var failedHandshakes = 0
 
-    /// All zero.
     public init() {}
 }
 
 /// The traffic of one link since it was opened.
 public struct LinkTraffic: Equatable, Sendable {
-    /// The link.
     public var id: TransportLinkID
-    /// Frames that came.
     public var framesIn: Int
-    /// Frames that were written.
     public var framesOut: Int
-    /// Bytes read.
     public var bytesIn: Int
-    /// Bytes handed to the operating system.
     public var bytesOut: Int
-    /// Bytes written that the operating system has not taken yet.
+    /// The pending output that the socket has not accepted yet.
     public var unsentBytes: Int
 }

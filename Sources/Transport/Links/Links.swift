@@ -1,8 +1,9 @@
 import Glibc
 
-/// TCP connections that carry frames: four bytes of length, little-endian, then the bytes.
+/// Manages the TCP connections between peers, optionally secured by TLS with pre-shared keys.
 ///
-/// The frames of a turn leave at its end, with one system call for each link.
+/// A link carries frames, each consisting of a 4-byte little-endian length and that many bytes. Frames are buffered and
+/// written at the end of the event loop iteration, so that many share one system call.
 public final class Links: EventHandler, LoopObserver {
     private let loop: EventLoop
     private unowned let handler: any LinksHandler
@@ -12,9 +13,9 @@ public final class Links: EventHandler, LoopObserver {
     private var serial: UInt64 = 0
     private var listener: Listener?
     private var inbound = 0
-    /// Connections of others that have not proven yet that they have a key.
+    /// The number of inbound handshakes in progress.
     private var handshakes = 0
-    /// Connections in this second, by host.
+    /// The number of inbound handshakes per host in the current second, for rate limiting.
     private var recent: (second: UInt64, counts: [SocketAddress: Int]) = (0, [:])
     private var dirty: [Int] = []
     private var dead: [Int] = []
@@ -23,11 +24,11 @@ public final class Links: EventHandler, LoopObserver {
     private let plaintextBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
     private var counts = LinkCounters()
 
-    /// What the other end of a link must prove; nil if anybody may open one.
+    /// The keys that authenticate links, or nil to use plaintext and accept any peer.
     public var security: LinkSecurity?
 
-    /// Addresses that this process cannot reach, to try a network partition without one: a link that was or is dialled
-    /// to them stays silent in both directions, and its bytes wait.
+    /// Simulates a network partition: outbound links to these addresses neither send nor receive. Their data is
+    /// delayed, not lost.
     public var cutOff: Set<SocketAddress> = [] {
         didSet {
             for case let link? in links {
@@ -43,24 +44,24 @@ public final class Links: EventHandler, LoopObserver {
         let descriptor: Int32
         let remote: SocketAddress
         let dialled: SocketAddress?
-        /// Whose keys are used to dial.
+        /// Selects the keys to dial with. See `LinkKey.realm`.
         let realm: String
         var phase: Phase
         var input = ByteBuffer()
-        /// Frames that were not given to the system, nor to TLS.
+        /// Pending frames, not yet encrypted.
         var output = ByteBuffer()
-        /// Nil without TLS.
+        /// Nil for a plaintext link.
         var stream: LinkStream?
-        /// How many keys were tried before this one.
+        /// The number of keys that failed in earlier attempts of this dial.
         var keysTried = 0
         var isFull = false
         var isDirty = false
         var isDead = false
-        /// Frames had to wait at the end of a turn, so the handler has to hear when they were sent.
+        /// Whether `linkDrained` is due once the pending output is small enough.
         var owesDrained = false
-        /// When to give up dialling or hanging up, in microseconds.
+        /// The timeout of the dial, handshake or hang-up in progress, in microseconds of the loop's clock.
         var deadline = UInt64.max
-        /// When frames were sent last, in microseconds, how many had been written by then, and the bytes of that batch.
+        /// The last flush: its time in microseconds, the value of `framesOut` then, and its size.
         var lastFlush: (at: UInt64, framesOut: Int, bytes: Int) = (0, 0, 0)
         var framesIn = 0
         var framesOut = 0
@@ -82,7 +83,7 @@ public final class Links: EventHandler, LoopObserver {
         deinit { _ = Glibc.close(descriptor) }
     }
 
-    /// Does not keep the handler alive.
+    /// The caller must keep `handler` alive.
     public init(_ loop: EventLoop, handler: any LinksHandler, settings: LinkSettings = LinkSettings()) {
         self.loop = loop
         self.handler = handler
@@ -95,14 +96,13 @@ public final class Links: EventHandler, LoopObserver {
         plaintextBuffer.deallocate()
     }
 
-    /// What happened so far.
     public var counters: LinkCounters {
         var now = counts
         now.refused += listener?.errors ?? 0
         return now
     }
 
-    /// The open links, by slot.
+    /// The statistics of each open link.
     public var traffic: [LinkTraffic] {
         links.compactMap { link in
             guard let link, link.phase == .open else { return nil }
@@ -112,7 +112,7 @@ public final class Links: EventHandler, LoopObserver {
         }
     }
 
-    /// Accepts links at `address`. Returns it with the port that the system chose for port 0.
+    /// Starts accepting links, and returns the bound address, which has the assigned port if `address` has port 0.
     @discardableResult
     public func listen(on address: SocketAddress, option: String = "--gossip") throws(SocketError) -> SocketAddress {
         let listener = try Listener(loop, on: address, option: option) { [unowned self] descriptor, remote in
@@ -141,12 +141,12 @@ public final class Links: EventHandler, LoopObserver {
         guard let security else { return handler.linkOpened(link.id, dialled: nil, key: nil) }
         handshakes += 1
         startTimer(link, milliseconds: settings.handshakeMs)
-        // Whoever needs no key shows by the first byte whether TLS begins.
+        // If keys are optional, wait for the first bytes to see whether the peer uses TLS.
         if !security.isOptional { link.stream = security.accept(link.descriptor) }
     }
 
-    /// Whether somebody may begin to prove that it has a key. If too many do so at once, the oldest has to go: who has the
-    /// key needs milliseconds.
+    /// Applies the rate limit for handshakes. If too many are in progress, this also aborts the oldest, because a
+    /// legitimate peer finishes quickly.
     private func admitsHandshake(_ remote: SocketAddress) -> Bool {
         let second = loop.now / 1_000_000
         if recent.second != second { recent = (second, [:]) }
@@ -169,7 +169,8 @@ public final class Links: EventHandler, LoopObserver {
         }
     }
 
-    /// Whether bytes begin with a frame and not with text: the length of any first frame has a zero byte.
+    /// Guesses whether `bytes` starts with a link frame instead of text. The high byte of a first frame's length is
+    /// always zero.
     static func isFrame(_ bytes: RawSpan) -> Bool {
         bytes.byteCount > 4 && bytes.unsafeLoad(fromByteOffset: 3, as: UInt8.self) == 0
     }
@@ -209,7 +210,7 @@ public final class Links: EventHandler, LoopObserver {
         return cutOff.contains(address)
     }
 
-    /// What the link's socket is watched for.
+    /// Returns the events to watch for on the link's socket.
     private func readiness(_ link: Link) -> Readiness {
         if isCutOff(link) { return [] }
         if link.phase == .dialling { return .write }
@@ -226,9 +227,10 @@ public final class Links: EventHandler, LoopObserver {
         return link
     }
 
-    // MARK: What the owner asks
+    // MARK: Dialling, writing and closing
 
-    /// Connects to `address` with the keys of a realm. `linkOpened` or `dialFailed` follows in a later turn.
+    /// Connects to `address`, trying each key of `realm` in order. The result is reported later by `linkOpened` or
+    /// `dialFailed`.
     public func dial(_ address: SocketAddress, realm: String = "") { dial(address, realm, keysTried: 0) }
 
     private func dial(_ address: SocketAddress, _ realm: String, keysTried: Int) {
@@ -248,18 +250,17 @@ public final class Links: EventHandler, LoopObserver {
         link.deadline = loop.now + milliseconds * 1_000
     }
 
-    /// The keys to dial with: those of the link's realm.
     private func keys(_ link: Link) -> [LinkKey] { security?.keys.filter { $0.realm == link.realm } ?? [] }
 
     private var failedDials: [(address: SocketAddress, realm: String)] = []
 
-    /// The address of this end of a link: one at which the peer reaches this machine. Nil if the link is gone.
+    /// Returns the local address of a link, which is one at which the peer can reach this host. Nil if the link is
+    /// gone.
     public func localAddress(_ id: TransportLinkID) -> SocketAddress? {
         link(id).flatMap { SocketAddress.local(of: $0.descriptor) }
     }
 
-    /// Writes one frame; ignored if the link is gone or hanging up. A frame above the limit closes the link, as the peer
-    /// would do.
+    /// Queues one frame. Does nothing unless the link is open. Exceeding `frameBytes` or `unsentBytes` closes the link.
     public func write(_ id: TransportLinkID, _ body: RawSpan) {
         guard let link = link(id), link.phase == .open, !link.isDead else { return }
         guard body.byteCount <= settings.frameBytes else {
@@ -278,10 +279,9 @@ public final class Links: EventHandler, LoopObserver {
         markDirty(link)
     }
 
-    /// Unsent bytes of a link.
     public func unsentBytes(_ id: TransportLinkID) -> Int { link(id)?.output.count ?? 0 }
 
-    /// Closes a link, with `flush` after sending its frames. `linkClosed` follows in both cases.
+    /// Closes a link, first sending its pending frames if `flush` is true. `linkClosed` follows in either case.
     public func hangUp(_ id: TransportLinkID, flush: Bool) {
         guard let link = link(id), link.phase == .open else { return }
         guard flush else { return markDead(link) }
@@ -290,15 +290,15 @@ public final class Links: EventHandler, LoopObserver {
         markDirty(link)
     }
 
-    /// Uses these keys from now on, and closes links under other ones after sending their frames. With `isOptional`, links
-    /// without a key are accepted, too.
+    /// Replaces the keys, and gracefully closes the links whose key was removed. `isOptional` also allows plaintext
+    /// links.
     public func use(_ keys: [LinkKey], isOptional: Bool) {
         guard let security else { return }
         (security.keys, security.isOptional) = (keys, isOptional)
         for case let link? in links where !isAllowed(link) { hangUp(link.id, flush: true) }
     }
 
-    /// Closes everything at once, without calls to the handler.
+    /// Closes the listener and all links immediately, without notifying the handler.
     public func shutDown() {
         listener?.close()
         listener = nil
@@ -315,16 +315,15 @@ public final class Links: EventHandler, LoopObserver {
         loop.remove(self)
     }
 
-    // MARK: The loop's side
+    // MARK: Event loop callbacks
 
-    /// The latest time of the next turn.
+    /// Zero if work is pending, so that the loop does not sleep. Otherwise the earliest timeout of a link.
     public var deadline: UInt64 {
         if !dirty.isEmpty || !dead.isEmpty || !failedDials.isEmpty { return 0 }
         if timed == 0 { return .max }
         return links.reduce(.max) { min($0, $1?.deadline ?? .max) }
     }
 
-    /// A link's socket is ready.
     public func ready(_ token: UInt32, _ readiness: Readiness) {
         guard let link = links[Int(token)] else { return }
         if link.phase == .dialling {
@@ -336,7 +335,7 @@ public final class Links: EventHandler, LoopObserver {
         if link.isDead { destroy(link) }
     }
 
-    /// Sends the frames of this turn.
+    /// Enforces timeouts, flushes the frames of this iteration, and reports closed links and failed dials.
     public func endTurn(now: UInt64) {
         if timed > 0 {
             for case let link? in links where now >= link.deadline { markDead(link) }
@@ -376,7 +375,7 @@ public final class Links: EventHandler, LoopObserver {
         }
         counts.open += 1
         link.phase = .handshake
-        // After the last key comes the attempt without one. `open` refuses it unless keys are optional.
+        // After the last key, try plaintext. `open` rejects that unless keys are optional.
         let keys = keys(link)
         if let security, link.keysTried < keys.count {
             startTimer(link, milliseconds: settings.dialMs)
@@ -390,7 +389,7 @@ public final class Links: EventHandler, LoopObserver {
         }
     }
 
-    /// Whether the key of a link is in use; for a link without one, whether none is needed.
+    /// Returns whether the link's key is still valid or, for a plaintext link, whether keys are optional.
     private func isAllowed(_ link: Link) -> Bool {
         guard let security else { return true }
         return link.stream?.key.map(security.keys.contains) ?? security.isOptional
@@ -439,7 +438,8 @@ public final class Links: EventHandler, LoopObserver {
             link.bytesIn += count
             let fresh = UnsafeRawBufferPointer(rebasing: readBuffer[..<count])
             if link.phase == .handshake, link.stream == nil {
-                // TLS begins with 22, 3 and 1 or more. A first frame with that length would be longer than `helloBytes`.
+                // A TLS handshake record starts with the bytes 22, 3 and at least 1. As a frame length, they would
+                // exceed `helloBytes`.
                 let isTLS = fresh[0] == 22 && (count < 3 || fresh[1] == 3 && fresh[2] > 0)
                 if isTLS { link.stream = security?.accept(link.descriptor) } else { open(link) }
             }
@@ -450,7 +450,7 @@ public final class Links: EventHandler, LoopObserver {
 
     private func decrypt(_ link: Link, _ stream: LinkStream) {
         if link.phase == .handshake { continueHandshake(link) }
-        // A whole record fits into the room, so OpenSSL keeps nothing back that it has decrypted.
+        // The buffer can hold a whole TLS record, so no decrypted data stays behind inside OpenSSL.
         while link.phase != .handshake, !link.isDead, stream.tls.wire.waitingBytes > 0 {
             switch stream.tls.read(into: plaintextBuffer) {
             case .bytes(let count): take(link, fresh: UnsafeRawBufferPointer(rebasing: plaintextBuffer[..<count]))
@@ -463,13 +463,13 @@ public final class Links: EventHandler, LoopObserver {
         }
     }
 
-    /// Takes bytes of frames. Only a frame that arrives in pieces is copied.
+    /// Splits received plaintext into frames. A frame is copied only if it spans several reads.
     private func take(_ link: Link, fresh: UnsafeRawBufferPointer) {
         var rest = fresh
         while !rest.isEmpty, !link.isDead {
             if link.input.isEmpty { rest = UnsafeRawBufferPointer(rebasing: rest[take(link, rest)...]) }
             guard !rest.isEmpty, !link.isDead else { return }
-            // The length comes first, and is checked before memory is reserved for the frame.
+            // Buffer the length prefix first, so that it is validated before memory is reserved for the frame.
             let begun = link.input.readable
             let length = begun.count < 4 ? 0 : Int(UInt32(littleEndian: begun.loadUnaligned(as: UInt32.self)))
             let missing = 4 + length - begun.count
@@ -480,7 +480,7 @@ public final class Links: EventHandler, LoopObserver {
         }
     }
 
-    /// Gives whole frames to the handler. Returns how many bytes they took.
+    /// Passes all complete frames in `bytes` to the handler, and returns the number of bytes consumed.
     private func take(_ link: Link, _ bytes: UnsafeRawBufferPointer) -> Int {
         var at = 0
         while bytes.count - at >= 4, !link.isDead {
@@ -499,12 +499,14 @@ public final class Links: EventHandler, LoopObserver {
         return at
     }
 
-    /// Frames of a busy link are collected for at most so many microseconds, and up to so many bytes.
+    /// The maximum delay and size of a batch of frames on a busy link.
     private static let batch = (microseconds: UInt64(1_000), bytes: 64 << 10)
 
-    /// One send costs the system and TLS as much as several frames. So a busy link collects frames over several turns, but only
-    /// while the loop has other work. A link is busy if four frames or 1 KiB wait. Bytes count, too, because the events of a burst
-    /// share one frame.
+    /// Returns whether to delay a flush in order to batch more frames.
+    ///
+    /// The system call and the TLS record cost as much as several frames, so a busy link batches across iterations, but
+    /// only while the loop has other work. A link is busy if four frames or 1 KiB are pending. The size counts because
+    /// one frame can carry many events.
     private func waitsForMore(_ link: Link, now: UInt64) -> Bool {
         let isBusy = link.framesOut - link.lastFlush.framesOut >= 4 || link.output.count >= 1_024
         return !loop.isIdle && isBusy && link.output.count < Self.batch.bytes
@@ -535,8 +537,8 @@ public final class Links: EventHandler, LoopObserver {
             watch(link)
         }
         if link.phase == .hangingUp {
-            // A socket that is closed with unread bytes resets the connection, and the peer may lose the last frames. So this
-            // end only says that nothing more comes, and the peer closes.
+            // Only shut down the sending side and let the peer close. Closing a socket with unread input resets the
+            // connection, and the peer could lose the last frames.
             if !isFull { shutdown(link.descriptor, Int32(SHUT_WR)) }
         } else if link.owesDrained, link.output.count < settings.drainedBytes {
             link.owesDrained = false
@@ -544,7 +546,8 @@ public final class Links: EventHandler, LoopObserver {
         }
     }
 
-    /// Gives bytes to the system, through TLS if the link has it. Returns how many were taken, nil if the link is gone.
+    /// Writes to the socket, through TLS if the link uses it. Returns the number of plaintext bytes accepted, or nil on
+    /// failure.
     private func send(_ link: Link, _ bytes: UnsafeRawBufferPointer) -> Int? {
         var taken: Int?
         let sent: Int
@@ -580,7 +583,7 @@ public final class Links: EventHandler, LoopObserver {
             counts.dialsFailed += 1
             handler.dialFailed(address, realm: link.realm, isRefused: false)
         case (.handshake, let address?):
-            // The other end may have another key: this one was away during a rotation, or that one.
+            // Try the next key, because either node may have been offline during a key rotation.
             let tried = link.keysTried + 1
             let isOptional = (security?.isOptional ?? false) && link.realm.isEmpty
             if tried < keys(link).count + (isOptional ? 1 : 0) { return dial(address, link.realm, keysTried: tried) }

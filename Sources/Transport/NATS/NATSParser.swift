@@ -1,37 +1,36 @@
 import Glibc
 
-/// Reads what clients of NATS send (docs.nats.io, "Client Protocol"): one operation at a time, from bytes of the caller. No I/O and
-/// no clock.
+/// A parser for the operations that NATS clients send (docs.nats.io, "Client Protocol"). It has no state and performs
+/// no I/O.
 public enum NATSParser {
-    /// The most bytes of a line.
+    /// The maximum length of a control line, in bytes.
     public static let maximumLine = 4_096
-    /// The most bytes of a message with its headers.
+    /// The maximum size of a message including its headers, in bytes.
     public static let maximumPayload = 1 << 20
 
-    /// What a client wants. Ranges point into the bytes; those of what is left out are empty.
+    /// A client operation. Ranges refer to the input, and omitted arguments are empty ranges.
     public enum Operation: Equatable, Sendable {
-        /// The options, as JSON.
+        /// The range holds the connection options as JSON.
         case connect(Range<Int>)
         case ping
         case pong
-        /// `headers` begin with `NATS/1.0` and end with an empty line; the payload follows them.
+        /// `headers` is empty for `PUB`. For `HPUB` it is the header block, from `NATS/1.0` to the empty line.
         case publish(subject: Range<Int>, reply: Range<Int>, headers: Range<Int>, payload: Range<Int>)
         case subscribe(subject: Range<Int>, queue: Range<Int>, id: Range<Int>)
-        /// Ends a subscription: at once, or after so many messages in all.
+        /// Ends a subscription after it has received `after` messages in total, or immediately if that is 0.
         case unsubscribe(id: Range<Int>, after: Int)
     }
 
-    /// The result of a read.
     public enum Step: Equatable, Sendable {
-        /// The operation is not whole: pass the same bytes again, with more behind them.
+        /// The operation is incomplete. Call again with the same bytes and more input.
         case needMore
-        /// An operation that ends there.
+        /// A complete operation. The next one starts at `end`.
         case operation(Operation, end: Int)
-        /// Nothing more can be read from this client.
+        /// The input is invalid, and nothing more can be parsed from this connection.
         case failed(Failure)
     }
 
-    /// Why, in the words that clients know.
+    /// The raw values are the error messages that NATS clients expect.
     public enum Failure: String, Error, Sendable {
         case unknown = "Unknown Protocol Operation"
         case parser = "Parser Error"
@@ -39,7 +38,7 @@ public enum NATSParser {
         case payloadTooLong = "Maximum Payload Violation"
     }
 
-    /// Reads the operation that begins at `start`.
+    /// Parses the operation at offset `start`.
     public static func read(_ bytes: RawSpan, from start: Int) -> Step {
         bytes.withUnsafeBytes { all in
             guard start < all.count, let address = all.baseAddress else { return .needMore }

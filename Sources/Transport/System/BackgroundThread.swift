@@ -1,15 +1,16 @@
 import Glibc
 
-/// A thread for work that may block, since the thread of the event loop must not.
+/// Starts threads for blocking work, which must not run on the event loop.
 package enum BackgroundThread {
     private final class Body {
         let run: @Sendable () -> Void
         init(_ run: @escaping @Sendable () -> Void) { self.run = run }
     }
 
-    /// Runs `body` on a thread of its own.
+    /// Runs `body` on a new detached thread.
     package static func start(_ body: @escaping @Sendable () -> Void) {
-        // The event loop reads signals from a descriptor. One that reached this thread would end the process.
+        // Block all signals in the new thread. The event loop receives them through signalfd, and one delivered to this
+        // thread would kill the process.
         var everything = sigset_t()
         var before = sigset_t()
         sigfillset(&everything)
@@ -23,12 +24,12 @@ package enum BackgroundThread {
                 Unmanaged<Body>.fromOpaque(context!).takeRetainedValue().run()
                 return nil
             }, context)
-        precondition(code == 0, "the system starts no thread: \(systemMessage(code))")
+        precondition(code == 0, "cannot start a thread: \(systemMessage(code))")
         pthread_detach(thread)
     }
 }
 
-/// Lets one thread sleep until another one has work for it.
+/// A counting semaphore that starts at zero.
 package final class Semaphore: Sendable {
     nonisolated(unsafe) private let raw = UnsafeMutablePointer<sem_t>.allocate(capacity: 1)
 
@@ -39,19 +40,19 @@ package final class Semaphore: Sendable {
         raw.deallocate()
     }
 
-    /// Adds one.
     package func signal() { sem_post(raw) }
 
-    /// Takes one, and sleeps while there is none.
+    /// Blocks until the count is positive, then decrements it.
     package func wait() { while sem_wait(raw) != 0 {} }
 
-    /// The same, but not for ever. False if there was none in time.
+    /// Like `wait()`, but returns false after the timeout.
     package func wait(milliseconds: Int) -> Bool {
         let end = MonotonicClock.now() + UInt64(milliseconds) * 1_000
         while true {
             let now = MonotonicClock.now()
             if now >= end { return sem_trywait(raw) == 0 }
-            // It counts by the wall clock, which may jump: so only a second at a time.
+            // `sem_timedwait` uses the wall clock, which can jump, so wait at most one second at a time and check the
+            // monotonic clock.
             var until = timespec()
             clock_gettime(CLOCK_REALTIME, &until)
             until.tv_nsec += Int(min(end - now, 999_999)) * 1_000

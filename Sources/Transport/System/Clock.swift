@@ -1,12 +1,13 @@
 import Glibc
 
-/// The monotonic clock. It goes on while the machine is suspended (`CLOCK_BOOTTIME`, clock_gettime(2)), so that stamps and
-/// timeouts are right when it wakes up.
+/// A clock that never goes backwards, for timeouts and durations.
+///
+/// It reads `CLOCK_BOOTTIME` (see clock_gettime(2)), which keeps counting while the machine is suspended.
 public enum MonotonicClock {
-    /// Microseconds since an arbitrary start (the host's boot).
+    /// Returns the microseconds since the host booted.
     public static func now() -> UInt64 { nanoseconds() / 1_000 }
 
-    /// The same in nanoseconds, for measuring delays.
+    /// Returns the nanoseconds since the host booted.
     package static func nanoseconds() -> UInt64 {
         var time = timespec()
         clock_gettime(CLOCK_BOOTTIME, &time)
@@ -14,9 +15,9 @@ public enum MonotonicClock {
     }
 }
 
-/// How much this process has computed, on all processors.
+/// The CPU time used by all threads of this process.
 public enum ProcessorClock {
-    /// Microseconds since its start.
+    /// Returns the CPU time in microseconds.
     public static func now() -> UInt64 {
         var time = timespec()
         clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &time)
@@ -24,9 +25,10 @@ public enum ProcessorClock {
     }
 }
 
-/// The wall clock. It may be wrong, and may jump.
+/// The system's real-time clock (`CLOCK_REALTIME`). It can jump in either direction, so use ``MonotonicClock`` for
+/// durations.
 public enum WallClock {
-    /// Milliseconds since the Unix epoch.
+    /// Returns the milliseconds since the Unix epoch.
     public static func milliseconds() -> UInt64 {
         var time = timespec()
         clock_gettime(CLOCK_REALTIME, &time)
@@ -34,9 +36,9 @@ public enum WallClock {
     }
 }
 
-/// Randomness from the kernel, for identifiers, seeds and masks.
+/// Cryptographically secure randomness from getentropy(3), for identifiers, seeds and WebSocket masks.
 public enum Entropy {
-    /// 64 random bits.
+    /// Returns 64 random bits. Each call makes a system call.
     public static func next() -> UInt64 {
         var value: UInt64 = 0
         let code = withUnsafeMutableBytes(of: &value) { getentropy($0.baseAddress!, $0.count) }

@@ -1,30 +1,31 @@
 import Glibc
 
-/// Receives datagrams.
+/// Receives the datagrams of a ``DatagramSocket``.
 public protocol DatagramHandler: AnyObject {
-    /// A datagram came. The bytes are lent for the call.
+    /// Called on the event loop's thread for each datagram. The bytes are valid only during this call.
     func datagram(_ bytes: RawSpan, from sender: SocketAddress)
 }
 
-/// A UDP socket. The caller chooses the length of datagrams. If the system has no room for one, it is dropped and
-/// counted, as the network would do.
+/// A non-blocking UDP socket that is served by an ``EventLoop``.
+///
+/// Sending is best effort, like UDP itself: a datagram that cannot be sent is dropped and counted in ``counters``. The
+/// caller is responsible for keeping datagrams within the path MTU.
 public final class DatagramSocket: EventHandler {
-    /// Counts of datagrams since the start.
+    /// The totals of a ``DatagramSocket`` since it was created.
     public struct Counters: Equatable, Sendable {
-        /// Received.
+        /// Datagrams received.
         public var received = 0
-        /// Sent.
+        /// Datagrams accepted by the kernel.
         public var sent = 0
-        /// Not sent because the socket's buffer was full.
+        /// Datagrams dropped because the send buffer was full.
         public var dropped = 0
-        /// Not sent for another reason, such as an unreachable network.
+        /// Other send and receive errors, such as an unreachable network.
         public var errors = 0
 
-        /// All zero.
         public init() {}
     }
 
-    /// Datagrams in each turn, so that a flood does not delay other events.
+    /// The maximum number of datagrams read per loop iteration, so that a flood cannot starve other events.
     private static let batch = 256
 
     private let loop: EventLoop
@@ -32,16 +33,20 @@ public final class DatagramSocket: EventHandler {
     private let descriptor: FileDescriptor
     private let family: Int32
     private let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
-    /// The counts so far.
+    /// The totals of sent, received and dropped datagrams.
     public private(set) var counters = Counters()
-    /// Where it listens, with the port that the system chose for port 0.
+    /// The bound address. If port 0 was requested, this has the port that the kernel assigned.
     public let address: SocketAddress
-    /// Senders whose datagrams are dropped, to try a network partition without one.
+    /// Simulates a network partition by dropping the datagrams from these senders.
     public var cutOff: Set<SocketAddress> = []
 
-    /// Binds a socket to `address`. It does not keep the handler alive.
+    /// Binds a socket to `address` and registers it with `loop`, which retains it until ``close()``.
     ///
-    /// - Parameter option: the flag that chose the address, for the text of the error.
+    /// The socket does not retain `handler`, so the caller must keep it alive. If the address comes from a command-line
+    /// flag, pass the flag as `option` to have error messages name it.
+    ///
+    /// - Throws: ``SocketError/cannotListen(address:code:option:)`` if the address cannot be bound, or
+    ///   ``SocketError/system(call:code:)``.
     public init(
         _ loop: EventLoop, on address: SocketAddress, option: String = "--gossip", handler: any DatagramHandler
     ) throws(SocketError) {
@@ -64,11 +69,12 @@ public final class DatagramSocket: EventHandler {
 
     deinit { readBuffer.deallocate() }
 
-    /// Stops receiving.
+    /// Stops receiving. The descriptor is closed when the last reference to this object is released.
     public func close() { loop.deregister(descriptor.raw) }
 
-    /// Receives what is sent to a group of hosts (RFC 1112), too, on every interface. To be called again now and then: there may
-    /// be new interfaces, and switches forget who listens. Only a socket that listens on all addresses gets such datagrams.
+    /// Joins an IPv4 multicast group on every interface (RFC 1112). The socket must be bound to the wildcard address.
+    ///
+    /// Call this periodically, because interfaces come and go and switches expire group memberships.
     public func join(_ group: SocketAddress) {
         for (_, interface) in NetworkInterface.addresses() {
             var request = ip_mreqn()
@@ -80,7 +86,7 @@ public final class DatagramSocket: EventHandler {
         }
     }
 
-    /// Sends one datagram to a group of hosts, over every interface.
+    /// Sends a datagram to an IPv4 multicast group on every interface.
     public func send(_ bytes: RawSpan, toGroup group: SocketAddress) {
         for (_, interface) in NetworkInterface.addresses() {
             var request = ip_mreqn()
@@ -91,7 +97,7 @@ public final class DatagramSocket: EventHandler {
         }
     }
 
-    /// Sends one datagram now.
+    /// Sends a datagram immediately. A failure is only recorded in ``counters``.
     public func send(_ bytes: RawSpan, to address: SocketAddress) {
         let code = bytes.withUnsafeBytes { payload in
             address.withSockaddr(family: family) {
@@ -108,7 +114,7 @@ public final class DatagramSocket: EventHandler {
         }
     }
 
-    /// The socket is ready.
+    /// Reads pending datagrams and passes them to the handler. The event loop calls this.
     public func ready(_ token: UInt32, _ readiness: Readiness) {
         for _ in 0..<Self.batch {
             var count = 0
@@ -117,7 +123,7 @@ public final class DatagramSocket: EventHandler {
                 return count < 0 ? -1 : 0
             }
             if code < 0 {
-                // Errors here belong to earlier datagrams (ICMP). EAGAIN ends this turn.
+                // EAGAIN means that the queue is empty. Other errors are ICMP reports about earlier datagrams.
                 if errno == EAGAIN { return }
                 counters.errors += 1
                 continue

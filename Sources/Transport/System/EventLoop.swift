@@ -1,43 +1,43 @@
 import CEpoll
 import Glibc
 
-/// What a descriptor is ready for, or is watched for.
+/// A set of epoll events: those to watch for on a descriptor, or those that have occurred.
 public struct Readiness: OptionSet, Sendable {
-    /// Bits of epoll.
+    /// The event mask, as defined in epoll_ctl(2).
     public let rawValue: UInt32
-    /// Bits of epoll.
+    /// Creates a set from an epoll event mask.
     public init(rawValue: UInt32) { self.rawValue = rawValue }
-    /// There are bytes to read, or the end of the stream.
+    /// The descriptor has data to read, or has reached the end of its stream.
     public static let read = Readiness(rawValue: EPOLLIN.rawValue)
-    /// The socket takes more bytes.
+    /// The descriptor can be written to without blocking.
     public static let write = Readiness(rawValue: EPOLLOUT.rawValue)
-    /// Both directions are closed, or the socket failed. Always reported.
+    /// The descriptor has hung up or has an error. This is reported even if it is not watched for.
     public static let failed = Readiness(rawValue: EPOLLHUP.rawValue | EPOLLERR.rawValue)
 }
 
-/// The owner of watched descriptors.
+/// Receives the events of descriptors that are registered with an ``EventLoop``.
 public protocol EventHandler: AnyObject {
-    /// The descriptor that was registered with `token` is ready. Called on the loop's thread, and never inside another
-    /// call of it.
+    /// Called on the loop's thread when the descriptor that was registered with `token` is ready.
     func ready(_ token: UInt32, _ readiness: Readiness)
 }
 
-/// An object with work at the end of every turn, or at a certain time.
+/// An object that runs at the end of every event loop iteration and can set a deadline for the next one.
 public protocol LoopObserver: AnyObject {
-    /// The latest time of the next turn, in microseconds of the loop's clock; `.max` for none.
+    /// The time by which the next iteration must run, in microseconds of the loop's clock, or `.max` for no deadline.
     var deadline: UInt64 { get }
-    /// All ready descriptors were served. `now` is the loop's clock in microseconds.
+    /// Called after all ready descriptors have been served. `now` is the start of the iteration in microseconds.
     func endTurn(now: UInt64)
 }
 
-/// One thread's event loop over level-triggered epoll.
+/// A single-threaded event loop over level-triggered epoll(7).
 ///
-/// A turn waits for events, serves every ready descriptor, calls `onDeadline` if it is due, calls `onTurnEnd`, and lets
-/// every part end its turn. Sockets are flushed there, so that all writes of a turn leave together.
+/// One iteration of the loop is called a *turn*. A turn waits for events, calls the ``EventHandler`` of every ready
+/// descriptor, calls ``onDeadline`` if ``deadline`` has passed, and then calls ``onTurnEnd``. Writing buffered output
+/// at the end of the turn lets many messages share a system call.
 ///
-/// All calls happen on the thread of `run` or `turn`. Only the `waker` may be used by other threads.
+/// The loop is not thread-safe. Use it only from the thread that runs it; other threads may use only its ``waker``.
 public final class EventLoop {
-    /// Wakes a loop from another thread.
+    /// A thread-safe handle that wakes an event loop.
     public final class Waker: Sendable {
         let descriptor: Int32
 
@@ -46,7 +46,7 @@ public final class EventLoop {
             if descriptor < 0 { throw .system(call: "eventfd", code: errno) }
         }
 
-        /// Makes the loop take a turn soon. Several calls before that turn have the effect of one.
+        /// Interrupts the loop's wait and makes it call ``EventLoop/onWake``. Calls before the next turn are coalesced.
         public func wake() {
             var one: UInt64 = 1
             _ = write(descriptor, &one, 8)
@@ -58,8 +58,8 @@ public final class EventLoop {
     private struct Entry {
         var handler: (any EventHandler)?
         var token: UInt32 = 0
-        /// Counts the uses of this descriptor number, since an event may belong to a descriptor that was closed
-        /// meanwhile.
+        /// Incremented on each registration, so that a stale event for a closed descriptor is not delivered to a new
+        /// one with the same number.
         var generation: UInt32 = 0
     }
 
@@ -74,26 +74,29 @@ public final class EventLoop {
     private var isStopping = false
     private var lag = LagMeter()
 
-    /// Wakes this loop. Other threads may have it.
+    /// The handle that other threads use to wake this loop.
     public let waker: Waker
-    /// The clock at the start of this turn, in microseconds.
+    /// The time at which the current turn stopped waiting, in microseconds of the loop's clock.
     public private(set) var now: UInt64
-    /// Turns made since the start.
+    /// The number of turns so far.
     public private(set) var turns = 0
     /// Whether no descriptor was ready in this turn.
     private(set) var isIdle = true
-    /// When to call `onDeadline`, in microseconds of the loop's clock; `.max` for never. Reset before the call.
+    /// When to call ``onDeadline``, in microseconds of the loop's clock. It is reset to `.max`, meaning never, before
+    /// the call. The loop waits in whole milliseconds.
     public var deadline = UInt64.max
-    /// Called when `deadline` is reached.
+    /// Called with ``now`` once ``deadline`` has passed. Set a new deadline here for a repeating timer.
     public var onDeadline: ((_ now: UInt64) -> Void)?
-    /// Called after all ready descriptors were served, and before sockets are flushed.
+    /// Called with ``now`` in every turn, after the event handlers and ``onDeadline``.
     public var onTurnEnd: ((_ now: UInt64) -> Void)?
-    /// Called after each turn and its flushes, with its duration in microseconds.
+    /// Called after each turn with its duration in microseconds, excluding the wait for events.
     public var onTurnMeasured: ((_ took: UInt64) -> Void)?
-    /// Called after another thread has called `wake`.
+    /// Called on the loop's thread after ``Waker/wake()``.
     public var onWake: (() -> Void)?
 
-    /// `clock` counts microseconds and never goes back.
+    /// Creates a loop. `clock` must return monotonic microseconds; tests can pass a simulated clock.
+    ///
+    /// - Throws: ``SocketError/system(call:code:)`` if the epoll or eventfd descriptor cannot be created.
     public init(clock: @escaping () -> UInt64 = MonotonicClock.now) throws(SocketError) {
         self.clock = clock
         now = clock()
@@ -106,7 +109,7 @@ public final class EventLoop {
             _ = close(epoll)
             throw error
         }
-        // Edge-triggered, each write to an eventfd is reported, so nobody has to read it.
+        // In edge-triggered mode every write to an eventfd is reported, so it never needs to be read.
         let edges = Readiness(rawValue: EPOLLIN.rawValue | EPOLLET.rawValue)
         try register(waker.descriptor, for: edges, handler: WakeHandler(self))
     }
@@ -118,8 +121,11 @@ public final class EventLoop {
 
     // MARK: Descriptors
 
-    /// Watches a descriptor. The loop keeps the handler alive until `deregister`, which has to come before the
-    /// descriptor is closed.
+    /// Starts watching a descriptor. `token` is passed back to the handler, to distinguish its descriptors.
+    ///
+    /// The loop retains `handler` until ``deregister(_:)``, which must be called before the descriptor is closed.
+    ///
+    /// - Throws: ``SocketError/system(call:code:)`` if epoll rejects the descriptor.
     public func register(
         _ descriptor: Int32, for readiness: Readiness, handler: any EventHandler, token: UInt32 = 0
     ) throws(SocketError) {
@@ -134,13 +140,13 @@ public final class EventLoop {
         }
     }
 
-    /// Changes what a registered descriptor is watched for.
+    /// Changes the events to watch for. Traps if the descriptor is not registered.
     public func watch(_ descriptor: Int32, for readiness: Readiness) {
         let code = control(EPOLL_CTL_MOD, descriptor, readiness)
         precondition(code == 0, "epoll_ctl refused descriptor \(descriptor) with error \(errno): it is not registered")
     }
 
-    /// Stops watching. Events of this turn that were not served yet are dropped.
+    /// Stops watching a descriptor, and discards its undelivered events of the current turn.
     public func deregister(_ descriptor: Int32) {
         let at = Int(descriptor)
         guard at < entries.count, entries[at].handler != nil else { return }
@@ -155,14 +161,15 @@ public final class EventLoop {
         return epoll_ctl(epoll, operation, descriptor, &event)
     }
 
-    /// Calls `part` at the end of every turn, after the parts that were added before.
+    /// Retains an observer and calls it at the end of every turn, after `onTurnEnd` and the observers added earlier.
     public func add(_ part: any LoopObserver) { parts.append(part) }
 
-    /// Forgets a part.
     public func remove(_ part: any LoopObserver) { parts.removeAll { $0 === part } }
 
-    /// Blocks the ordinary delivery of these signals in this thread and in threads that it starts, and reports them
-    /// here.
+    /// Delivers these signals to `report` as loop events, using signalfd(2).
+    ///
+    /// The signals are blocked in the calling thread and in threads that it creates later, so call this before starting
+    /// other threads.
     public func onSignals(_ numbers: [Int32], _ report: @escaping (Int32) -> Void) throws(SocketError) {
         let source = try SignalSource(numbers, report)
         try register(source.descriptor.raw, for: .read, handler: source)
@@ -171,31 +178,31 @@ public final class EventLoop {
 
     // MARK: Turns
 
-    /// Takes turns until `stop`.
+    /// Runs turns until ``stop()`` is called.
     public func run() {
         isStopping = false
         while !isStopping { turn() }
     }
 
-    /// Reads the clock again, after long work outside of a turn.
+    /// Refreshes `now` after lengthy work outside a turn.
     public func updateClock() { now = clock() }
 
-    /// Whether this turn has taken so long that work which can wait should be left to the next one.
+    /// Whether the current turn has run for more than 50 ms, so that deferrable work should wait for the next one.
     public var isOverdue: Bool { clock() &- now > Self.turnMicroseconds }
     private static let turnMicroseconds: UInt64 = 50_000
 
-    /// Ends `run` after this turn.
+    /// Makes ``run()`` return after the current turn.
     public func stop() { isStopping = true }
 
-    /// The longest turn of the last ten seconds, in microseconds. No event was served later than that.
+    /// Returns the duration of the longest turn in the last ten seconds, in microseconds.
     public func longestTurn() -> UInt64 { lag.longest(now: now) }
 
-    /// Takes one turn. Waits for events until the nearest deadline, but at most `microseconds`.
+    /// Runs one turn, waiting for events until the next deadline but at most `microseconds`.
     public func turn(waitingAtMost microseconds: UInt64 = .max) {
         let before = clock()
         var until = min(deadline, microseconds > .max - before ? .max : before + microseconds)
         for part in parts { until = min(until, part.deadline) }
-        // Rounded up, or turns would come just before a deadline.
+        // Round up to whole milliseconds, or the loop would wake just before the deadline and spin.
         let wait = until == .max ? -1 : until <= before ? 0 : Int32(clamping: (until - before + 999) / 1_000)
         let count = epoll_wait(epoll, events, Int32(Self.batch), wait)
         precondition(count >= 0 || errno == EINTR, "epoll_wait failed with error \(errno)")
@@ -252,7 +259,8 @@ struct LagMeter {
     }
 }
 
-/// Signals as a descriptor (signalfd), so that they are served like other events and not in a signal handler.
+/// Receives signals through a signalfd, so that they are handled as ordinary events without the restrictions of a
+/// signal handler.
 final class SignalSource: EventHandler {
     let descriptor: FileDescriptor
     private let report: (Int32) -> Void

@@ -1,15 +1,14 @@
 import Glibc
 
-/// An open descriptor with one owner, which closes it exactly once. The compiler refuses copies, and uses after
-/// `release`.
+/// An owned file descriptor that is closed exactly once, when the value is destroyed.
 public struct FileDescriptor: ~Copyable {
-    /// The number for system calls. It still belongs to this value.
+    /// The descriptor number for system calls. Do not close it or use it beyond the lifetime of this value.
     public let raw: Int32
 
-    /// Takes over a descriptor that has no other owner.
+    /// Takes ownership of an open descriptor.
     public init(adopting raw: Int32) { self.raw = raw }
 
-    /// Gives the number to a new owner, which has to close it.
+    /// Gives up ownership without closing the descriptor. The caller must close the returned number.
     public consuming func release() -> Int32 {
         let raw = self.raw
         discard self
@@ -19,9 +18,9 @@ public struct FileDescriptor: ~Copyable {
     deinit { _ = close(raw) }
 }
 
-/// The limits that the operating system sets for the process.
+/// The process's resource limits (see getrlimit(2)).
 public enum ResourceLimits {
-    /// Raises the limit of open descriptors as far as the system allows, and returns it (0 if it cannot be read).
+    /// Raises the soft limit on open files to the hard limit. Returns the resulting limit, or 0 if it cannot be read.
     @discardableResult
     public static func raiseOpenDescriptors() -> Int {
         var limit = rlimit()

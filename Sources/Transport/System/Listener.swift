@@ -1,23 +1,24 @@
 import CEpoll
 import Glibc
 
-/// A TCP socket that accepts a limited number of connections in each turn, and pauses while the process has no
-/// descriptors left.
+/// A non-blocking TCP listening socket that is served by an ``EventLoop``.
+///
+/// It accepts at most 128 connections per turn, so that a burst of new clients cannot starve existing ones. When the
+/// process runs out of descriptors or memory, it pauses for 100 ms and leaves new connections in the kernel's backlog.
 final class Listener: EventHandler, LoopObserver {
-    /// Connections in each turn, so that many new clients do not delay the others.
     private static let maximumBatch = 128
     private static let pauseMicroseconds: UInt64 = 100_000
 
     private let loop: EventLoop
     private let descriptor: FileDescriptor
     private let accepted: (consuming FileDescriptor, SocketAddress?) -> Void
-    /// Connections in each turn.
+    /// The maximum number of connections accepted per turn.
     private var batch = Listener.maximumBatch
-    /// Connections that the operating system refused.
+    /// The number of failed accept(2) calls.
     private(set) var errors = 0
-    /// When the listener ends its pause; `.max` if it does not pause.
+    /// The end of the current pause, or `.max` if the listener is not paused.
     private(set) var deadline = UInt64.max
-    /// Where it listens, with the port that the system chose for port 0.
+    /// The bound address. If port 0 was requested, this has the port that the kernel assigned.
     let address: SocketAddress
 
     init(
@@ -41,8 +42,8 @@ final class Listener: EventHandler, LoopObserver {
         loop.add(self)
     }
 
-    /// Listens on the socket of another listener, which has another thread. Each takes one connection in a turn, so that both get
-    /// some.
+    /// Shares the socket of a listener that runs on another thread. Both then accept one connection per turn, to spread
+    /// the load.
     init(
         _ loop: EventLoop, sharingWith other: Listener,
         accepted: @escaping (_ descriptor: consuming FileDescriptor, _ remote: SocketAddress?) -> Void
@@ -72,13 +73,13 @@ final class Listener: EventHandler, LoopObserver {
             switch errno {
             case EAGAIN: return
             case EMFILE, ENFILE, ENOBUFS, ENOMEM:
-                // The connection stays in the queue. Without a pause, epoll would report it again at once.
+                // The connection stays in the backlog, so without a pause epoll would report it again immediately.
                 errors += 1
                 loop.watch(descriptor.raw, for: [])
                 deadline = loop.now + Self.pauseMicroseconds
                 return
             default:
-                // The client has closed the connection meanwhile, for example (accept(2)).
+                // For example, the client reset the connection while it was in the backlog. See accept(2).
                 errors += 1
             }
         }

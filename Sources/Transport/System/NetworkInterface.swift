@@ -1,8 +1,8 @@
 import Glibc
 
-/// The machine's ways into its networks.
+/// Lists the host's network interfaces.
 public enum NetworkInterface {
-    /// The IPv4 addresses of the interfaces that are up, without loopback, each with the number of its interface.
+    /// Returns the IPv4 addresses of all interfaces that are up, except loopback, each with its interface index.
     public static func addresses() -> [(address: SocketAddress, interface: Int32)] {
         var list: UnsafeMutablePointer<ifaddrs>?
         guard getifaddrs(&list) == 0 else { return [] }

@@ -1,24 +1,25 @@
 import Glibc
 
-/// `SOCK_NONBLOCK` and `SOCK_CLOEXEC`, for `socket`.
+/// The flags for every new socket: non-blocking and close-on-exec.
 let nonBlocking = Int32(SOCK_NONBLOCK.rawValue | SOCK_CLOEXEC.rawValue)
 
-/// System calls on sockets, with the flags that are always needed.
+/// Non-blocking reads and writes on connected stream sockets. They retry after `EINTR` and never raise `SIGPIPE`.
 enum Socket {
     static func set(_ descriptor: Int32, _ level: Int32, _ option: Int32, _ value: Int32) {
         var value = value
         _ = setsockopt(descriptor, level, option, &value, socklen_t(MemoryLayout<Int32>.size))
     }
 
-    /// Sends small writes at once, since the loop collects them itself.
+    /// Disables Nagle's algorithm, because output is already batched per loop iteration.
     static func setNoDelay(_ descriptor: Int32) { set(descriptor, Int32(IPPROTO_TCP), TCP_NODELAY, 1) }
 
-    /// How long sent bytes may stay without an acknowledgement (RFC 5482); then the connection fails.
+    /// Makes the connection fail if sent data stays unacknowledged for this long (RFC 5482).
     static func setUserTimeout(_ descriptor: Int32, seconds: UInt32) {
         set(descriptor, Int32(IPPROTO_TCP), TCP_USER_TIMEOUT, Int32(clamping: Int(seconds) * 1_000))
     }
 
-    /// Returns how many bytes the socket took: 0 if it is full, nil if the connection is gone.
+    /// Writes as many bytes as the socket accepts. Returns their number, which is 0 if the send buffer is full, or nil
+    /// if the connection has failed.
     @inline(__always)
     static func send(_ descriptor: Int32, _ bytes: UnsafeRawBufferPointer) -> Int? {
         while true {
@@ -30,7 +31,7 @@ enum Socket {
         }
     }
 
-    /// Sends two pieces that follow each other.
+    /// Writes two buffers with one system call.
     static func send(_ descriptor: Int32, _ first: UnsafeRawBufferPointer, _ second: UnsafeRawBufferPointer) -> Int? {
         if second.count == 0 { return send(descriptor, first) }
         var pieces = (
@@ -50,11 +51,11 @@ enum Socket {
         }
     }
 
-    /// The result of `receive`.
+    /// The result of ``Socket/receive(_:into:)``.
     enum Received {
         case bytes(Int)
         case nothing
-        /// The end of the stream.
+        /// The peer has closed its sending side.
         case end
         case failed
     }

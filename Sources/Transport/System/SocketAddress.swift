@@ -1,40 +1,40 @@
 import Glibc
 
-/// An IPv4 or IPv6 address and a port.
+/// An IPv4 or IPv6 address with a port.
 ///
-/// IPv4 addresses are kept in their IPv6-mapped form (RFC 4291, section 2.5.5.2). Zones of link-local addresses are not
-/// kept.
+/// IPv4 addresses are stored in IPv4-mapped IPv6 form (RFC 4291, section 2.5.5.2). Zone identifiers of link-local
+/// addresses are not stored.
 public struct SocketAddress: Hashable, Sendable, CustomStringConvertible {
-    /// The upper half of the IPv6 address, in host order.
+    /// The upper 64 bits of the IPv6 address, in host byte order.
     public let high: UInt64
-    /// The lower half of the IPv6 address, in host order.
+    /// The lower 64 bits of the IPv6 address, in host byte order.
     public let low: UInt64
-    /// The port, in host order.
+    /// The port, in host byte order. When binding, 0 lets the kernel choose one.
     public let port: UInt16
 
-    /// An address from the two halves of its IPv6 form.
+    /// Creates an address from the two halves of its IPv6 form.
     public init(high: UInt64, low: UInt64, port: UInt16) {
         self.high = high
         self.low = low
         self.port = port
     }
 
-    /// An IPv4 address as one number in host order: 127.0.0.1 is 0x7f000001.
+    /// Creates an IPv4 address from an integer in host byte order, such as 0x7f000001 for 127.0.0.1.
     public init(ipv4: UInt32, port: UInt16) { self.init(high: 0, low: 0xffff_0000_0000 | UInt64(ipv4), port: port) }
 
-    /// `127.0.0.1` with this port.
+    /// Returns `127.0.0.1` with this port.
     public static func loopback(port: UInt16) -> SocketAddress { .init(ipv4: 0x7f00_0001, port: port) }
 
-    /// The IPv4 address in host order, if it is one.
+    /// The IPv4 address in host byte order, or nil for an IPv6 address.
     public var ipv4: UInt32? { high == 0 && low >> 32 == 0xffff ? UInt32(truncatingIfNeeded: low) : nil }
 
-    /// Whether only this host can reach it: 127.0.0.0/8 or `::1`.
+    /// Whether the address is in 127.0.0.0/8 or is `::1`.
     public var isLoopback: Bool { ipv4.map { $0 >> 24 == 127 } ?? (high == 0 && low == 1) }
 
-    /// Whether it names every interface: `0.0.0.0` or `::`.
+    /// Whether this is a wildcard address, `0.0.0.0` or `::`.
     public var isUnspecified: Bool { high == 0 && (low == 0 || low == 0xffff_0000_0000) }
 
-    /// `127.0.0.1:7946` or `[::1]:7946` (RFC 5952 for the IPv6 part).
+    /// The address in the form `127.0.0.1:7946` or `[::1]:7946` (RFC 5952).
     public var description: String {
         if let ipv4 { return "\(ipv4 >> 24).\(ipv4 >> 16 & 255).\(ipv4 >> 8 & 255).\(ipv4 & 255):\(port)" }
         var address = in6_addr()
@@ -44,7 +44,7 @@ public struct SocketAddress: Hashable, Sendable, CustomStringConvertible {
         return "[\(String(decoding: text.prefix { $0 != 0 }.map(UInt8.init(bitPattern:)), as: UTF8.self))]:\(port)"
     }
 
-    /// The expected form, for messages.
+    /// Describes the accepted syntax in error messages.
     package static let expected = "HOST:PORT, for example 127.0.0.1:5000 or [::1]:5000"
 
     /// Splits `host:port` and `[v6]:port`.
@@ -75,13 +75,15 @@ public struct SocketAddress: Hashable, Sendable, CustomStringConvertible {
         self.init(six, port: port)
     }
 
-    /// Whether a host, with or without brackets, is a numeric address.
+    /// Returns whether `host` is an IP address literal, with or without brackets.
     public static func isNumeric(_ host: Substring) -> Bool {
         let bare = host.hasPrefix("[") && host.hasSuffix("]") ? host.dropFirst().dropLast() : host
         return SocketAddress(numeric: bare, port: 0) != nil
     }
 
-    /// Reads a numeric `host:port`. For names, see `resolve`.
+    /// Parses a numeric address such as `127.0.0.1:80` or `[::1]:80`. Use ``resolve(_:)`` for host names.
+    ///
+    /// - Throws: ``SocketError/badAddress(_:expected:)`` if `text` is malformed.
     public init(parsing text: String) throws(SocketError) {
         let (host, port) = try Self.split(text)
         guard let address = SocketAddress(numeric: host, port: port) else {
@@ -90,7 +92,10 @@ public struct SocketAddress: Hashable, Sendable, CustomStringConvertible {
         self = address
     }
 
-    /// Looks up a `host:port`. This may take seconds, so it is only for the start of a program.
+    /// Resolves `host:port` to at least one address with getaddrinfo(3). This can block for seconds, so do not call it
+    /// on a running event loop.
+    ///
+    /// - Throws: ``SocketError/badAddress(_:expected:)`` or ``SocketError/unknownHost(_:reason:)``.
     public static func resolve(_ text: String) throws(SocketError) -> [SocketAddress] {
         let (host, port) = try split(text)
         if let address = SocketAddress(numeric: host, port: port) { return [address] }
@@ -144,10 +149,11 @@ extension SocketAddress {
         }
     }
 
-    /// The family of a socket for this address.
+    /// `AF_INET` or `AF_INET6`, to pass to socket(2).
     package var family: Int32 { ipv4 == nil ? AF_INET6 : AF_INET }
 
-    /// Lends the C structure for a socket of `family`. An IPv6 socket takes IPv4 in mapped form.
+    /// Calls `body` with the `sockaddr` for a socket of `family`, as needed by connect(2) or bind(2). For `AF_INET6`,
+    /// an IPv4 address is passed in mapped form. The pointer is valid only during the call.
     package func withSockaddr<Result>(
         family: Int32, _ body: (UnsafePointer<sockaddr>, socklen_t) -> Result
     ) -> Result {
@@ -173,7 +179,7 @@ extension SocketAddress {
         }
     }
 
-    /// Lets a system call fill in an address.
+    /// Runs a system call that writes a `sockaddr`, and returns that address with the call's result.
     static func filled(
         by call: (UnsafeMutablePointer<sockaddr>, UnsafeMutablePointer<socklen_t>) -> Int32
     ) -> (address: SocketAddress?, result: Int32) {

@@ -1,18 +1,19 @@
 import Glibc
 
-/// An error of the operating system, or in an address that the user gave. Each text says what to do next.
+/// An error from a system call, or from parsing or resolving an address.
 public enum SocketError: Error, Equatable, Sendable {
-    /// The system does not let the process listen on an address. `option` is the flag that chose it.
+    /// Binding to or listening on `address` failed with the `errno` value `code`. `option` is the command-line flag
+    /// that set the address, if any.
     case cannotListen(address: String, code: Int32, option: String)
-    /// A text is not `host:port`.
+    /// The text is not a valid address. `expected` describes the accepted syntax.
     case badAddress(String, expected: String)
-    /// A host name has no address.
+    /// The host name could not be resolved.
     case unknownHost(String, reason: String)
-    /// A system call failed unexpectedly. `call` is its name.
+    /// The system call `call` failed with the `errno` value `code`.
     case system(call: String, code: Int32)
 }
 
-/// The system's text for an error number, for the middle of a sentence.
+/// Returns the `strerror` message with a lower-case first letter, for use within a sentence.
 package func systemMessage(_ code: Int32) -> String {
     guard let text = strerror(code) else { return "error \(code)" }
     let message = String(cString: text)
@@ -20,7 +21,7 @@ package func systemMessage(_ code: Int32) -> String {
 }
 
 extension SocketError: CustomStringConvertible {
-    /// One sentence: what was tried, why it failed, and what to do.
+    /// A message for users, which states what failed and suggests a remedy.
     public var description: String {
         switch self {
         case .cannotListen(let address, let code, let option):

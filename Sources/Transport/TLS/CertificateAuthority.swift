@@ -1,12 +1,14 @@
 import Glibc
 
-/// Who signs the certificates of a cluster's nodes. It is made of the cluster's secret, so every node has the same one, and nobody
-/// keeps a file or types a command of OpenSSL.
+/// The certificate authority (CA) that signs the certificates of a cluster's nodes and clients.
+///
+/// Its private key is derived from the cluster's secret. Every node can therefore issue its own certificate, and
+/// operators have no CA files to create or distribute.
 public struct CertificateAuthority {
-    /// How long a certificate of a node counts.
+    /// The validity period of a node's certificate.
     static let lifetimeSeconds = 90 * 86_400
     private static let unlimitedSeconds = 36_500 * 86_400
-    private static let start = 1_577_836_800  // 2020, the same at every node
+    private static let start = 1_577_836_800  // 2020-01-01, fixed so that all nodes agree
     private static let nameConstraints: Int32 = 666  // NID_name_constraints
 
     private let library: OpenSSL
@@ -14,7 +16,7 @@ public struct CertificateAuthority {
     private let key: PrivateKey
     private let certificate: Certificate
 
-    /// `secret` has 32 bytes.
+    /// `secret` must have 32 bytes.
     public init(_ library: OpenSSL, secret: [UInt8], cluster: String, constraints: NameConstraints) {
         self.library = library
         self.constraints = constraints
@@ -32,7 +34,7 @@ public struct CertificateAuthority {
             ])
     }
 
-    /// What clients need to trust the nodes: the certificate as PEM (RFC 7468).
+    /// The CA certificate as PEM (RFC 7468), which clients add to their trusted roots.
     public var text: String { certificate.text }
 
     /// Identifies the authority in tokens: the first 88 bits of the SHA-256 of its public key, in hexadecimal.
@@ -53,10 +55,11 @@ public struct CertificateAuthority {
         return digest.prefix(11).map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }.joined()
     }
 
-    /// Picks the authority with a fingerprint out of untrusted PEM text, and returns that certificate alone; nil if there is none.
+    /// Returns the CA certificate with this fingerprint from untrusted PEM text, or nil if there is none.
     ///
-    /// The fingerprint covers only the public key, and a holder of the cluster's key can sign any certificate for it. So the
-    /// certificate must also be self-signed and have constraints that `NameConstraints` produces.
+    /// The fingerprint covers only the public key, and anyone with the cluster's key can issue arbitrary certificates
+    /// for it. The certificate must therefore also be self-signed and have name constraints of the form that
+    /// `NameConstraints` produces.
     public static func find(_ library: OpenSSL, fingerprint wanted: String, in text: [UInt8]) -> String? {
         var found: String?
         library.forEachCertificate(in: text) { certificate in
@@ -83,8 +86,8 @@ public struct CertificateAuthority {
             library.X509_EXTENSION_get_data(actual), library.X509_EXTENSION_get_data(expected)) == 0
     }
 
-    /// A certificate with which a client proves its name, and its key, as PEM. `random` are 40 random bytes, and the name has 1 to 64
-    /// bytes.
+    /// Issues a client certificate for `name`, and returns it with its private key as PEM. `name` must have 1 to 64
+    /// bytes, and `random` must be 40 random bytes.
     public func certificate(for name: String, seconds: Int, random: [UInt8]) -> String {
         let own = PrivateKey(library, p256: Array(random[..<32]))
         let mine = Certificate(
@@ -104,11 +107,12 @@ public struct CertificateAuthority {
         random[32..<40].reduce(0) { $0 << 8 | UInt64($1) } >> 1
     }
 
-    /// A node's certificates for `localhost` and for those names and addresses that the constraints permit. `random` is a source
-    /// of 40 random bytes.
+    /// Issues a node's certificates for `localhost` and for those `hosts` that the constraints permit. `random` must
+    /// return 40 random bytes.
     ///
-    /// One name outside a client's copy of the constraints invalidates a whole certificate. So each single-label name gets a
-    /// certificate of its own, and the main one is valid under the constraints of every node.
+    /// A client rejects a whole certificate if one name in it violates the client's copy of the constraints. Each
+    /// single-label name therefore gets its own certificate, and the default certificate has only names that every
+    /// node's constraints permit.
     public func identity(for hosts: [String], random: () -> [UInt8]) -> TLSIdentity {
         let own = PrivateKey(library, p256: Array(random()[..<32]))
         func make(_ names: [String], byHost: [String: TLSIdentity]) -> TLSIdentity {
@@ -134,16 +138,16 @@ public struct CertificateAuthority {
     }
 }
 
-/// A key for ECDSA with P-256.
+/// An ECDSA private key on the curve P-256.
 private final class PrivateKey {
     let object: OpaquePointer?
     private let library: OpenSSL
 
-    /// Makes the key of 32 bytes: an `ECPrivateKey` (RFC 5915) without the public half, which OpenSSL computes.
+    /// Builds the key from 32 secret bytes, as an `ECPrivateKey` (RFC 5915). OpenSSL computes the public key.
     init(_ library: OpenSSL, p256 secret: [UInt8]) {
         self.library = library
         var scalar = secret
-        // Below the order of the curve, and never 0.
+        // Force the scalar to be non-zero and below the order of the curve.
         scalar[0] &= 0x7f
         scalar[31] |= 1
         let der: [UInt8] =
@@ -152,7 +156,7 @@ private final class PrivateKey {
             var at = der.baseAddress
             return library.d2i_PrivateKey(408, nil, &at, der.count)  // EVP_PKEY_EC
         }
-        precondition(object != nil, "OpenSSL makes no key: \(library.takeError())")
+        precondition(object != nil, "OpenSSL cannot create a key: \(library.takeError())")
     }
 
     deinit { library.EVP_PKEY_free(object) }
@@ -183,7 +187,7 @@ private final class Certificate {
             && library.X509_NAME_add_entry_by_txt(
                 library.X509_get_subject_name(object), "CN", utf8Text, name, Int32(name.count), -1, 0) == 1
             && library.X509_set_issuer_name(object, library.X509_get_subject_name(issuer?.object ?? object)) == 1
-        // An X509V3_CTX has less than a hundred bytes, and belongs to the caller.
+        // The caller allocates the X509V3_CTX. It takes less than 100 bytes, so 256 is enough.
         withUnsafeTemporaryAllocation(byteCount: 256, alignment: 16) { context in
             context.initializeMemory(as: UInt8.self, repeating: 0)
             guard let base = context.baseAddress else { return }
@@ -195,7 +199,7 @@ private final class Certificate {
             }
         }
         isMade = isMade && library.X509_sign(object, signer.object, library.EVP_sha256()) > 0
-        precondition(isMade, "OpenSSL makes no certificate for \(subject): \(library.takeError())")
+        precondition(isMade, "OpenSSL cannot create a certificate for \(subject): \(library.takeError())")
     }
 
     deinit { library.X509_free(object) }
@@ -204,13 +208,13 @@ private final class Certificate {
 }
 
 extension OpenSSL {
-    /// The PEM text that a function writes for an object of this process.
+    /// Like `written`, but traps on failure. Use it only for objects that this process has created.
     fileprivate func text(_ write: (OpaquePointer?) -> Int32) -> String {
-        guard let text = written(write) else { preconditionFailure("OpenSSL writes no PEM: \(takeError())") }
+        guard let text = written(write) else { preconditionFailure("OpenSSL cannot write PEM: \(takeError())") }
         return text
     }
 
-    /// The text that a function writes to a BIO; nil if it fails or writes 32 KiB or more.
+    /// Returns the text that `write` sends to a memory BIO, or nil if it fails or writes 32 KiB or more.
     fileprivate func written(_ write: (OpaquePointer?) -> Int32) -> String? {
         let memory = BIO_new(BIO_s_mem())
         defer { _ = BIO_free(memory) }
@@ -220,7 +224,7 @@ extension OpenSSL {
         return count > 0 && count < text.count ? String(decoding: text[..<count], as: UTF8.self) : nil
     }
 
-    /// Lends each certificate of a PEM text to `body`.
+    /// Calls `body` for each certificate in a PEM text. The pointer is valid only during the call.
     func forEachCertificate(in text: [UInt8], _ body: (OpaquePointer) -> Void) {
         let memory = BIO_new(BIO_s_mem())
         defer {

@@ -1,31 +1,30 @@
-/// A secret that both ends of a link must have.
+/// A pre-shared key that authenticates both ends of a link.
 public struct LinkKey: Equatable, Sendable {
-    /// The name of the key, which anybody on the network can read.
+    /// The key's identity, which is sent in plaintext during the handshake.
     public let name: String
-    /// 32 bytes.
+    /// The 32 secret bytes.
     public let secret: [UInt8]
-    /// Whose links it is for, where several have links over the same ports; empty for the owner's.
+    /// Separates the clusters that share a port, such as those of tenants. Empty for the node's own cluster.
     public let realm: String
 
-    /// A key from its parts.
     public init(name: String, secret: [UInt8], realm: String = "") {
         (self.name, self.secret, self.realm) = (name, secret, realm)
     }
 }
 
-/// TLS 1.3 for links, with a key that both ends have instead of certificates (RFC 8446, section 4.2.11, `psk_dhe_ke`). Each
-/// link has fresh keys of its own, so whoever learns the secret later cannot read what was recorded.
+/// TLS 1.3 for links, authenticated by pre-shared keys instead of certificates (RFC 8446, section 4.2.11).
+///
+/// The mode `psk_dhe_ke` gives forward secrecy: a key that leaks later does not decrypt recorded traffic.
 public final class LinkSecurity {
-    /// The keys: those that others may use, and in this order those for dialling.
+    /// The keys accepted from peers. Dialling tries them in this order.
     public var keys: [LinkKey]
-    /// Links without TLS are accepted, too, and dialled if nothing else helps.
+    /// Whether plaintext links are accepted, and dialled after all keys have failed.
     public var isOptional: Bool
 
     private let library: OpenSSL
     private let client: OpaquePointer?
     private let server: OpaquePointer?
 
-    /// Security with at least one key.
     public init(_ library: OpenSSL, keys: [LinkKey], isOptional: Bool = false) {
         (self.library, self.keys, self.isOptional) = (library, keys, isOptional)
         (client, server) = (Self.context(library), Self.context(library))
@@ -40,7 +39,8 @@ public final class LinkSecurity {
             guard let stream = LinkStream.of(ssl) else { return 0 }
             let requested = UnsafeBufferPointer(start: name, count: size)
             stream.key = stream.security.keys.first { $0.name.utf8.elementsEqual(requested) }
-            // Without a key the handshake goes on, and fails because this end has no certificate.
+            // With an unknown key, OpenSSL falls back to certificates, and the handshake fails because this end has
+            // none.
             session?.pointee = stream.key.flatMap { stream.session($0) }
             return 1
         }
@@ -55,12 +55,12 @@ public final class LinkSecurity {
         let context = library.SSL_CTX_new(library.TLS_method())
         let isReady =
             library.SSL_CTX_ctrl(context, 123, 0x0304, nil) == 1  // SSL_CTX_set_min_proto_version: TLS 1.3
-            // A key that both ends know goes with SHA-256. If a server prefers another hash, it ignores the key.
+            // An external PSK is tied to SHA-256. A server that chose a suite with another hash would ignore the key.
             && library.SSL_CTX_set_ciphersuites(context, "TLS_AES_128_GCM_SHA256") == 1
         precondition(isReady, "this OpenSSL has no TLS 1.3: \(library.takeError())")
-        _ = library.SSL_CTX_set_options(context, 1 << 14)  // SSL_OP_NO_TICKET: no link is resumed
+        _ = library.SSL_CTX_set_options(context, 1 << 14)  // SSL_OP_NO_TICKET: links are never resumed
         _ = library.SSL_CTX_ctrl(context, 44, 0, nil)  // SSL_CTX_set_session_cache_mode: off
-        _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, and buffers that move
+        _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, moving write buffer
         return context
     }
 
@@ -72,13 +72,13 @@ public final class LinkSecurity {
     }
 }
 
-/// The TLS of one link.
+/// The TLS session of one link.
 final class LinkStream {
     let security: LinkSecurity
     let tls: TLSStream
-    /// The key of the link; for the end that was dialled, nil until the other end has named it.
+    /// The key in use. On an inbound link it is nil until the peer has named a known key.
     fileprivate(set) var key: LinkKey?
-    /// The key's name as C wants it: OpenSSL reads it after the callback.
+    /// A stable copy of the key's name, because OpenSSL reads it after the callback has returned.
     fileprivate let name: UnsafeMutableBufferPointer<UInt8>
     private let library: OpenSSL
 
@@ -94,7 +94,7 @@ final class LinkStream {
 
     deinit { name.deallocate() }
 
-    /// The stream that a callback is about. C calls back without anything of ours.
+    /// Returns the stream that owns `ssl`. C callbacks cannot capture context, so it is stored as application data.
     fileprivate static func of(_ ssl: OpaquePointer?) -> LinkStream? {
         guard let library = try? OpenSSL.shared.get(), let pointer = library.SSL_get_ex_data(ssl, 0) else { return nil }
         return Unmanaged<LinkStream>.fromOpaque(pointer).takeUnretainedValue()
@@ -110,10 +110,10 @@ final class LinkStream {
         return session
     }
 
-    /// Goes on with the handshake, after bytes came.
+    /// Continues the handshake after more input has arrived.
     func continueHandshake() -> TLSStream.Progress {
         let progress = tls.continueHandshake()
-        // A server that ignores the key could be anybody.
+        // A handshake that completes without the pre-shared key has not authenticated the other end.
         guard progress == .done, key == nil || library.SSL_session_reused(tls.ssl) != 1 else { return progress }
         return .failed("the other end did not use the key")
     }

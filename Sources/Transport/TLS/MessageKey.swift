@@ -1,6 +1,7 @@
-/// Seals single messages with AES-256-GCM (NIST SP 800-38D). Belongs to one thread at a time.
+/// Encrypts and authenticates individual messages with AES-256-GCM (NIST SP 800-38D). Use it from only one thread at a
+/// time.
 public final class MessageKey: @unchecked Sendable {
-    /// The bytes that a seal appends.
+    /// The size of the authentication tag that `seal` appends.
     public static let tagBytes = 16
     private static let (getTag, setTag): (Int32, Int32) = (0x10, 0x11)
 
@@ -8,7 +9,7 @@ public final class MessageKey: @unchecked Sendable {
     private let sealing: OpaquePointer?
     private let opening: OpaquePointer?
 
-    /// `key` has 32 bytes.
+    /// `key` must have 32 bytes.
     public init(_ library: OpenSSL, key: [UInt8]) {
         precondition(key.count == 32, "AES-256 takes 32 bytes")
         self.library = library
@@ -28,8 +29,8 @@ public final class MessageKey: @unchecked Sendable {
         [0, 0, 0, 0] + (0..<8).map { UInt8(truncatingIfNeeded: counter >> (8 * $0)) }
     }
 
-    /// Encrypts the bytes from `text` on in place, and appends the tag over them and those from `head` on. Each counter may be used
-    /// once.
+    /// Encrypts `bytes[text...]` in place and appends a tag, which also authenticates `bytes[head..<text]`. `counter`
+    /// is the nonce and must never be reused with this key.
     public func seal(_ bytes: inout [UInt8], head: Int, text: Int, counter: UInt64) {
         let count = bytes.count
         bytes.append(contentsOf: repeatElement(0, count: Self.tagBytes))
@@ -45,7 +46,8 @@ public final class MessageKey: @unchecked Sendable {
         precondition(isSealed, "AES-256-GCM failed: \(library.takeError())")
     }
 
-    /// The text of a sealed message whose head has so many bytes; nil if it was changed, or sealed with another key.
+    /// Decrypts a message whose first `headBytes` bytes are authenticated plaintext. Returns nil if the message was
+    /// modified or sealed with another key.
     public func open(_ message: RawSpan, headBytes: Int, counter: UInt64) -> [UInt8]? {
         let count = message.byteCount - headBytes - Self.tagBytes
         guard count >= 0 else { return nil }

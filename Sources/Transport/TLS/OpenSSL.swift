@@ -1,13 +1,13 @@
 import Glibc
 
-/// OpenSSL 3, found while the program runs: nothing of it is linked. A node without a cluster key does not need it.
+/// Bindings to OpenSSL 3, which is loaded with `dlopen` on first use. A node that uses no encryption does not need it
+/// installed.
 ///
-/// The names are those of OpenSSL's manual, where each function is described. Macros have no symbol; what they stand for is
-/// named at the call.
+/// The functions have the names used in OpenSSL's manual. C macros have no symbols, so call sites use their numeric
+/// values and name the macro in a comment.
 public final class OpenSSL: Sendable {
-    /// The library is not installed, or is too old.
+    /// OpenSSL 3 is not installed, or lacks a required function.
     public struct LoadError: Error, CustomStringConvertible {
-        /// What is missing, and which package has it.
         public let description: String
     }
 
@@ -26,7 +26,7 @@ public final class OpenSSL: Sendable {
         ) -> Int32
     typealias FindSession = @convention(c) (Object, Bytes, Int, UnsafeMutablePointer<OpaquePointer?>?) -> Int32
 
-    // Errors wait in a queue of each thread, and would be taken for those of the next call.
+    // OpenSSL queues errors per thread. Clear the queue after a failure, or a later call will report a stale error.
     let ERR_get_error: @convention(c) @Sendable () -> UInt
     let ERR_reason_error_string: @convention(c) @Sendable (UInt) -> UnsafePointer<CChar>?
     let ERR_clear_error: @convention(c) @Sendable () -> Void
@@ -85,7 +85,7 @@ public final class OpenSSL: Sendable {
     let BIO_clear_flags: @convention(c) @Sendable (Object, Int32) -> Void
     let BIO_write: @convention(c) @Sendable (Object, UnsafeRawPointer?, Int32) -> Int32
 
-    // Certificates, and TLS with them.
+    // Certificates and certificate-based TLS.
     let EVP_PKEY_free: @convention(c) @Sendable (Object) -> Void
     let d2i_PrivateKey:
         @convention(c) @Sendable (Int32, UnsafeMutablePointer<Object>?, UnsafeMutablePointer<Bytes>, Int) -> Object
@@ -166,13 +166,13 @@ public final class OpenSSL: Sendable {
     let BIO_read: @convention(c) @Sendable (Object, UnsafeMutableRawPointer?, Int32) -> Int32
     let BIO_free: @convention(c) @Sendable (Object) -> Int32
 
-    /// Found once, as a look-up by name costs several times as much as a short message.
+    /// The cipher is fetched once, because a lookup by name costs more than encrypting a short message.
     private let aes: Address
     var aes256GCM: Object { OpaquePointer(bitPattern: aes.bits) }
 
     private struct Address: Sendable { let bits: UInt }
 
-    /// The library, loaded when it is first asked for.
+    /// The process-wide instance, loaded on first access.
     public static let shared = Result { () throws(LoadError) in try OpenSSL() }
 
     private init() throws(LoadError) {
@@ -180,7 +180,7 @@ public final class OpenSSL: Sendable {
             if let found = dlopen(name, RTLD_NOW | RTLD_LOCAL) { return found }
             throw LoadError(
                 description:
-                    "\(name) is missing, which seals what nodes send each other; install OpenSSL 3: apt-get install "
+                    "\(name) is missing, and encryption requires it; install OpenSSL 3: apt-get install "
                     + "libssl3, or dnf install openssl-libs")
         }
         let libraries = [try open("libcrypto.so.3"), try open("libssl.so.3")]
@@ -308,14 +308,14 @@ public final class OpenSSL: Sendable {
         aes = Address(bits: UInt(bitPattern: EVP_CIPHER_fetch(nil, "AES-256-GCM", nil)))
     }
 
-    /// Why the last call failed. Empties the thread's queue of errors.
+    /// Returns the reason for the last failure, and clears the thread's error queue.
     func takeError() -> String {
         defer { ERR_clear_error() }
         let code = ERR_get_error()
         return ERR_reason_error_string(code).map { String(cString: $0) } ?? "error \(code)"
     }
 
-    /// 32 bytes that only who has the key can compute from the message: HMAC-SHA256 (RFC 2104).
+    /// Returns the 32-byte HMAC-SHA256 of `message` (RFC 2104).
     public func mac(_ key: [UInt8], _ message: [UInt8]) -> [UInt8] {
         var out = [UInt8](repeating: 0, count: 32)
         let result = HMAC(EVP_sha256(), key, Int32(key.count), message, message.count, &out, nil)
@@ -323,7 +323,7 @@ public final class OpenSSL: Sendable {
         return out
     }
 
-    /// A key of 32 bytes for one purpose, made of a secret: HKDF-SHA256 (RFC 5869).
+    /// Derives a 32-byte key for `purpose` from `secret` with HKDF-SHA256 (RFC 5869).
     public func derive(_ secret: [UInt8], salt: [UInt8] = [], for purpose: String) -> [UInt8] {
         let extracted = mac(salt.isEmpty ? [UInt8](repeating: 0, count: 32) : salt, secret)
         return mac(extracted, Array(purpose.utf8) + [1])

@@ -1,7 +1,7 @@
-/// A key that checks signatures of JSON Web Tokens (RFC 7518). It knows its only algorithm, so that nobody can ask for another
-/// (RFC 8725, section 3.1).
+/// A key that verifies the signatures of JSON Web Tokens (RFC 7518). Each key is tied to one algorithm, which prevents
+/// algorithm confusion attacks (RFC 8725, section 3.1).
 public final class SignatureKey: Sendable {
-    /// The algorithms, by their names in tokens.
+    /// The raw values are those of a token's `alg` header.
     public enum Algorithm: String, Sendable {
         case hmac = "HS256"
         case rsa = "RS256"
@@ -9,19 +9,17 @@ public final class SignatureKey: Sendable {
         case ed25519 = "EdDSA"
     }
 
-    /// How it signs.
     public let algorithm: Algorithm
     private let library: OpenSSL
-    /// For `hmac`.
     private let secret: [UInt8]
     private let address: UInt
 
-    /// A secret that both ends have.
+    /// Creates an HMAC key from a shared secret.
     public init(_ library: OpenSSL, secret: [UInt8]) {
         (self.library, self.secret, algorithm, address) = (library, secret, .hmac, 0)
     }
 
-    /// RSA with modulus and exponent, big-endian. Nil if these are no key.
+    /// Creates an RSA public key from its big-endian modulus and exponent. Returns nil if OpenSSL rejects them.
     public convenience init?(_ library: OpenSSL, modulus: [UInt8], exponent: [UInt8]) {
         // rsaEncryption with NULL (RFC 8017, appendix A.1)
         let name: [UInt8] = [6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1, 5, 0]
@@ -29,7 +27,7 @@ public final class SignatureKey: Sendable {
         self.init(library, .rsa, DER.publicKey(name, key))
     }
 
-    /// ECDSA with P-256, 32 bytes for each coordinate.
+    /// Creates an ECDSA P-256 public key from two 32-byte coordinates.
     public convenience init?(_ library: OpenSSL, x: [UInt8], y: [UInt8]) {
         guard x.count == 32, y.count == 32 else { return nil }
         // id-ecPublicKey with secp256r1 (RFC 5480, section 2.1.1)
@@ -38,7 +36,7 @@ public final class SignatureKey: Sendable {
         self.init(library, .ecdsa, DER.publicKey(name, [4] + x + y))
     }
 
-    /// Ed25519, 32 bytes.
+    /// Creates an Ed25519 public key from its 32 bytes.
     public convenience init?(_ library: OpenSSL, ed25519 key: [UInt8]) {
         guard key.count == 32 else { return nil }
         self.init(library, .ed25519, DER.publicKey([6, 3, 0x2b, 0x65, 0x70], key))  // RFC 8410, section 3
@@ -58,14 +56,14 @@ public final class SignatureKey: Sendable {
 
     deinit { library.EVP_PKEY_free(OpaquePointer(bitPattern: address)) }
 
-    /// Whether a signature, as it stands in a token, is right for these bytes.
+    /// Returns whether `signature`, in the format used by tokens, is valid for `bytes`.
     public func verify(_ signature: [UInt8], of bytes: [UInt8]) -> Bool {
         switch algorithm {
         case .hmac:
             let right = library.mac(secret, bytes)
             return right.count == signature.count && zip(right, signature).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
         case .ecdsa:
-            // Tokens have both numbers one after the other (RFC 7518, section 3.4).
+            // A token concatenates r and s (RFC 7518, section 3.4), but OpenSSL expects a DER sequence.
             guard signature.count == 64 else { return false }
             let numbers = DER.number(Array(signature[..<32])) + DER.number(Array(signature[32...]))
             return check(DER.sequence(numbers), bytes)
@@ -85,11 +83,11 @@ public final class SignatureKey: Sendable {
     }
 }
 
-/// The few forms of DER that keys and signatures have (X.690).
+/// The subset of DER encoding (X.690) that public keys and signatures need.
 private enum DER {
     static func sequence(_ content: [UInt8]) -> [UInt8] { field(0x30, content) }
 
-    /// A number that is not negative, from big-endian bytes.
+    /// Encodes an unsigned big-endian integer.
     static func number(_ bytes: [UInt8]) -> [UInt8] {
         let digits = Array(bytes.drop { $0 == 0 })
         return field(2, (digits.first ?? 0x80) & 0x80 != 0 ? [0] + digits : digits)

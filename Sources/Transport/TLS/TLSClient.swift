@@ -1,12 +1,13 @@
 import Glibc
 
-/// The client's end of a TLS connection over a socket that the caller reads and writes.
+/// The client side of a TLS connection. The caller reads the socket and passes the data to `receive`; output is written
+/// to the socket directly.
 public final class TLSClient {
-    /// The authorities whose certificates a client accepts.
+    /// The certificate authorities that the client trusts.
     public enum Trust: Equatable, Sendable {
-        /// Those of the system, and those in a PEM file.
+        /// The system's trust store, plus the certificates in an optional PEM file.
         case system(andFile: String?)
-        /// Only those in this PEM text.
+        /// Only the certificates in this PEM text.
         case only(String)
         /// The server is not verified. Never send a credential over such a connection.
         case unverified
@@ -16,11 +17,11 @@ public final class TLSClient {
     private let context: OpaquePointer?
     private let stream: TLSStream
 
-    /// `host` is the name or address that the server's certificate must have.
+    /// `host` is the DNS name or IP address that the server's certificate must match.
     public init(_ library: OpenSSL, descriptor: Int32, host: String, trust: Trust) {
         self.library = library
         context = library.SSL_CTX_new(library.TLS_method())
-        _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, and buffers that move
+        _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, moving write buffer
         switch trust {
         case .system(let file):
             _ = library.SSL_CTX_set_default_verify_paths(context)
@@ -46,10 +47,10 @@ public final class TLSClient {
 
     deinit { library.SSL_CTX_free(context) }
 
-    /// Takes bytes that came from the socket.
+    /// Buffers encrypted bytes that the caller has read from the socket.
     public func receive(_ bytes: UnsafeRawBufferPointer) { _ = stream.wire.receive(bytes) }
 
-    /// Goes on with the handshake. True once it is done; throws why it failed.
+    /// Continues the handshake, and returns whether it is complete. Throws if it has failed.
     public func continueHandshake() throws(TLSError) -> Bool {
         switch stream.continueHandshake() {
         case .inProgress: return false
@@ -61,10 +62,11 @@ public final class TLSClient {
         }
     }
 
-    /// Encrypts and sends bytes. How many the socket took; nil if the connection is gone.
+    /// Encrypts and sends bytes. Returns the number accepted, or nil if the connection has failed.
     public func write(_ bytes: UnsafeRawBufferPointer) -> Int? { stream.write(bytes) }
 
-    /// Decrypts what came. The bytes, empty if there are none yet; nil at the end.
+    /// Decrypts the buffered input. Returns an empty array if more input is needed, and nil once the connection has
+    /// ended or failed.
     public func read() -> [UInt8]? {
         var found: [UInt8] = []
         var buffer = [UInt8](repeating: 0, count: 16 << 10)

@@ -1,10 +1,11 @@
 import Synchronization
 
-/// What a server proves to its clients: a certificate and its key. Connections keep the one that they began with.
+/// A server's certificate and private key. Existing connections keep their identity when the server switches to a new
+/// one.
 public final class TLSIdentity: Sendable {
     private let library: OpenSSL
     private let address: UInt
-    /// Other certificates for the same key, by the server name that a client requests (RFC 6066, section 3).
+    /// Alternative certificates for the same key, selected by the client's SNI host name (RFC 6066, section 3).
     private let byHost: [String: TLSIdentity]
 
     private let authorities = Mutex<[String]>([])
@@ -19,10 +20,10 @@ public final class TLSIdentity: Sendable {
         self.byHost = byHost
         let context = library.SSL_CTX_new(library.TLS_method())
         address = UInt(bitPattern: context)
-        // Old clients speak TLS 1.2, and nobody anything older (RFC 8996).
+        // Allow TLS 1.2 for older clients. Earlier versions are deprecated (RFC 8996).
         let isReady = library.SSL_CTX_ctrl(context, 123, 0x0303, nil) == 1  // SSL_CTX_set_min_proto_version
         precondition(isReady, "this OpenSSL has no TLS 1.2: \(library.takeError())")
-        // SSL_CTX_set_mode: partial writes, buffers that move, and no buffers for silent clients
+        // SSL_CTX_set_mode: partial writes, moving write buffer, release the buffers of idle connections
         _ = library.SSL_CTX_ctrl(context, 33, 1 | 2 | 0x10, nil)
         guard !byHost.isEmpty else { return }
         let choose: OpenSSL.ChooseCertificate = { ssl, identity in
@@ -32,7 +33,7 @@ public final class TLSIdentity: Sendable {
         library.SSL_CTX_set_cert_cb(context, choose, Unmanaged.passUnretained(self).toOpaque())
     }
 
-    /// Called during a handshake. Returns 1 to continue it.
+    /// Selects the certificate for the SNI host name during a handshake. Returns 1 to continue the handshake.
     private func chooseCertificate(for ssl: OpaquePointer?) -> Int32 {
         // TLSEXT_NAMETYPE_host_name
         guard let name = library.SSL_get_servername(ssl, 0), let other = byHost[String(cString: name).lowercased()]
@@ -40,15 +41,16 @@ public final class TLSIdentity: Sendable {
         return library.SSL_use_certificate(ssl, library.SSL_CTX_get0_certificate(other.context))
     }
 
-    /// Reads a certificate with its chain, and its key, from PEM files. Throws the reason if they do not fit.
+    /// Loads a certificate chain and its private key from PEM files. Throws if either is unreadable or they do not
+    /// match.
     public convenience init(_ library: OpenSSL, certificate: String, key: String) throws(TLSError) {
         self.init(library)
         guard library.SSL_CTX_use_certificate_chain_file(context, certificate) == 1 else {
             throw TLSError(description: "\(certificate) has no certificate: \(library.takeError())")
         }
-        // Without this, OpenSSL would ask for a password at the terminal, and the node would wait for it.
+        // Fail on an encrypted key. By default OpenSSL would block while prompting for a password on the terminal.
         library.SSL_CTX_set_default_passwd_cb(context) { _, _, _, _ in 0 }
-        // SSL_FILETYPE_PEM. A key of another type is taken, and found wrong by the check.
+        // SSL_FILETYPE_PEM. Loading accepts a key of the wrong type, so check it against the certificate too.
         guard library.SSL_CTX_use_PrivateKey_file(context, key, 1) == 1, library.SSL_CTX_check_private_key(context) == 1
         else {
             throw TLSError(description: "\(key) has no key for \(certificate): \(library.takeError())")
@@ -61,11 +63,11 @@ public final class TLSIdentity: Sendable {
         let isUsed =
             library.SSL_CTX_use_certificate(context, certificate) == 1
             && library.SSL_CTX_use_PrivateKey(context, key) == 1 && library.SSL_CTX_check_private_key(context) == 1
-        precondition(isUsed, "OpenSSL does not use its own certificate: \(library.takeError())")
+        precondition(isUsed, "OpenSSL rejected the generated certificate: \(library.takeError())")
     }
 
-    /// Lets clients prove who they are with certificates that these authorities have signed, as PEM. Who brings none is served all the
-    /// same, and who brings another one is refused.
+    /// Enables optional client certificates, issued by the CAs in this PEM text. A client without a certificate is
+    /// still served, but one with an untrusted certificate is rejected.
     public func accept(clientsOf authorities: [UInt8]) {
         self.authorities.withLock { $0 += CertificateAuthority.fingerprints(library, of: authorities) }
         let memory = library.BIO_new(library.BIO_s_mem())
@@ -80,12 +82,12 @@ public final class TLSIdentity: Sendable {
             library.X509_free(certificate)
             library.SSL_CTX_set_verify(context, 1, nil)  // SSL_VERIFY_PEER
         }
-        // Without it, OpenSSL resumes no session of a client that was asked for a certificate.
+        // With client verification enabled, OpenSSL needs a session id context in order to resume sessions.
         let name = Array("hypha".utf8)
         _ = library.SSL_CTX_set_session_id_context(context, name, UInt32(name.count))
     }
 
-    /// The server's end of a connection.
+    /// Creates the server side of a TLS connection on this socket.
     func accept(_ descriptor: Int32) -> TLSStream {
         let stream = TLSStream(library, context: context, descriptor: descriptor, isClient: false)
         stream.identity = self
@@ -93,8 +95,7 @@ public final class TLSIdentity: Sendable {
     }
 }
 
-/// Files are not what they should be.
+/// A failed handshake, or an unusable certificate or key file.
 public struct TLSError: Error, CustomStringConvertible {
-    /// Which file, and why.
     public let description: String
 }

@@ -1,14 +1,15 @@
 import Glibc
 
-/// TLS in front of a server for plain connections. What a client sends is decrypted and goes to the server through a pair of local
-/// sockets, and answers come back the same way. So the server need not know of it, and plain connections cost nothing.
+/// An in-process proxy that terminates TLS for a `ClientServer`.
+///
+/// After the handshake it creates a socket pair, hands one end to the server, and relays plaintext through the other.
+/// The server thus needs no TLS logic, and plaintext connections pay nothing for TLS support.
 final class TLSProxy: EventHandler, LoopObserver {
-    /// The most clients that have not finished their handshakes. Another one takes the place of the oldest of the host that has
-    /// most of them.
+    /// The maximum number of concurrent handshakes. Beyond it, the host with the most handshakes loses its oldest one.
     private static let maximumHandshakes = 256
     private static let handshakeMicroseconds: UInt64 = 10_000_000
     private static let lingerMicroseconds: UInt64 = 2_000_000
-    /// How long a client may take nothing of what the server has left for it.
+    /// How long a client may go without reading after the server has closed its end.
     private static let silenceMicroseconds: UInt64 = 30_000_000
 
     private final class Client {
@@ -16,18 +17,19 @@ final class TLSProxy: EventHandler, LoopObserver {
         let outer: Int32
         let remote: SocketAddress?
         let tls: TLSStream
-        /// The authorities that the handshake trusts.
+        /// The fingerprints of the client CAs that were trusted when the handshake began.
         var authorities: [String] = []
-        /// The end of the pair that is here; -1 until the handshake is done.
+        /// The proxy's end of the socket pair, or -1 until the handshake is complete.
         var inner: Int32 = -1
         var toServer = ByteBuffer()
         var toClient = ByteBuffer()
         var watched: (outer: Readiness, inner: Readiness) = (.read, [])
-        /// The server has hung up, and epoll would say so without end: what it left is read as the client takes it.
+        /// Set when the server has closed its end. `inner` is then removed from epoll, which would report the hang-up
+        /// forever, and its remaining data is read whenever the client can take more.
         var serverIsGone = false
-        /// One side sends no more.
+        /// Whether each side has finished sending.
         var (clientHasEnded, serverHasEnded) = (false, false)
-        /// When to stop waiting for the client, in microseconds; `.max` for never.
+        /// When to give up on the client, in microseconds of the loop's clock, or `.max` for never.
         var deadline: UInt64
 
         init(_ slot: Int, _ outer: Int32, _ remote: SocketAddress?, _ tls: TLSStream, deadline: UInt64) {
@@ -42,18 +44,18 @@ final class TLSProxy: EventHandler, LoopObserver {
         }
     }
 
-    /// What new clients are shown.
+    /// The certificate presented to new clients.
     var identity: TLSIdentity
     private let loop: EventLoop
     private let adopt: (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> Bool
     private var clients: [Client?] = []
     private var freeSlots: [Int] = []
-    /// Clients whose handshakes are under way, the oldest first.
+    /// The slots of clients with a handshake in progress, oldest first.
     private var handshakes: [Int] = []
     private let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
     private let plain = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
 
-    /// `adopt` gives the server its end of a connection; false if the server takes no more.
+    /// `adopt` hands the server its end of a new socket pair, and returns false if the server rejects it.
     init(
         _ loop: EventLoop, _ identity: TLSIdentity,
         adopt: @escaping (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> Bool
@@ -67,7 +69,8 @@ final class TLSProxy: EventHandler, LoopObserver {
         plain.deallocate()
     }
 
-    /// The open files here, besides those of the server, and those that clients will need after their handshakes.
+    /// The descriptors that the proxy uses or will need for pending handshakes, excluding those already handed to the
+    /// server.
     var descriptors: Int { 2 * (clients.count - freeSlots.count) + handshakes.count }
 
     private func evictHandshake() {
@@ -76,7 +79,7 @@ final class TLSProxy: EventHandler, LoopObserver {
         if let oldest = hosts.values.max(by: { $0.count < $1.count })?.first { destroy(oldest) }
     }
 
-    /// Takes a client that has just connected.
+    /// Starts the handshake with a newly accepted client.
     func accept(_ descriptor: consuming FileDescriptor, from remote: SocketAddress?) {
         if handshakes.count >= Self.maximumHandshakes { evictHandshake() }
         Socket.setNoDelay(descriptor.raw)
@@ -95,7 +98,7 @@ final class TLSProxy: EventHandler, LoopObserver {
         handshakes.append(slot)
     }
 
-    /// Ends everything at once.
+    /// Closes all connections immediately.
     func shutDown() {
         for case let client? in clients { destroy(client) }
         loop.remove(self)
@@ -110,9 +113,9 @@ final class TLSProxy: EventHandler, LoopObserver {
         freeSlots.append(client.slot)
     }
 
-    // MARK: - The loop's side
+    // MARK: - Event loop callbacks
 
-    /// When some client may be late.
+    /// No client's deadline is earlier than this.
     private(set) var deadline = UInt64.max
 
     func endTurn(now: UInt64) {
@@ -184,9 +187,9 @@ final class TLSProxy: EventHandler, LoopObserver {
         if !isTaken || !isWatched { destroy(client) }
     }
 
-    // MARK: - Both ways
+    // MARK: - Relaying
 
-    /// Passes on what the client has sent, as far as the server takes it.
+    /// Decrypts the client's data and forwards it until the server's socket is full.
     private func sendIn(_ client: Client) {
         while true {
             if !client.toServer.isEmpty {
@@ -208,7 +211,7 @@ final class TLSProxy: EventHandler, LoopObserver {
         }
     }
 
-    /// Passes on what the server has sent, as far as the client takes it.
+    /// Encrypts the server's data and forwards it until the client's socket is full.
     private func sendOut(_ client: Client) {
         while true {
             while !client.toClient.isEmpty {
@@ -234,14 +237,14 @@ final class TLSProxy: EventHandler, LoopObserver {
         }
     }
 
-    /// Reads on where there is room for it, and watches for room where there is none.
+    /// Applies backpressure: reads from each side only while the other side has no pending output.
     private func settle(_ client: Client) {
         var (outer, inner): (Readiness, Readiness) = ([], [])
         if !client.clientHasEnded, client.toServer.isEmpty { outer.insert(.read) }
         if !client.toClient.isEmpty { outer.insert(.write) }
         if !client.serverHasEnded, client.toClient.isEmpty { inner.insert(.read) }
         if !client.toServer.isEmpty { inner.insert(.write) }
-        // The end of a client that has got all is all that is left to hear.
+        // Everything has been sent, so only wait for the client to close.
         if client.serverHasEnded, !client.clientHasEnded { outer = .read }
         if outer != client.watched.outer { loop.watch(client.outer, for: outer) }
         if client.inner >= 0, !client.serverIsGone, inner != client.watched.inner {

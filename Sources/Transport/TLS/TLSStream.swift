@@ -1,4 +1,4 @@
-/// Somebody with a certificate.
+/// A client that has authenticated with a certificate.
 public struct TLSPeer: Equatable, Sendable {
     /// The certificate's common name.
     public let subject: String
@@ -8,18 +8,18 @@ public struct TLSPeer: Equatable, Sendable {
     public let authorities: [String]
 }
 
-/// One end of a TLS connection. The owner reads the socket and passes the bytes to `wire`; what is written goes to the socket at once.
+/// One end of a TLS connection. The owner reads the socket and passes the data to `wire`; output is written to the
+/// socket directly.
 ///
-/// Errors of OpenSSL wait in a queue of the thread. Whoever meets one here takes it out, so that the next call finds none.
+/// Every method clears OpenSSL's per-thread error queue after a failure, so that later calls do not see stale errors.
 final class TLSStream {
-    /// How far the handshake is.
     enum Progress: Equatable {
         case inProgress
         case done
         case failed(String)
     }
 
-    /// Decrypted bytes of one call of `read`.
+    /// The result of `read`. `nothing` means that more input is needed.
     enum Read: Equatable {
         case bytes(Int)
         case nothing
@@ -27,7 +27,7 @@ final class TLSStream {
         case failed(String)
     }
 
-    /// The most plain bytes in one record (RFC 8446, section 5.1).
+    /// The maximum plaintext size of a record (RFC 8446, section 5.1).
     private static let recordBytes = 16 << 10
     private static let wantsRead: Int32 = 2  // SSL_ERROR_WANT_READ
     private static let wantsWrite: Int32 = 3  // SSL_ERROR_WANT_WRITE
@@ -39,20 +39,20 @@ final class TLSStream {
     var identity: TLSIdentity?
     private let library: OpenSSL
 
-    /// Sends to this descriptor, and does not close it.
+    /// The stream writes to `descriptor` but does not own it.
     init(_ library: OpenSSL, context: OpaquePointer?, descriptor: Int32, isClient: Bool) {
         self.library = library
         ssl = library.SSL_new(context)
         wire = TLSWire(library, descriptor: descriptor)
         let bio = wire.makeBIO()
-        precondition(ssl != nil && bio != nil, "OpenSSL has no memory: \(library.takeError())")
-        library.SSL_set_bio(ssl, bio, bio)  // frees it with the stream
+        precondition(ssl != nil && bio != nil, "OpenSSL is out of memory: \(library.takeError())")
+        library.SSL_set_bio(ssl, bio, bio)  // `ssl` takes ownership of the BIO
         if isClient { library.SSL_set_connect_state(ssl) } else { library.SSL_set_accept_state(ssl) }
     }
 
     deinit { library.SSL_free(ssl) }
 
-    /// Goes on with the handshake, after bytes came.
+    /// Continues the handshake after more input has arrived.
     func continueHandshake() -> Progress {
         let result = library.SSL_do_handshake(ssl)
         if result == 1 { return .done }
@@ -60,7 +60,8 @@ final class TLSStream {
         return code == Self.wantsRead || code == Self.wantsWrite ? .inProgress : .failed(library.takeError())
     }
 
-    /// Whom the other end's certificate names, if it has shown one that counts.
+    /// Returns the subject of the other end's certificate, or nil if it presented none or the certificate has no common
+    /// name.
     func peer(trusting authorities: [String]) -> TLSPeer? {
         guard let certificate = library.SSL_get1_peer_certificate(ssl) else { return nil }
         defer { library.X509_free(certificate) }
@@ -76,7 +77,7 @@ final class TLSStream {
         return TLSPeer(subject: subject, untilMs: WallClock.milliseconds() + leftMs, authorities: authorities)
     }
 
-    /// Decrypts what has come.
+    /// Decrypts received data into `buffer`.
     func read(into buffer: UnsafeMutableRawBufferPointer) -> Read {
         let count = library.SSL_read(ssl, buffer.baseAddress, Int32(buffer.count))
         if count > 0 { return .bytes(Int(count)) }
@@ -87,14 +88,14 @@ final class TLSStream {
         }
     }
 
-    /// Tells the other end that nothing more comes.
+    /// Sends a `close_notify` alert.
     func end() {
         _ = library.SSL_shutdown(ssl)
         library.ERR_clear_error()
     }
 
-    /// Encrypts and sends bytes. Returns how many the system took: 0 if it takes none now, nil if the connection has failed. What
-    /// was not taken has to be written again.
+    /// Encrypts and sends bytes. Returns the number accepted, which is 0 if the socket is full, or nil if the
+    /// connection has failed. The caller must pass the remaining bytes again.
     func write(_ bytes: UnsafeRawBufferPointer) -> Int? {
         wire.hasMore = bytes.count > Self.recordBytes
         defer { wire.hasMore = false }

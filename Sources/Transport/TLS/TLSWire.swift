@@ -1,31 +1,33 @@
 import Glibc
 
-/// The encrypted side of a TLS connection: the `BIO` from which OpenSSL reads records, and to which it writes them.
+/// A custom OpenSSL `BIO` that carries the encrypted side of a connection.
 ///
-/// OpenSSL's own kinds of `BIO` would clear a buffer and copy all received bytes into it, and send each record by itself.
+/// OpenSSL's built-in BIOs would copy all received data into a zeroed buffer and send each record separately. This one
+/// reads from the caller's buffer in place, and uses `MSG_MORE` to coalesce records.
 final class TLSWire {
-    /// The most bytes that wait to be decrypted. They pile up if the other end sends and never reads, because OpenSSL has to
-    /// send what the protocol asks for before it reads on.
+    /// The limit on buffered input. Input accumulates if the peer sends but never reads, because OpenSSL must write its
+    /// protocol replies before it reads further.
     private static let maximumWaiting = 1 << 20
 
     private let library: OpenSSL
     private let descriptor: Int32
-    /// Unread bytes of earlier calls of `receive`, and of the current one.
+    /// Unread input: `kept` is copied from earlier calls of `receive`, and `lent` is borrowed from the current one.
     private var kept = ByteBuffer()
     private var lent = UnsafeRawBufferPointer(start: nil, count: 0)
-    /// Set while another record is about to follow. The system then sends both together, and the other end wakes up once.
+    /// Set while another record will follow immediately, so that the kernel sends both together and the peer wakes only
+    /// once.
     var hasMore = false
-    /// The bytes that the system has taken so far.
+    /// The encrypted bytes written to the socket so far.
     private(set) var bytesSent = 0
 
-    /// Sends to this descriptor, and does not close it.
+    /// The wire writes to `descriptor` but does not own it.
     init(_ library: OpenSSL, descriptor: Int32) { (self.library, self.descriptor) = (library, descriptor) }
 
     /// Received bytes that OpenSSL has not read yet.
     var waitingBytes: Int { kept.count + lent.count }
 
-    /// Lets OpenSSL read received bytes in place during `body`, and keeps a copy of the rest. Returns false, and does
-    /// nothing, if too many wait already.
+    /// Lets OpenSSL read `bytes` in place during `body`, then copies the unread rest. Returns false without calling
+    /// `body` if too much input is buffered.
     func receive(_ bytes: UnsafeRawBufferPointer, during body: () -> Void = {}) -> Bool {
         guard kept.count + bytes.count <= Self.maximumWaiting else { return false }
         lent = bytes
@@ -34,7 +36,7 @@ final class TLSWire {
         return true
     }
 
-    /// Returns how many bytes were copied; nil if none wait.
+    /// Returns the number of bytes copied, or nil if no input is available.
     private func read(into buffer: UnsafeMutableRawBufferPointer) -> Int? {
         let source = kept.isEmpty ? lent : UnsafeRawBufferPointer(kept.readable)
         guard !source.isEmpty else { return nil }
@@ -44,7 +46,7 @@ final class TLSWire {
         return count
     }
 
-    /// Returns how many bytes the socket took, -1 if the connection is gone, and nil if the socket takes none now.
+    /// Returns the number of bytes written, nil if the socket is full, or -1 if the connection has failed.
     private func write(_ bytes: UnsafeRawBufferPointer) -> Int? {
         let count = send(descriptor, bytes.baseAddress, bytes.count, Int32(MSG_NOSIGNAL | (hasMore ? MSG_MORE : 0)))
         guard count >= 0 else { return errno == EAGAIN || errno == EINTR ? nil : -1 }
@@ -52,16 +54,17 @@ final class TLSWire {
         return count
     }
 
-    // MARK: - OpenSSL's side
+    // MARK: - BIO callbacks
 
-    /// A `BIO` that the caller has to free while this object is alive; nil if there is no memory.
+    /// Creates a `BIO` for this wire, or returns nil if allocation fails. The caller must free it before the wire is
+    /// deallocated.
     func makeBIO() -> OpaquePointer? {
         guard let method = Self.method, let bio = library.BIO_new(method) else { return nil }
         library.BIO_set_data(bio, Unmanaged.passUnretained(self).toOpaque())
         return bio
     }
 
-    /// The callbacks, as BIO_meth_new(3) describes them. Nothing changes the table once it is made.
+    /// The callback table (see BIO_meth_new(3)). It is immutable once created, so threads can share it.
     private nonisolated(unsafe) static let method: OpaquePointer? = {
         // BIO_TYPE_SOURCE_SINK
         guard let library = try? OpenSSL.shared.get(), let method = library.BIO_meth_new(0x400, "wire") else {
@@ -81,7 +84,7 @@ final class TLSWire {
     /// BIO_FLAGS_SHOULD_RETRY with BIO_FLAGS_READ or BIO_FLAGS_WRITE.
     private enum Retry: Int32 { case reading = 0x9, writing = 0xa }
 
-    /// Runs a callback on the wire of a `BIO`. If it returns nil, OpenSSL is told to try again later.
+    /// Runs a read or write callback on the wire that belongs to `bio`. A nil result makes OpenSSL retry later.
     private static func transfer(_ bio: OpaquePointer?, _ retry: Retry, _ body: (TLSWire) -> Int?) -> Int32 {
         guard let library = try? OpenSSL.shared.get(), let wire = library.BIO_get_data(bio) else { return -1 }
         library.BIO_clear_flags(bio, Retry.reading.rawValue | Retry.writing.rawValue)

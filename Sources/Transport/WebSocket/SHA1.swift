@@ -1,6 +1,6 @@
-/// SHA-1 (RFC 3174) and base64 (RFC 4648), only for the WebSocket handshake.
+/// SHA-1 (RFC 3174). It is not secure, and is used only because the WebSocket handshake requires it.
 enum SHA1 {
-    /// The 20 bytes of the digest.
+    /// Returns the 20-byte digest.
     static func digest(_ message: [UInt8]) -> [UInt8] {
         var padded = message
         padded.append(0x80)

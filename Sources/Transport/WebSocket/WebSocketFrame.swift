@@ -1,32 +1,33 @@
 import Glibc
 
-/// The kind of a message.
+/// The type of a WebSocket data message (RFC 6455, section 5.6).
 public enum WebSocketMessage: UInt8, Sendable {
-    /// Valid UTF-8.
+    /// A message whose payload is valid UTF-8.
     case text = 1
-    /// Any bytes.
+    /// A message with an arbitrary payload.
     case binary = 2
 }
 
-/// Frames as bytes (RFC 6455, section 5.2).
+/// Encodes WebSocket frames (RFC 6455, section 5.2). Use ``WebSocketReceiver`` to decode them.
 public enum WebSocketFrame {
-    /// The operation codes.
+    /// The type of a frame.
     public enum Opcode: UInt8, Sendable {
-        /// Continues a message.
+        /// A further fragment of a message.
         case continuation = 0
-        /// Begins a text message.
+        /// A text message, or its first fragment.
         case text = 1
-        /// Begins a binary message.
+        /// A binary message, or its first fragment.
         case binary = 2
-        /// Ends the conversation.
+        /// Starts or confirms the closing handshake.
         case close = 8
-        /// Asks for a pong.
+        /// Requests a pong with the same payload.
         case ping = 9
-        /// Answers a ping.
+        /// The reply to a ping.
         case pong = 10
     }
 
-    /// Appends a whole final frame of a client. `mask` should be random.
+    /// Appends an unfragmented, masked frame, as a client must send it. Use a new unpredictable `mask` for each frame,
+    /// such as bits of ``Entropy/next()``.
     public static func appendFromClient(
         _ opcode: Opcode, _ payload: RawSpan, mask: UInt32, into out: inout [UInt8]
     ) {
@@ -39,9 +40,10 @@ public enum WebSocketFrame {
         out.withUnsafeMutableBytes { Masking.apply(mask, UnsafeMutableRawBufferPointer(rebasing: $0[start...])) }
     }
 
-    /// The payload of a close frame.
+    /// Returns the payload of a close frame, with `reason` truncated to 123 bytes.
     public static func closePayload(_ code: UInt16, _ reason: String) -> [UInt8] {
-        // A control frame has at most 125 bytes. The reason is cut between characters.
+        // A control frame's payload has at most 125 bytes. Truncate at a character boundary to keep the reason valid
+        // UTF-8.
         var text = ""
         for character in reason {
             if text.utf8.count + character.utf8.count > 123 { break }
@@ -82,7 +84,7 @@ struct FrameHeader {
         }
     }
 
-    /// The first line of a chunk (RFC 9112, section 7.1).
+    /// Creates the size line of an HTTP chunk (RFC 9112, section 7.1).
     init(chunk length: Int) {
         precondition(length >= 0 && length >> 32 == 0, "a chunk is below 4 GiB")
         count = 0
@@ -112,7 +114,7 @@ struct FrameHeader {
 
 /// Masking of client frames (RFC 6455, section 5.3).
 enum Masking {
-    /// Applies the mask to eight bytes at a time. Its first byte in memory is the first on the wire.
+    /// XORs `bytes` with the mask, eight bytes at a time. The mask's byte order in memory is its order on the wire.
     static func apply(_ mask: UInt32, _ bytes: UnsafeMutableRawBufferPointer) {
         guard let base = bytes.baseAddress else { return }
         let wide = UInt64(mask) << 32 | UInt64(mask)

@@ -1,14 +1,17 @@
-/// The opening handshake (RFC 6455, section 4), for servers and clients.
+/// The WebSocket opening handshake (RFC 6455, section 4).
+///
+/// A client sends ``request(host:target:key:headers:)`` and validates the reply with ``checkResponse(_:key:)``. A
+/// server parses the request with ``HTTPParser`` and validates it with ``check(_:_:)``.
 public enum WebSocketHandshake {
-    /// A server's answer to a handshake.
+    /// The result of validating a client's upgrade request.
     enum Verdict: Equatable {
-        /// 101, with this value of `Sec-WebSocket-Accept`.
+        /// The request is valid. Respond with 101 and this value in `Sec-WebSocket-Accept`.
         case accept([UInt8])
-        /// 426: the version is not 13.
+        /// `Sec-WebSocket-Version` is not 13. Respond with 426.
         case wrongVersion
-        /// 400: the key is not 16 bytes in base64.
+        /// `Sec-WebSocket-Key` is not 16 bytes in base64. Respond with 400.
         case badKey
-        /// 400: not a handshake at all.
+        /// The request does not ask for a WebSocket upgrade.
         case notUpgrade
     }
 
@@ -29,17 +32,18 @@ public enum WebSocketHandshake {
         }
     }
 
-    /// `Sec-WebSocket-Accept` for a key (section 4.2.2, item 5.4).
+    /// Computes `Sec-WebSocket-Accept` for a key (RFC 6455, section 4.2.2).
     public static func acceptValue(for key: [UInt8]) -> [UInt8] {
         Base64.encode(SHA1.digest(key + Array("258EAFA5-E914-47DA-95CA-C5AB0DC85B11".utf8)))
     }
 
-    /// A key for `request`, from 16 random bytes.
+    /// Returns a value for `Sec-WebSocket-Key`, given 128 random bits.
     public static func key(_ high: UInt64, _ low: UInt64) -> [UInt8] {
         Base64.encode(withUnsafeBytes(of: (high, low)) { Array($0) })
     }
 
-    /// The request of a client. `target` is path and query, percent-encoded; `headers` are further whole lines.
+    /// Returns a client's upgrade request. `target` is the percent-encoded path and query, and `headers` holds more
+    /// header lines, each ending with CR LF. The arguments are not sanitized.
     public static func request(host: String, target: String, key: [UInt8], headers: String = "") -> [UInt8] {
         Array(
             """
@@ -54,29 +58,29 @@ public enum WebSocketHandshake {
             """.utf8)
     }
 
-    /// What the answer means for a client.
+    /// The result of validating the server's response to an upgrade request.
     public enum Response: Equatable, Sendable {
-        /// The head is not whole.
+        /// The response head is incomplete. Call again with more bytes.
         case needMore
-        /// The server agrees. Frames begin at this offset.
+        /// The upgrade succeeded. Frames start at the offset `consumed`.
         case accepted(consumed: Int)
-        /// The server refuses, for this reason.
+        /// The upgrade failed for the given reason. `status` is 0 if the response is not HTTP.
         case refused(status: Int, String)
     }
 
-    /// Checks the answer to a request that was sent with `key`.
+    /// Validates the server's response to a request that was sent with `key`.
     public static func checkResponse(_ bytes: RawSpan, key: [UInt8]) -> Response {
         switch HTTPResponseHead.read(bytes) {
         case .needMore: return .needMore
-        case .malformed: return .refused(status: 0, "the answer is not HTTP; is another service on this port?")
+        case .malformed: return .refused(status: 0, "the response is not HTTP; is another service on this port?")
         case .head(let head):
             guard head.status == 101 else {
-                return .refused(status: head.status, "the server answered \(head.status) instead of 101")
+                return .refused(status: head.status, "the server responded with \(head.status) instead of 101")
             }
             guard let accept = head.header("sec-websocket-accept", in: bytes),
                 bytes.text(accept) == String(decoding: acceptValue(for: key), as: UTF8.self)
             else {
-                return .refused(status: 101, "the answer's Sec-WebSocket-Accept does not belong to the request's key")
+                return .refused(status: 101, "Sec-WebSocket-Accept does not match the request's key")
             }
             return .accepted(consumed: head.end)
         }

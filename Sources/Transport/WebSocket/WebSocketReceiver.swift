@@ -1,51 +1,52 @@
 import Glibc
 
-/// Reads frames from bytes of the caller and joins them to messages (RFC 6455, section 5). No I/O.
+/// An incremental parser that validates WebSocket frames and reassembles them into messages (RFC 6455, section 5).
 ///
-/// Payloads are unmasked in place. The caller keeps the bytes that were not consumed, and passes them again with the
-/// bytes behind them.
+/// It performs no I/O and supports no extensions. The caller owns the input buffer and calls ``read(_:at:)`` until it
+/// returns ``Step/needMore``. Payloads are unmasked in place, and only fragmented messages are copied.
 public struct WebSocketReceiver: Sendable {
-    /// The end of the connection that reads. Frames of clients are always masked, those of servers never.
+    /// The side of the connection that a receiver is on, which determines whether frames must be masked.
     public enum Role: Sendable {
-        /// Reads what clients send.
+        /// Receives masked frames from a client.
         case server
-        /// Reads what a server sends.
+        /// Receives unmasked frames from a server.
         case client
     }
 
-    /// The result of one read. Ranges are offsets into the bytes.
+    /// The result of ``WebSocketReceiver/read(_:at:)``. Ranges refer to the input buffer.
     public enum Step: Equatable, Sendable {
-        /// The next frame is not whole.
+        /// The next frame is incomplete. Keep the bytes from the offset on, and read again when more have arrived.
         case needMore
-        /// A message in one frame.
+        /// An unfragmented message with its payload.
         case message(WebSocketMessage, Range<Int>)
-        /// A message of several frames. It is in `assembly` until the next read.
+        /// A fragmented message is complete. Its payload is in ``WebSocketReceiver/assembly`` until the next read.
         case assembled(WebSocketMessage)
-        /// Answer with a pong of the same bytes.
+        /// A ping. Reply with a pong that has the same payload.
         case ping(Range<Int>)
-        /// Nothing to do.
+        /// A pong, which needs no reply.
         case pong(Range<Int>)
-        /// The other side closes the conversation, with this code if it gave one.
+        /// A close frame, with its status code if it has one.
         case close(code: UInt16?, reason: Range<Int>)
-        /// The other side violated the protocol. Send this close code, then close.
+        /// The peer violated the protocol. Send a close frame with this code and close the connection.
         case failed(code: UInt16, reason: String)
     }
 
     private let role: Role
     private let limit: Int
-    /// The message whose fragments are arriving.
+    /// The payload of the current fragmented message.
     public private(set) var assembly: [UInt8] = []
     private var fragmented: WebSocketMessage?
     private var isAssembled = false
     private var utf8 = UTF8Validator()
 
-    /// Messages may have at most `limit` bytes.
+    /// Creates a receiver that fails with close code 1009 if a message exceeds `limit` bytes.
     public init(_ role: Role, limit: Int = 1 << 20) {
         self.role = role
         self.limit = limit
     }
 
-    /// Reads the next frames from `offset`, and moves it behind the consumed bytes.
+    /// Parses frames from `offset` until it has a message or a control frame, and advances `offset` past the consumed
+    /// bytes.
     public mutating func read(_ bytes: inout MutableRawSpan, at offset: inout Int) -> Step {
         if isAssembled {
             isAssembled = false
@@ -62,7 +63,7 @@ public struct WebSocketReceiver: Sendable {
         }
     }
 
-    /// Reads one frame. Nil if it is not whole, `.some(nil)` if it was a fragment of an unfinished message.
+    /// Parses one frame. Returns nil if it is incomplete, and `.some(nil)` if it is a non-final fragment.
     private mutating func next(_ all: UnsafeMutableRawBufferPointer, at offset: inout Int) -> Step?? {
         let available = all.count - offset
         guard available >= 2 else { return nil }
@@ -78,13 +79,13 @@ public struct WebSocketReceiver: Sendable {
         if length == 126 {
             guard available >= 4 else { return nil }
             length = Int(all[offset + 2]) << 8 | Int(all[offset + 3])
-            if length < 126 { return .some(.failed(code: 1002, reason: "a length has needless bytes")) }
+            if length < 126 { return .some(.failed(code: 1002, reason: "the length is not minimally encoded")) }
             size = 4
         } else if length == 127 {
             guard available >= 10 else { return nil }
             let wide = UInt64(bigEndian: (all.baseAddress! + offset + 2).loadUnaligned(as: UInt64.self))
             if wide >> 63 != 0 { return .some(.failed(code: 1002, reason: "a length has its highest bit set")) }
-            if wide < 65_536 { return .some(.failed(code: 1002, reason: "a length has needless bytes")) }
+            if wide < 65_536 { return .some(.failed(code: 1002, reason: "the length is not minimally encoded")) }
             length = Int(wide)
             size = 10
         }
@@ -121,16 +122,16 @@ public struct WebSocketReceiver: Sendable {
         if (second & 0x80 != 0) != (role == .server) {
             return .failure(
                 Violation(
-                    reason: role == .server ? "a client has to mask its frames" : "a server must not mask its frames"))
+                    reason: role == .server ? "a client must mask its frames" : "a server must not mask its frames"))
         }
         if opcode.isControl {
             if !isFinal { return .failure(Violation(reason: "a control frame is fragmented")) }
-            if second & 0x7f > 125 { return .failure(Violation(reason: "a control frame is above 125 bytes")) }
+            if second & 0x7f > 125 { return .failure(Violation(reason: "a control frame exceeds 125 bytes")) }
         } else if (opcode == .continuation) != (fragmented != nil) {
             return .failure(
                 Violation(
                     reason: fragmented == nil
-                        ? "a continuation has nothing to continue" : "a message begins inside a fragmented one"))
+                        ? "unexpected continuation frame" : "a message begins inside a fragmented one"))
         }
         return .success(Header(opcode: opcode, isFinal: isFinal))
     }
@@ -157,10 +158,10 @@ public struct WebSocketReceiver: Sendable {
 
     private func close(_ payload: UnsafeRawBufferPointer, _ range: Range<Int>) -> Step {
         if payload.isEmpty { return .close(code: nil, reason: range) }
-        guard payload.count >= 2 else { return .failed(code: 1002, reason: "a close frame has half a code") }
+        guard payload.count >= 2 else { return .failed(code: 1002, reason: "a close frame has a truncated code") }
         let code = UInt16(payload[0]) << 8 | UInt16(payload[1])
         guard WebSocketFrame.isValidCloseCode(code) else {
-            return .failed(code: 1002, reason: "a close frame has a code that must not be sent")
+            return .failed(code: 1002, reason: "a close frame has an invalid code")
         }
         var text = UTF8Validator()
         guard text.accept(UnsafeRawBufferPointer(rebasing: payload[2...])), text.isAtBoundary else {

@@ -1,7 +1,7 @@
 import CRDT
 import Testing
 
-/// Reads with a cursor over all of the bytes.
+/// Runs `body` with a cursor over all of `bytes`.
 private func read<T>(
     _ bytes: [UInt8], _ body: (inout ByteCursor, RawSpan) throws(DecodeError) -> T
 ) throws(DecodeError) -> T {
@@ -58,7 +58,7 @@ struct ByteCursorTests {
     }
 
     @Test(
-        "refuses an overlong varint and one of more than 64 bits",
+        "rejects an overlong varint and one of more than 64 bits",
         arguments: [
             [0x80, 0x00], [0xff, 0x80, 0x00], [0x81, 0x80, 0x80, 0x00],
             [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02],

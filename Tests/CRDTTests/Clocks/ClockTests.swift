@@ -16,7 +16,7 @@ struct HybridClockTests {
         #expect(HybridClock(last: 9).last == 9)
     }
 
-    @Test("carries a counter that overflows into the milliseconds")
+    @Test("carries a counter overflow into the milliseconds")
     func overflow() {
         var clock = HybridClock(last: 1_000 << 16 + 0xffff)
         let stamp = HybridTimestamp(time: clock.next(physicalMilliseconds: 1_000), replica: ReplicaID(1))
@@ -24,9 +24,9 @@ struct HybridClockTests {
         #expect(stamp.counter == 0)
     }
 
-    @Test("never goes backwards, whatever physical time and peers do")
+    @Test("never goes backwards, for random physical and observed times")
     func random() {
-        var random = Seeded(11)
+        var random = SeededGenerator(11)
         var clock = HybridClock()
         var last: UInt64 = 0
         for _ in 0..<10_000 {
@@ -37,7 +37,7 @@ struct HybridClockTests {
         }
     }
 
-    @Test("reads at physical time, and never before an observed time")
+    @Test("returns the later of physical time and the last observed time")
     func reading() {
         var clock = HybridClock()
         #expect(clock.milliseconds(physicalMilliseconds: 500) == 500)

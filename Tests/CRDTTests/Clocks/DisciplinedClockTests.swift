@@ -17,7 +17,7 @@ struct DisciplinedClockTests {
         #expect(clock.corrections == 1)
     }
 
-    @Test("returns to its own time when the majority that it followed has ended")
+    @Test("returns to its own time when the majority that it followed is gone")
     mutating func returns() {
         for peer in [ada, bob] { _ = clock.observe(peer, clockMs: 20_000_000, ageMs: 1, monotonicMs: 0) }
         #expect(clock.observe(bob, clockMs: 20_000_000, ageMs: 1, monotonicMs: 0) == nil)
@@ -42,7 +42,7 @@ struct DisciplinedClockTests {
 
     @Test("does not mistake the age of a message for a slow clock", arguments: [nil, 501, 8_000])
     mutating func late(ageMs: UInt64?) {
-        // Both peers are right; their messages lay eight seconds in the socket of a stopped process.
+        // Both peers' clocks are correct, but their messages waited eight seconds in the socket of a paused process.
         for peer in [ada, bob] {
             #expect(clock.observe(peer, clockMs: 10_002_000, ageMs: ageMs, monotonicMs: 10_000) == nil)
         }
@@ -62,7 +62,7 @@ private let (cyd, dee) = (ReplicaID(3), ReplicaID(4))
 struct DisciplinedClockPeerTests {
     var clock = DisciplinedClock(wallMs: 1_000_000, monotonicMs: 0, maxSkewMs: 2_000)
 
-    /// Hears a peer that is `aheadMs` ahead of this clock, at this monotonic moment.
+    /// Reports a reading from a peer whose clock is `aheadMs` ahead of this one.
     private mutating func read(_ peer: ReplicaID, aheadMs: Int64, at monotonicMs: UInt64) -> Int64? {
         let theirs = UInt64(Int64(clock.milliseconds(monotonicMs: monotonicMs)) + aheadMs)
         return clock.observe(peer, clockMs: theirs, ageMs: 0, monotonicMs: monotonicMs)
@@ -87,15 +87,15 @@ struct DisciplinedClockPeerTests {
         #expect(clock.corrections == 0)
     }
 
-    @Test("are followed to their median")
+    @Test("move the clock to their median")
     mutating func median() {
         #expect(read(ada, aheadMs: 9_000_000, at: 1) == nil)
         #expect(read(bob, aheadMs: 50_000, at: 1) == nil)
         #expect(read(cyd, aheadMs: 51_000, at: 1) == nil, "two of four nodes")
         #expect(read(dee, aheadMs: 52_000, at: 1) == 51_000)
         #expect(clock.milliseconds(monotonicMs: 1) == 1_051_001)
-        #expect(clock.medianAheadMs == 0, "after a correction they are read again")
-        #expect(read(dee, aheadMs: 50_000, at: 2) == nil, "one alone, again")
+        #expect(clock.medianAheadMs == 0, "a correction discards the readings")
+        #expect(read(dee, aheadMs: 50_000, at: 2) == nil, "a single peer is not a majority")
     }
 
     @Test("need a majority of the sampled nodes, including this one")

@@ -1,7 +1,7 @@
 import CRDT
 import Testing
 
-@Suite("Leads")
+@Suite("Clock leads")
 struct LeadsTests {
     private let first = ReplicaID(1), second = ReplicaID(2)
 
@@ -29,7 +29,7 @@ struct LeadsTests {
         #expect(leads.changes[first]?.map(\.leadMs) == [5, 0, 5])
     }
 
-    @Test("leave out the lead of a clock that is far behind, except at its own node")
+    @Test("ignore the lead of a clock that is far behind, except on that clock's node")
     func clockBehind() {
         var leads = Leads()
         leads.set(86_400_000, of: second, from: stamp(100_000_000).time)

@@ -5,11 +5,12 @@ import Testing
 struct ByteMapTests {
     @Test("behaves like a dictionary through growth and removals", arguments: 1...8 as ClosedRange<UInt64>)
     func againstDictionary(seed: UInt64) {
-        var random = Seeded(seed)
+        var random = SeededGenerator(seed)
         var map = ByteMap<Int>()
         var model: [[UInt8]: Int] = [:]
         for step in 0..<3_000 {
-            // Keys of 0 to 40 bytes out of few, so that they come again, differ late, and are prefixes of each other.
+            // Draw keys from a small set, so that they repeat, differ only in the last byte, and are prefixes of each
+            // other.
             let length = Int.random(in: 0...40, using: &random)
             let key = (0..<length).map { UInt8($0 == length - 1 ? Int.random(in: 0..<8, using: &random) : 7) }
             switch Int.random(in: 0..<100, using: &random) {
@@ -23,7 +24,7 @@ struct ByteMapTests {
                 map.remove(at: index)
                 model[key] = nil
                 #expect(map.index(of: key.span.bytes) == nil)
-                if last != key { #expect(map.index(of: last.span.bytes) == index, "the last one moves up") }
+                if last != key { #expect(map.index(of: last.span.bytes) == index, "the last entry fills the gap") }
             case 20..<50:
                 let index = map.index(of: key.span.bytes)
                 #expect(index.map { map.values[$0] } == model[key])

@@ -15,13 +15,13 @@ struct DocumentChunkTests {
         }
         let chunks = it.chunks(atMost: limit)
         #expect(limit < 100 ? chunks.count > 10 : limit > 1 << 19 ? chunks.count == 1 : chunks.count > 1)
-        // 300 bytes of value, its field and document with all their stamps: one register may be that much above.
+        // A chunk may exceed the limit to hold one field: up to 300 bytes of value, plus names and stamps.
         #expect(chunks.allSatisfy { $0.count <= max(limit, 420) })
         var copy = DocumentMap()
         for chunk in chunks { try copy.merge(chunk: chunk.span.bytes) }
         #expect(copy == it && copy.hash == it.hash && copy.tombstoneCount == it.tombstoneCount)
 
-        // Into what holds something else already, in any order, some of them twice.
+        // Merge the chunks into a non-empty map, out of order and twice.
         var (joined, merged) = (other, other)
         for chunk in chunks.reversed() + chunks { try joined.merge(chunk: chunk.span.bytes) }
         merged.merge(it)
@@ -93,12 +93,14 @@ struct DocumentChunkTests {
             #expect(throws: DecodeError.self, "\(row.prefix(30))") { try copy.merge(chunk: row.span.bytes) }
             #expect(copy == DocumentMap())
         }
-        var dice = Seeded(1)
+        var generator = SeededGenerator(1)
         for _ in 0..<2_000 {
-            var bent = chunk
-            for _ in 0..<3 { bent[.random(in: bent.indices, using: &dice)] = .random(in: 0...255, using: &dice) }
+            var corrupted = chunk
+            for _ in 0..<3 {
+                corrupted[.random(in: corrupted.indices, using: &generator)] = .random(in: 0...255, using: &generator)
+            }
             var copy = DocumentMap()
-            let isWhole = (try? copy.merge(chunk: bent.span.bytes)) != nil
+            let isWhole = (try? copy.merge(chunk: corrupted.span.bytes)) != nil
             #expect(isWhole || copy == DocumentMap())
         }
     }

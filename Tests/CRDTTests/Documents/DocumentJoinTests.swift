@@ -2,7 +2,7 @@ import Testing
 
 @testable import CRDT
 
-/// A write, with the packed time up to which its writer had applied each log.
+/// A write with its causal dependencies: the packed time up to which its writer had applied each log.
 private struct Entry {
     let document: String
     let change: DocumentMap.Change
@@ -17,7 +17,7 @@ private struct Entry {
         }
     }
 
-    /// Whether it replaces another write in a replica that keeps all tombstones.
+    /// Returns whether this write supersedes `other` on a replica that keeps all tombstones.
     func replaces(_ other: Entry) -> Bool {
         guard document == other.document, stamp > other.stamp else { return false }
         if case .remove = change { return true }
@@ -62,10 +62,11 @@ private struct Replica {
         return join
     }
 
-    mutating func forgetTombstones() { map.collect(through: .max, atMost: .max) }
+    mutating func collectTombstones() { map.collect(through: .max, atMost: .max) }
 }
 
-/// A random run of writes, deliveries and joins. Replicas forget tombstones at any time, and old backups start again.
+/// A random sequence of writes, deliveries and joins. Replicas collect tombstones at random times and are restored from
+/// old backups.
 private struct RandomHistory {
     enum Fault { case diverged, lost, resurrected }
 
@@ -75,12 +76,12 @@ private struct RandomHistory {
     private var replicas: [Replica]
     private var backups: [Replica] = []
     private var entries: [Entry] = []
-    private var random: Seeded
+    private var random: SeededGenerator
     private let usesContexts: Bool
 
     /// Runs the history, then lets every replica join every other one.
     init(seed: UInt64, usesContexts: Bool) throws {
-        (random, self.usesContexts) = (Seeded(seed), usesContexts)
+        (random, self.usesContexts) = (SeededGenerator(seed), usesContexts)
         replicas = (1...2 + seed % 3).map(Replica.init)
         for ms in 1..<Self.steps { try step(ms: ms) }
         for _ in 0..<2 {
@@ -117,8 +118,8 @@ private struct RandomHistory {
             usesContexts: usesContexts)
     }
 
-    /// The first broken guarantee. A write is lost if it is missing although no write replaces it. It is resurrected if
-    /// it is present although a writer had applied it and then replaced it.
+    /// Returns the first violated invariant. A write is lost if it is missing although nothing supersedes it. It is
+    /// resurrected if it is present although a replica applied it and then overwrote it.
     func fault() throws -> Fault? {
         let maps = replicas.map(\.map)
         // Creating every document reveals the fields of those that do not exist.
@@ -128,9 +129,10 @@ private struct RandomHistory {
             return map
         }
         for group in [maps, revealed] {
-            let shown = group[0].shown(Self.documents)
+            let visibleState = group[0].visibleState(Self.documents)
             let agree = group.allSatisfy {
-                $0.shown(Self.documents) == shown && $0.hash == group[0].hash && $0.count == shown.count
+                $0.visibleState(Self.documents) == visibleState && $0.hash == group[0].hash
+                    && $0.count == visibleState.count
             }
             guard agree else { return .diverged }
         }
@@ -163,7 +165,7 @@ struct DocumentJoinTests {
         return (first, second)
     }
 
-    @Test("converges without losing or resurrecting a write, despite forgotten tombstones and old backups")
+    @Test("converges without losing or resurrecting a write, despite collected tombstones and old backups")
     func randomHistories() throws {
         for seed in 0..<300 as Range<UInt64> {
             #expect(try RandomHistory(seed: seed, usesContexts: true).fault() == nil, "seed \(seed)")
@@ -175,11 +177,11 @@ struct DocumentJoinTests {
         #expect(try (0..<300).contains { try RandomHistory(seed: $0, usesContexts: false).fault() == .resurrected })
     }
 
-    @Test("keeps a deletion whose tombstone is forgotten, in both directions", arguments: [false, true])
-    func forgottenTombstone(removesDocument: Bool) throws {
+    @Test("keeps a deletion whose tombstone was collected, in both directions", arguments: [false, true])
+    func collectedTombstone(removesDocument: Bool) throws {
         var (deleter, absent) = try Self.pair()
         try deleter.write("d", removesDocument ? .remove : .unset(field: "a"), ms: 10)
-        deleter.forgetTombstones()
+        deleter.collectTombstones()
         try absent.write("e", .create, ms: 5)
         let before = deleter
         #expect(try deleter.join(absent).dropped == 0)
@@ -205,11 +207,11 @@ struct DocumentJoinTests {
         #expect(backup.map == before)
     }
 
-    @Test("keeps a tombstone that the other replica has forgotten")
+    @Test("keeps a tombstone that the other replica has collected")
     func keepsTombstones() throws {
         var (first, second) = try Self.pair()
         try second.deliver(first.write("d", .unset(field: "a"), ms: 10))
-        first.forgetTombstones()
+        first.collectTombstones()
         try second.join(first)
         #expect(second.map.tombstoneCount == 1)
     }

@@ -8,7 +8,7 @@ struct DocumentMapTests {
         .set(field: field, value: bytes(value))
     }
 
-    /// Small histories of one document: each with a removal, a late write, and a tie that the replica decides.
+    /// Short histories that cover removals, late writes, expiry, and ties that are broken by replica id.
     private static let histories: [[Put]] = [
         [
             Put("d", [.create], stamp(10, by: 1)), Put("d", [set("status", "idle")], stamp(11, by: 1)),
@@ -44,7 +44,7 @@ struct DocumentMapTests {
         let expected = try documents(history)
         var model = DocumentModel()
         for put in history { model.apply(put) }
-        #expect(expected.shown(["d", "e"]) == model.shown(["d", "e"]))
+        #expect(expected.visibleState(["d", "e"]) == model.visibleState(["d", "e"]))
         try everyOrder(of: history) { order in
             let once = try documents(order)
             #expect(once == expected && once.hash == expected.hash)
@@ -62,7 +62,7 @@ struct DocumentMapTests {
             var merged = parts[0]
             merged.merge(parts[1])
             #expect(merged == whole && merged.hash == whole.hash)
-            // The same by chunks, the smallest there can be.
+            // Repeat the merge with the smallest possible chunks.
             var chunked = parts[0]
             for chunk in parts[1].chunks(atMost: 1) { try chunked.merge(chunk: chunk.span.bytes) }
             #expect(chunked == whole && chunked.hash == whole.hash)
@@ -89,7 +89,7 @@ struct DocumentMapTests {
     }
 
     @Test("are not revived by a late patch after removal, and inherit nothing when re-created")
-    func zombie() throws {
+    func noResurrection() throws {
         var it = try documents([
             Put("d", [.create, Self.set("a", "old"), Self.set("c", "old")], stamp(10)), Put("d", [.remove], stamp(20)),
         ])
@@ -100,7 +100,7 @@ struct DocumentMapTests {
 
         try Put("d", [.create], stamp(30)).apply(to: &it)
         #expect(it.exists("d") && it.count == 1 && it.created("d") == stamp(30))
-        #expect(it.fields(of: "d").map(\.name) == ["b"], "written after the removal; the others before it")
+        #expect(it.fields(of: "d").map(\.name) == ["b"], "only this field was written after the removal")
     }
 
     @Test("do not exist until they are created, even if fields are written")
@@ -123,8 +123,8 @@ struct DocumentMapTests {
     @Test("are listed by prefix, newest first")
     func newest() throws {
         var it = DocumentMap()
-        var dice = Seeded(3)
-        for i in (0..<500).shuffled(using: &dice) {
+        var generator = SeededGenerator(3)
+        for i in (0..<500).shuffled(using: &generator) {
             try Put(i.isMultiple(of: 2) ? "even/\(i)" : "odd/\(i)", [.create], stamp(UInt64(i + 1))).apply(to: &it)
         }
         try Put("even/498", [.remove], stamp(900)).apply(to: &it)
@@ -134,27 +134,29 @@ struct DocumentMapTests {
         #expect(it.newest(0, prefix: "").isEmpty && it.newest(9, prefix: "x").isEmpty)
     }
 
-    @Test("match the model, and their hashes are equal exactly if they are", arguments: 0..<40 as Range<UInt64>)
+    @Test(
+        "match the reference model, and have equal hashes exactly if their contents are equal",
+        arguments: 0..<40 as Range<UInt64>)
     func model(seed: UInt64) throws {
         var puts = RandomPuts(seed: seed)
         var (model, it) = (DocumentModel(), DocumentMap())
-        var seen: [UInt64: [String: Shown]] = [0: [:]]
+        var seen: [UInt64: [String: VisibleDocument]] = [0: [:]]
         for _ in 0..<120 {
             let put = puts.next(through: 1...200)
             model.apply(put)
             try put.apply(to: &it)
-            let shown = it.shown(RandomPuts.names)
-            #expect(shown == model.shown(RandomPuts.names))
-            #expect(shown.count == it.count)
-            #expect(seen[it.hash] == nil || seen[it.hash] == shown, "two contents have one hash")
-            seen[it.hash] = shown
+            let visibleState = it.visibleState(RandomPuts.names)
+            #expect(visibleState == model.visibleState(RandomPuts.names))
+            #expect(visibleState.count == it.count)
+            #expect(seen[it.hash] == nil || seen[it.hash] == visibleState, "two contents have one hash")
+            seen[it.hash] = visibleState
         }
-        // One content, one hash: another order, and a replica that only ever saw what is visible.
+        // Equal contents must not have different hashes.
         let hashes = Set(seen.keys)
         #expect(hashes.count == Set(seen.values.map { "\($0.sorted { $0.key < $1.key })" }).count)
     }
 
-    @Test("are refused entirely if a byte is missing, wrong or extra")
+    @Test("reject a whole put if a byte is missing, wrong or extra")
     func malformed() throws {
         var it = try documents([Put("d", [.create, Self.set("a", "1")], stamp(10))])
         let before = it
@@ -164,7 +166,7 @@ struct DocumentMapTests {
             #expect(throws: DecodeError.self) { try it.apply(body.span.bytes.extracting(0..<count), at: stamp(20)) }
         }
         var rows: [[UInt8]] = [body + [0], [1, 0xff, 0], [1, 0x64, 1, 4], [1, 0x64, 1, 3, 1, 0xc0]]
-        // Lengths far beyond what is there, and beyond what is allowed though it is there.
+        // Lengths that exceed the input, and lengths that match the input but exceed a limit.
         rows.append([0xff, 0xff, 0xff, 0xff, 0x0f])
         rows.append([1, 0x64, 0xff, 0xff, 0xff, 0xff, 0x0f, 0])
         rows.append([1, 0x64, 1, 2, 1, 0x61, 0xff, 0xff, 0xff, 0xff, 0x0f])
@@ -175,8 +177,8 @@ struct DocumentMapTests {
         for row in rows {
             #expect(throws: DecodeError.self, "\(row.prefix(20))") { try it.apply(row.span.bytes, at: stamp(20)) }
         }
-        #expect(it == before && it.shown(["d"]) == before.shown(["d"]))
+        #expect(it == before && it.visibleState(["d"]) == before.visibleState(["d"]))
         try it.apply(body.span.bytes, at: stamp(20))
-        #expect(!it.exists("d"), "whole, it counts")
+        #expect(!it.exists("d"), "the intact put is applied")
     }
 }

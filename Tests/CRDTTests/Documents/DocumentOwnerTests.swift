@@ -31,7 +31,7 @@ struct DocumentOwnerTests {
             ? [[]] : numbers.flatMap { first in orders(numbers.filter { $0 != first }).map { [first] + $0 } }
     }
 
-    @Test("A field counts for its last writer, in every order of delivery")
+    @Test("A field is charged to its last writer, in every order of delivery")
     func lastWriter() throws {
         for order in orders([0, 1, 2, 3]) {
             let map = try map(puts, in: order)
@@ -58,7 +58,7 @@ struct DocumentOwnerTests {
         }
     }
 
-    @Test("A removal frees the bytes of all owners, and its tombstone counts until it is collected")
+    @Test("A removal frees the bytes of all owners, and its tombstone is charged until it is collected")
     func removal() throws {
         var map = try map(puts + [([.remove], Self.bob)], in: [0, 1, 2, 3, 4])
         #expect(map.byteCount(of: Self.ada) == 0 && map.byteCount(of: Self.bob) == 99)

@@ -10,25 +10,25 @@ struct DocumentStorageTests {
     func collecting(seed: UInt64) throws {
         var puts = RandomPuts(seed: seed)
         var (model, it) = (DocumentModel(), DocumentMap())
-        var dice = Seeded(seed)
+        var generator = SeededGenerator(seed)
         var (horizon, forgotten): (UInt64, Int) = (0, 0)
         for step in 0..<300 {
-            // What is stamped up to the horizon has been read: only later stamps still come.
+            // The horizon is causally stable, so new writes have later stamps.
             let put = puts.next(through: horizon + 1...horizon + 60)
             model.apply(put)
             try put.apply(to: &it)
             guard step.isMultiple(of: 10) else { continue }
-            horizon += .random(in: 0...30, using: &dice)
+            horizon += .random(in: 0...30, using: &generator)
             let (hash, tombstones) = (it.hash, it.tombstoneCount)
-            let count = it.collect(through: horizon << 16 | 0xffff, atMost: .random(in: 0...30, using: &dice))
+            let count = it.collect(through: horizon << 16 | 0xffff, atMost: .random(in: 0...30, using: &generator))
             forgotten += count
             #expect(it.hash == hash && it.tombstoneCount == tombstones - count)
-            #expect(it.shown(RandomPuts.names) == model.shown(RandomPuts.names))
+            #expect(it.visibleState(RandomPuts.names) == model.visibleState(RandomPuts.names))
         }
         #expect(forgotten > 3)
         while it.isCollectionDue(through: .max) { it.collect(through: .max, atMost: 5) }
         #expect(it.tombstoneCount == 0)
-        #expect(it.shown(RandomPuts.names) == model.shown(RandomPuts.names))
+        #expect(it.visibleState(RandomPuts.names) == model.visibleState(RandomPuts.names))
     }
 
     @Test("A tombstone is collected when it is due, and nothing is scanned before that")
@@ -64,7 +64,7 @@ struct DocumentStorageTests {
     }
 
     @Test("After its tombstone is collected, neither an earlier nor a later patch revives a document")
-    func zombie() throws {
+    func noResurrection() throws {
         let removed = try documents([
             Put("d", [.create, .set(field: "a", value: [1])], stamp(10)), Put("d", [.remove], stamp(20)),
         ])
@@ -91,7 +91,7 @@ struct DocumentStorageTests {
     @Test("Slots and bytes are reused: repeated rounds of creation and removal need no more than the first")
     func reuse() throws {
         var it = DocumentMap()
-        var most = 0
+        var limit = 0
         for round in 0..<12 as Range<UInt64> {
             for i in 0..<600 {
                 let field = DocumentMap.Change.set(field: "f", value: Array(repeating: UInt8(round), count: 200))
@@ -101,7 +101,7 @@ struct DocumentStorageTests {
             for i in 0..<600 { try Put("round \(round)/\(i)", [.remove], stamp(round * 10 + 2)).apply(to: &it) }
             #expect(it.collect(through: stamp(round * 10 + 2).time, atMost: 10_000) == 600)
             #expect(it.count == 0 && it.tombstoneCount == 0 && it.hash == 0 && it.documents.count == 0)
-            if round == 0 { most = it.byteCount } else { #expect(it.byteCount <= most) }
+            if round == 0 { limit = it.byteCount } else { #expect(it.byteCount <= limit) }
         }
         #expect(it.documents.end == 600 && it.registers.end == 600)
     }
@@ -109,23 +109,23 @@ struct DocumentStorageTests {
     @Test("Values that grow and shrink keep their bytes, and garbage stays below half of the storage")
     func compaction() throws {
         var it = DocumentMap()
-        var dice = Seeded(11)
+        var generator = SeededGenerator(11)
         var values: [Int: [UInt8]] = [:]
-        // Bytes made for each value would take most of the test's time.
+        // Slice values from one buffer, because generating each one would dominate the test's run time.
         let pattern = (0..<1 << 20 + 256).map { UInt8(truncatingIfNeeded: $0 &* 167) }
         func write(_ i: Int, _ count: Int, _ step: Int) throws {
-            let first = UInt8.random(in: 0...255, using: &dice)
+            let first = UInt8.random(in: 0...255, using: &generator)
             let value = Array(pattern[Int(first)..<Int(first) + count])
             values[i] = value
             try Put("d\(i)", [.create, .set(field: "f", value: value)], stamp(UInt64(step + 1))).apply(to: &it)
         }
         for step in 0..<20_000 {
-            try write(.random(in: 0..<400, using: &dice), .random(in: 0..<4_000, using: &dice), step)
+            try write(.random(in: 0..<400, using: &generator), .random(in: 0..<4_000, using: &generator), step)
         }
         for (i, value) in values { #expect(it.value(of: "f", in: "d\(i)") == value) }
         let live = values.values.reduce(0) { $0 + $1.count }
         #expect(it.texts.byteCount < live * 3 / 2 + 6 << 16, "\(it.texts.byteCount) bytes for \(live)")
-        // Large values have chunks of their own, which go at once.
+        // Large values get dedicated chunks, which are freed immediately.
         let before = it.texts.byteCount
         for step in 20_000..<20_020 { try write(7, 1 << 20, step) }
         #expect(it.texts.byteCount < before + 2 << 20)
@@ -147,7 +147,7 @@ struct DocumentStorageTests {
     func table() {
         var table = LinkedTable<DocumentMap.Document>()
         var slots: [UInt64: UInt32] = [:]
-        var dice = Seeded(5)
+        var generator = SeededGenerator(5)
         func find(_ hash: UInt64) -> UInt32 {
             var slot = table.first(hash)
             while slot != noSlot, table[slot].hash != hash { slot = table[slot].next }
@@ -156,7 +156,7 @@ struct DocumentStorageTests {
         for target in [5_000, 100, 3_000, 0] {
             while slots.count != target {
                 if slots.count < target {
-                    let hash = dice.next() >> UInt64.random(in: 0...40, using: &dice)
+                    let hash = generator.next() >> UInt64.random(in: 0...40, using: &generator)
                     guard slots[hash] == nil else { continue }
                     slots[hash] = table.insert(DocumentMap.Document(hash: hash, text: 0))
                 } else if let gone = slots.keys.min() {

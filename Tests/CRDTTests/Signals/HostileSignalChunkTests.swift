@@ -44,9 +44,9 @@ struct HostileSignalChunkTests {
         #expect(wholes == 5, "an end before each of the five signals")
     }
 
-    @Test("a corrupted chunk is either refused entirely or is another valid chunk")
+    @Test("a corrupted chunk is either rejected entirely or is another valid chunk")
     func damaged() {
-        var random = Seeded(11)
+        var random = SeededGenerator(11)
         var refused = 0
         for _ in 0..<1_200 {
             var bytes = Self.valid
@@ -116,7 +116,7 @@ struct HostileSignalChunkTests {
             (chunk(nil, [(4, 11)]), .badValue(field: "operation")),
             (chunk(nil, [(3, 11)]), nil),
             (chunk((10, 0.5), rates: 1 << 63, []), .badValue(field: "rates")),
-            // It would never fade.
+            // With a decay factor of 1, the signal would never fade.
             (chunk((10, 0.5), rates: UInt64(Float(1).bitPattern), []), .badValue(field: "rates")),
             (chunk(nil, [(0, .max), (0, 2)]), .badInteger),
             (chunk(nil, count: 4_097, [(0, 11)]), .tooLong(limit: 4_096)),

@@ -7,19 +7,19 @@ private let start: UInt64 = 29_000_000 * minute
 
 @Suite("Replication of signals")
 struct SignalChunkTests {
-    /// Three replicas with their own order of delivery, points of collapse and chunks from each other: at every moment
-    /// that can be read and of which all is known, each reads what one broker would have computed.
+    /// Three replicas receive operations in different orders, collapse at different times and exchange chunks. At every
+    /// readable time for which it has all operations, each must match the sequential reference model.
     @Test(
         "replicas that fold, delete and join in any order read the same as a single broker",
         arguments: 1...25 as ClosedRange<UInt64>)
     func replicas(seed: UInt64) throws {
-        var random = Seeded(seed)
+        var random = SeededGenerator(seed)
         let lambda = [0.95, 0.8, 0.5].randomElement(using: &random)!
         let history = MapHistory(rounds: 10, operations: 14, using: &random)
         var maps = Array(repeating: SignalMap(lambda: lambda), count: 3)
         var waiting: [[MapStep]] = Array(repeating: [], count: 3)
         for (round, steps) in history.rounds.enumerated() {
-            // What was stamped before this round is at every replica: causally stable.
+            // Deliver all earlier rounds to every replica, which makes them causally stable.
             let stableMs = history.endMs(of: round - 1)
             for i in maps.indices {
                 for step in waiting[i] { maps[i].insert(step) }
@@ -33,7 +33,7 @@ struct SignalChunkTests {
                     _ = maps[i].collapse(through: ms << 16, atMost: Int.random(in: 0...20, using: &random))
                 case 1:
                     let chunks = maps[i].chunks(atMost: Int.random(in: 0...600, using: &random))
-                    // A transfer may break off, and chunks may come twice.
+                    // Simulate interrupted transfers and duplicate chunks.
                     let few = chunks.prefix(Int.random(in: 0...2 * chunks.count, using: &random))
                     let to = Int.random(in: 0..<3, using: &random)
                     for chunk in few + few.prefix(1) { try maps[to].merge(chunk: chunk.span.bytes) }
@@ -63,7 +63,7 @@ struct SignalChunkTests {
             for extra in [0, 5, 30] as [UInt64] {
                 #expect(history.difference(from: maps[i], atMs: endMs + extra * minute, lambda: lambda) == nil)
             }
-            #expect(maps[i].contents == maps[0].contents, "all hold the same when all is folded")
+            #expect(maps[i].contents == maps[0].contents, "fully folded replicas are equal")
         }
         for i in maps.indices {
             maps[i].collapseAll(through: (endMs + 1_000 * minute) << 16)
@@ -93,7 +93,7 @@ struct SignalChunkTests {
 
     @Test("chunks of any size carry the whole map", arguments: [0, 1, 100, 1_000, 1 << 20])
     func roundTrip(limit: Int) throws {
-        var random = Seeded(5)
+        var random = SeededGenerator(5)
         let history = MapHistory(rounds: 4, operations: 40, using: &random)
         var map = SignalMap(lambda: 0.95)
         for step in history.rounds.joined() { map.insert(step) }
@@ -165,15 +165,15 @@ struct SignalChunkTests {
         #expect(current.count == 0)
         if isCreatedAgain { current.insert(MapStep("s", "p", .touch, touch)) }
         let (behind, ahead) = (CausalContext([reward.replica: reward.time]), CausalContext([touch.replica: touch.time]))
-        var (here, there, stranger) = (stale, current, current)
+        var (here, there, unrelated) = (stale, current, current)
         try here.join(current, mine: behind, theirs: ahead)
         try there.join(stale, mine: ahead, theirs: behind)
         #expect(here.contents == current.contents && there.contents == current.contents)
         #expect(here.inconsistency == nil && there.inconsistency == nil)
         #expect(here.approximations == 0 && there.approximations == 0)
 
-        try stranger.join(stale, mine: CausalContext(), theirs: behind)
-        #expect(stranger.contents["s/p"]?.checkpoint?.stamp == reward, "an unseen reward stays")
+        try unrelated.join(stale, mine: CausalContext(), theirs: behind)
+        #expect(unrelated.contents["s/p"]?.checkpoint?.stamp == reward, "an unseen reward stays")
     }
 
     @Test("a join counts an operation that only the losing checkpoint includes, although it is not the last one")
@@ -218,7 +218,7 @@ struct SignalChunkTests {
         #expect(other.approximations == 1)
         #expect(other.contents == map.contents)
         #expect(other.foldedThrough == map.foldedThrough)
-        #expect((other.horizon, other.target) == (0, 0), "what one signal folded early, no other must")
+        #expect((other.horizon, other.target) == (0, 0), "folding one signal early does not move the horizon")
         for chunk in map.chunks() { try other.merge(chunk: chunk.span.bytes) }
         #expect(other.approximations == 1)
         #expect(other.inconsistency == nil)
@@ -226,7 +226,7 @@ struct SignalChunkTests {
 
     @Test("minutes have equal hashes exactly if their operations are equal", arguments: 1...20 as ClosedRange<UInt64>)
     func hashes(seed: UInt64) {
-        var random = Seeded(seed)
+        var random = SeededGenerator(seed)
         let history = MapHistory(rounds: 3, operations: 30, using: &random)
         let steps = Array(history.rounds.joined())
         func map(_ steps: [MapStep]) -> SignalMap {

@@ -30,7 +30,7 @@ struct SignalCollapseTests {
         let moments = [0, 1, 2, 40, 89, 90, 91, 92, 150, 300].map { start + $0 * minute }
         for cut in 0...Self.steps.count {
             let time = cut == 0 ? 0 : Self.steps[cut - 1].stamp.time
-            // Two operations share one time: a cut is by time and takes both.
+            // Two operations have the same packed time, so a cut includes both or neither.
             let folded = Self.steps.filter { $0.stamp.time <= time }
             everyOrder(of: Array(Self.steps.dropFirst(folded.count))) { rest in
                 for early in 0...rest.count {
@@ -42,7 +42,7 @@ struct SignalCollapseTests {
                     }
                     #expect(it.operationCount == rest.count)
                     for moment in moments where moment >= time >> 16 {
-                        let expected = brokerReading(Self.steps, atMs: moment, lambda: 0.95)
+                        let expected = referenceReading(Self.steps, atMs: moment, lambda: 0.95)
                         #expect(bits(it.reading(atMs: moment)) == bits(expected))
                     }
                 }
@@ -124,12 +124,12 @@ struct SignalCollapseTests {
         var last = Signal(lambda: lambda)
         last.insert(.touch, at: stamp((1 << 48) - 1))
         last.collapse(through: .max)
-        #expect(last.due == .max, "later than any stamp can say")
+        #expect(last.due == .max, "the signal fades beyond the range of stamps")
     }
 
     @Test("a faded signal behaves the same, whether or not it was deleted", arguments: 1...20 as ClosedRange<UInt64>)
     func deletion(seed: UInt64) {
-        var random = Seeded(seed)
+        var random = SeededGenerator(seed)
         let history = MapHistory(rounds: 12, operations: 6, using: &random)
         var (kept, collapsed) = (SignalMap(lambda: 0.8), SignalMap(lambda: 0.8))
         var deleted = 0
@@ -173,7 +173,7 @@ struct SignalCollapseTests {
             #expect(map.oldestReadableMs == start + 29_000)
             #expect(map.inconsistency == nil)
         }
-        #expect(map.collapse(through: 0, atMost: 10) == false, "an older time asks for nothing new")
+        #expect(map.collapse(through: 0, atMost: 10) == false, "an older time adds no work")
         #expect((map.horizon, map.operationCount, map.count) == (time, 30, 33))
         #expect(map.inconsistency == nil)
 
@@ -198,7 +198,7 @@ struct SignalCollapseTests {
             #expect(map.approximations == count)
         }
         map.insert(MapStep("s", "here", .reward(gain: 0.2), stamp(start + 20 * minute)))
-        #expect(map.approximations == 3, "that one is the checkpoint's own")
+        #expect(map.approximations == 3, "the checkpoint already includes this operation")
         let here = map.reading(
             scope: Array("s".utf8).span.bytes, pattern: Array("here".utf8).span.bytes, atMs: start + 20 * minute)
         #expect(here?.strength == 0.6, "half of the late reward has decayed")
@@ -222,7 +222,7 @@ struct SignalCollapseTests {
         #expect(map.inconsistency == nil)
         map.collapseAll(through: stamp(start + 10 * minute).time)
         let reading = map.contents["s/p"]?.reading(atMs: start + 10 * minute)
-        #expect(bits(reading) == bits(brokerReading([original.step], atMs: start + 10 * minute, lambda: 0.95)))
+        #expect(bits(reading) == bits(referenceReading([original.step], atMs: start + 10 * minute, lambda: 0.95)))
         #expect(map.approximations == 0)
         map.remove(original)
         #expect(map.approximations == 1)
@@ -230,7 +230,7 @@ struct SignalCollapseTests {
 
         map.insert(MapStep("t", "p", .touch, stamp(start + 11 * minute)))
         map.remove(MapStep("t", "p", .touch, stamp(start + 11 * minute)))
-        #expect((map.count, map.scopeCount) == (1, 1), "with its last operation a signal goes")
+        #expect((map.count, map.scopeCount) == (1, 1), "removing the last operation deletes the signal")
         map.remove(MapStep("u", "p", .touch, stamp(start + 11 * minute)))
         #expect(map.approximations == 1)
         map.remove(MapStep("u", "p", .touch, stamp(start + 9 * minute)))
@@ -255,12 +255,12 @@ struct SignalCollapseTests {
     func bytes() {
         var map = SignalMap(lambda: 0.5)
         for i in 0..<3_000 as Range<UInt64> { map.insert(MapStep("scope \(i)", "pattern", .touch, stamp(start + i))) }
-        let most = map.byteCount
-        #expect(most < 3_000 * (32 + 128 + 20))
-        #expect(most > 3_000 * (32 + 64 + 14))
+        let limit = map.byteCount
+        #expect(limit < 3_000 * (32 + 128 + 20))
+        #expect(limit > 3_000 * (32 + 64 + 14))
         map.collapseAll(through: stamp(start + 4 * minute).time)
         #expect(map.count == 3_000)
-        #expect(map.byteCount == most - 3_000 * 32)
+        #expect(map.byteCount == limit - 3_000 * 32)
         map.collapseAll(through: stamp(start + 6 * minute).time)
         #expect((map.count, map.scopeCount) == (0, 0))
         #expect(map.byteCount <= SignalMap.renumberThreshold * 128)
@@ -269,7 +269,7 @@ struct SignalCollapseTests {
 
     @Test("the queue returns the earliest entry, also after rescheduling", arguments: 1...5 as ClosedRange<UInt64>)
     func queue(seed: UInt64) {
-        var random = Seeded(seed)
+        var random = SeededGenerator(seed)
         var queue = SignalQueue()
         var model: [Int: UInt64] = [:]
         for _ in 0..<2_000 {
@@ -297,7 +297,7 @@ struct SignalCollapseTests {
 }
 
 extension Signal {
-    /// How many of `steps` are in the checkpoint: the histories above tell by its stamp.
+    /// The number of `SignalCollapseTests.steps` in the checkpoint, derived from its stamp.
     fileprivate var foldedCount: Int {
         guard let checkpoint else { return 0 }
         return [start, start + minute, start + minute, start + 90 * minute, start + 91 * minute]

@@ -34,7 +34,7 @@ extension Row {
     }
 }
 
-@Suite("All signals")
+@Suite("Signals in a map")
 struct SignalMapTests {
     private static let writes: [(SignalOperation, String, String, HybridTimestamp)] = [
         (.touch, "ui", "save", stamp(start)), (.reward(gain: 0.5), "ui", "open", stamp(start + 1)),
@@ -79,8 +79,8 @@ struct SignalMapTests {
             map.add(.reward(gain: gain), "s", pattern, stamp(start))
         }
         map.add(.reward(gain: 1), "other", "z", stamp(start))
-        func names(_ most: Int) -> [String] {
-            map.strongest(most, scope: Array("s".utf8).span.bytes, atMs: start).map {
+        func names(_ limit: Int) -> [String] {
+            map.strongest(limit, scope: Array("s".utf8).span.bytes, atMs: start).map {
                 String(decoding: $0.pattern, as: UTF8.self)
             }
         }

@@ -8,7 +8,7 @@ private let start: UInt64 = 29_000_000 * minute
 
 @Suite("A signal")
 struct SignalTests {
-    /// Histories of five or six operations that meet the corners of the fold, in stamp order.
+    /// Short histories in stamp order that cover the edge cases of clamping, creation and decay.
     private static let histories: [(name: String, steps: [SignalStep])] = [
         (
             "every kind, ties in one millisecond and across replicas",
@@ -29,7 +29,7 @@ struct SignalTests {
             ]
         ),
         (
-            "a penalty on nothing, removalThreshold by penalty, and a new beginning from nothing",
+            "a penalty on a missing signal, removal by a penalty, and re-creation",
             [
                 SignalStep(.penalty(loss: 0.5), stamp(start)), SignalStep(.touch, stamp(start + 10)),
                 SignalStep(.penalty(loss: 0.295), stamp(start + 20)),
@@ -47,7 +47,7 @@ struct SignalTests {
             ]
         ),
         (
-            "a reward that takes away, and one that is too small to be",
+            "negative rewards, and rewards below the threshold",
             [
                 SignalStep(.reward(gain: 0.009), stamp(start)), SignalStep(.reward(gain: 0.009), stamp(start + 1)),
                 SignalStep(.touch, stamp(start + 2)), SignalStep(.reward(gain: -0.1), stamp(start + minute)),
@@ -63,7 +63,7 @@ struct SignalTests {
     @Test("reads the same as at a single broker, for every arrival order", arguments: [0.95, 0.5, 0.995])
     func everyOrderOfArrival(lambda: Double) {
         for (name, steps) in Self.histories {
-            let expected = Self.moments.map { bits(brokerReading(steps, atMs: $0, lambda: lambda)) }
+            let expected = Self.moments.map { bits(referenceReading(steps, atMs: $0, lambda: lambda)) }
             everyOrder(of: steps) { order in
                 let signal = signal(order, lambda: lambda)
                 let readings = Self.moments.map { bits(signal.reading(atMs: $0)) }
@@ -74,7 +74,7 @@ struct SignalTests {
 
     @Test("reads the same as at a single broker, for random histories")
     func random() {
-        var random = Seeded(7)
+        var random = SeededGenerator(7)
         for _ in 0..<400 {
             let steps = (0..<12).map { index in
                 let kind = Int.random(in: 0..<3, using: &random)
@@ -87,7 +87,7 @@ struct SignalTests {
             let it = signal(steps.shuffled(using: &random))
             for moment in 0..<60 {
                 let ms = start + UInt64(moment) * minute
-                #expect(bits(it.reading(atMs: ms)) == bits(brokerReading(steps, atMs: ms, lambda: 0.95)))
+                #expect(bits(it.reading(atMs: ms)) == bits(referenceReading(steps, atMs: ms, lambda: 0.95)))
             }
         }
     }
@@ -126,7 +126,7 @@ struct SignalTests {
             #expect(it.remove(at: gone.stamp) == true)
             #expect(it.remove(at: gone.stamp) == false)
             for ms in Self.moments {
-                #expect(bits(it.reading(atMs: ms)) == bits(brokerReading(rest, atMs: ms, lambda: 0.95)))
+                #expect(bits(it.reading(atMs: ms)) == bits(referenceReading(rest, atMs: ms, lambda: 0.95)))
             }
         }
     }
@@ -160,7 +160,7 @@ struct SignalTests {
 
     @Test("beyond its limit folds the oldest operations into one number, which is exact if they arrive in order")
     func cap() {
-        var random = Seeded(3)
+        var random = SeededGenerator(3)
         var it = Signal()
         var steps: [SignalStep] = []
         for i in 0..<Signal.maximumOperations + 10 {
@@ -176,11 +176,11 @@ struct SignalTests {
         #expect(it.operationCount == Signal.maximumOperations * 3 / 4 + 9)
         let last = steps.last!.stamp.milliseconds
         for ms in [last, last + minute, last + 30 * minute] {
-            #expect(bits(it.reading(atMs: ms)) == bits(brokerReading(steps, atMs: ms, lambda: 0.95)))
+            #expect(bits(it.reading(atMs: ms)) == bits(referenceReading(steps, atMs: ms, lambda: 0.95)))
         }
         #expect(
-            it.insert(.reward(gain: 0.1), at: stamp(start + 3)) == .late, "one that belongs before the fold is counted")
+            it.insert(.reward(gain: 0.1), at: stamp(start + 3)) == .late, "an operation before the checkpoint is late")
         #expect(it.insert(.reward(gain: 0.1), at: stamp(last + 1)) == .inserted)
-        #expect(it.remove(at: steps[0].stamp) == false, "what is folded cannot be taken out")
+        #expect(it.remove(at: steps[0].stamp) == false, "a folded operation cannot be removed")
     }
 }

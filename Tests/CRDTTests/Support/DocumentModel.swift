@@ -1,6 +1,6 @@
 @testable import CRDT
 
-/// One put, as replicas exchange it.
+/// A put together with its stamp.
 struct Put {
     let document: String
     let changes: [DocumentMap.Change]
@@ -27,50 +27,49 @@ func documents(_ puts: [Put]) throws -> DocumentMap {
 
 func bytes(_ text: String) -> [UInt8] { Array(text.utf8) }
 
-/// What can be read of a document.
-struct Shown: Equatable {
+/// The readable state of a document.
+struct VisibleDocument: Equatable {
     let created: HybridTimestamp
     let fields: [DocumentMap.Field]
 }
 
 extension DocumentMap {
-    /// Everything that can be read of these documents.
-    func shown(_ names: [String]) -> [String: Shown] {
+    /// Returns the readable state of the named documents.
+    func visibleState(_ names: [String]) -> [String: VisibleDocument] {
         names.reduce(into: [:]) { all, name in
-            if let created = created(name) { all[name] = Shown(created: created, fields: fields(of: name)) }
+            if let created = created(name) { all[name] = VisibleDocument(created: created, fields: fields(of: name)) }
         }
     }
 
-    /// Adds the writes of a chunk, and drops nothing.
+    /// Merges a chunk without causal contexts, so no local write is dropped.
     mutating func merge(chunk: RawSpan) throws(DecodeError) {
         var union = Join()
         try merge(chunk: chunk, &union)
     }
 
-    /// Everything held, as chunks of at most so many bytes.
+    /// Encodes the whole map as chunks of at most `limit` bytes.
     func chunks(atMost limit: Int) -> [[UInt8]] {
         var (chunks, walk): ([[UInt8]], Walk) = ([], Walk())
         while true {
             var chunk: [UInt8] = []
-            let goesOn = encodeChunk(&walk, atMost: limit, into: &chunk)
+            let hasMore = encodeChunk(&walk, atMost: limit, into: &chunk)
             chunks.append(chunk)
-            if !goesOn { return chunks }
+            if !hasMore { return chunks }
         }
     }
 }
 
-/// The rules of documents written down as plainly as can be: every write is kept for ever, and looked through when
-/// asked.
+/// A naive reference model of `DocumentMap`, which keeps every put and replays them all on each read.
 struct DocumentModel {
     private var puts: [Put] = []
 
     mutating func apply(_ put: Put) { puts.append(put) }
 
-    func shown(_ names: [String]) -> [String: Shown] {
-        names.reduce(into: [:]) { all, name in all[name] = shown(name) }
+    func visibleState(_ names: [String]) -> [String: VisibleDocument] {
+        names.reduce(into: [:]) { all, name in all[name] = visibleState(name) }
     }
 
-    private func shown(_ name: String) -> Shown? {
+    private func visibleState(_ name: String) -> VisibleDocument? {
         var created: HybridTimestamp?
         var removed = HybridTimestamp(time: 0, replica: ReplicaID(0))
         var fields: [String: (value: [UInt8]?, stamp: HybridTimestamp)] = [:]
@@ -93,40 +92,40 @@ struct DocumentModel {
             field.stamp > removed
                 ? field.value.map { DocumentMap.Field(name: name, value: $0, stamp: field.stamp) } : nil
         }
-        return Shown(
+        return VisibleDocument(
             created: created, fields: visible.sorted { $0.name.utf8.lexicographicallyPrecedes($1.name.utf8) })
     }
 }
 
-/// Puts drawn at random: few documents and fields, so that most meet others, and stamps in no order, so that many are
-/// late; each stamp once.
+/// Generates random puts with unique, unordered stamps. They use few documents and fields, so conflicts and late writes
+/// are common.
 struct RandomPuts {
     static let names = (0..<6).map { "document \($0)" }
-    private var dice: Seeded
+    private var generator: SeededGenerator
     private var used: Set<HybridTimestamp> = []
 
-    init(seed: UInt64) { dice = Seeded(seed) }
+    init(seed: UInt64) { generator = SeededGenerator(seed) }
 
     mutating func next(through ms: ClosedRange<UInt64>) -> Put {
         var stamp: HybridTimestamp
         repeat {
             stamp = HybridTimestamp(
-                milliseconds: .random(in: ms, using: &dice), counter: .random(in: 0...3, using: &dice),
-                replica: ReplicaID(.random(in: 1...3, using: &dice)))
+                milliseconds: .random(in: ms, using: &generator), counter: .random(in: 0...3, using: &generator),
+                replica: ReplicaID(.random(in: 1...3, using: &generator)))
         } while !used.insert(stamp).inserted
-        let changes = (0..<Int.random(in: 1...3, using: &dice)).map { _ in change() }
-        return Put(Self.names.randomElement(using: &dice)!, changes, stamp)
+        let changes = (0..<Int.random(in: 1...3, using: &generator)).map { _ in change() }
+        return Put(Self.names.randomElement(using: &generator)!, changes, stamp)
     }
 
     private mutating func change() -> DocumentMap.Change {
         let field = "field \(Int.random(in: 0..<5, using: &dice))"
-        switch Int.random(in: 0..<12, using: &dice) {
+        switch Int.random(in: 0..<12, using: &generator) {
         case 0..<2: return .create
         case 2: return .remove
         case 3..<6: return .unset(field: field)
         default:
-            let count = Bool.random(using: &dice) ? Int.random(in: 0..<20, using: &dice) : 300
-            return .set(field: field, value: (0..<count).map { _ in .random(in: 0...255, using: &dice) })
+            let count = Bool.random(using: &generator) ? Int.random(in: 0..<20, using: &generator) : 300
+            return .set(field: field, value: (0..<count).map { _ in .random(in: 0...255, using: &generator) })
         }
     }
 }

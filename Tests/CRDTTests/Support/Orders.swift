@@ -1,7 +1,7 @@
 import CRDT
 
-/// SplitMix64 (Steele, Lea, Flood, 2014): the same seed gives the same story.
-struct Seeded: RandomNumberGenerator {
+/// SplitMix64 (Steele, Lea, Flood, 2014), a seeded random generator that makes tests reproducible.
+struct SeededGenerator: RandomNumberGenerator {
     private var state: UInt64
 
     init(_ seed: UInt64) { state = seed }
@@ -15,7 +15,7 @@ struct Seeded: RandomNumberGenerator {
     }
 }
 
-/// Calls `body` with every order of the elements (Heap's algorithm).
+/// Calls `body` with every permutation of the elements (Heap's algorithm).
 func everyOrder<Element>(of elements: [Element], _ body: ([Element]) throws -> Void) rethrows {
     var order = elements
     func walk(_ count: Int) throws {
@@ -28,7 +28,7 @@ func everyOrder<Element>(of elements: [Element], _ body: ([Element]) throws -> V
     try walk(order.count)
 }
 
-/// Calls `body` with every way to give each of `count` writes to one of `parts` replicas.
+/// Calls `body` with every assignment of `count` writes to `parts` replicas.
 func everySplit(of count: Int, into parts: Int, _ body: ([Int]) throws -> Void) rethrows {
     var owners = Array(repeating: 0, count: count)
     while true {
@@ -39,13 +39,12 @@ func everySplit(of count: Int, into parts: Int, _ body: ([Int]) throws -> Void) 
     }
 }
 
-/// A stamp in few words: milliseconds, counter, replica.
 func stamp(_ ms: UInt64, _ counter: UInt16 = 0, by replica: UInt64 = 1) -> HybridTimestamp {
     HybridTimestamp(milliseconds: ms, counter: counter, replica: ReplicaID(replica))
 }
 
-/// The three laws of a join, for every pair and triple of these values (Shapiro et al., SSS 2011).
-/// Returns the first one that is broken, in words.
+/// Checks that merging is idempotent, commutative and associative for these values, and that it reports changes
+/// correctly. Returns a description of the first violation.
 func brokenLaw<Value: Mergeable>(_ values: [Value]) -> String? {
     func join(_ a: Value, _ b: Value) -> Value {
         var joined = a
@@ -59,7 +58,7 @@ func brokenLaw<Value: Mergeable>(_ values: [Value]) -> String? {
             let ab = join(a, b)
             if ab != join(b, a) { return "\(a) and \(b) do not commute" }
             var absorbed = ab
-            if absorbed.merge(b) { return "merging \(b) again is reported as news" }
+            if absorbed.merge(b) { return "merging \(b) again reports a change" }
             var fresh = a
             if fresh.merge(b) != (fresh != a) { return "the report of merging \(b) into \(a) is wrong" }
             for c in values where join(ab, c) != join(a, join(b, c)) { return "\(a), \(b), \(c) do not associate" }

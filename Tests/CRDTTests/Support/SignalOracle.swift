@@ -1,6 +1,5 @@
 @testable import CRDT
 
-/// One operation of a history, with its stamp.
 struct SignalStep {
     let operation: SignalOperation
     let stamp: HybridTimestamp
@@ -11,11 +10,11 @@ struct SignalStep {
     }
 }
 
-/// What one broker would compute: the seed's formulas, one step after the other, nothing remembered but the value.
-/// Written from docs/reference/signals.md, and not from the code under test.
-func brokerReading(_ history: [SignalStep], atMs: UInt64, lambda: Double) -> Signal.Reading? {
+/// The reference model: the value that a single broker computes by applying the operations in stamp order. It was
+/// written from the formulas in docs/reference/signals.md, independently of the code under test.
+func referenceReading(_ history: [SignalStep], atMs: UInt64, lambda: Double) -> Signal.Reading? {
     var strength: Double?
-    // What a signal was told about itself holds until it has faded.
+    // The signal's own decay factor, which applies until the signal has faded.
     var own: Double?
     var at: UInt64 = 0
     func pass(until ms: UInt64) {
@@ -41,7 +40,7 @@ func brokerReading(_ history: [SignalStep], atMs: UInt64, lambda: Double) -> Sig
     return strength.map { Signal.Reading(strength: $0, lastUpdatedMs: at) }
 }
 
-/// The bits of a reading: what "the same to the last digit" means.
+/// Returns the bit patterns of a reading, for exact comparison.
 func bits(_ reading: Signal.Reading?) -> [UInt64] {
     reading.map { [$0.strength.bitPattern, $0.lastUpdatedMs] } ?? []
 }

@@ -1,6 +1,5 @@
 @testable import CRDT
 
-/// One operation on one signal of a map.
 struct MapStep {
     let scope: [UInt8]
     let pattern: [UInt8]
@@ -22,11 +21,10 @@ extension SignalMap {
         remove(scope: it.scope.span.bytes, pattern: it.pattern.span.bytes, at: it.step.stamp)
     }
 
-    /// Folds through `time` until nothing is left, a few at a time.
+    /// Collapses through `time` in small steps until no work remains.
     mutating func collapseAll(through time: UInt64) { while collapse(through: time, atMost: 7) {} }
 
-    /// All signals in chunks of at most `limit` bytes.
-    /// Merges one chunk without contexts.
+    /// Merges one chunk without causal contexts.
     mutating func merge(chunk: RawSpan) throws(DecodeError) {
         var join = Join()
         try merge(chunk: chunk, &join)
@@ -53,7 +51,7 @@ extension SignalMap {
         return chunks
     }
 
-    /// What a map is, apart from where it holds what: its signals by name.
+    /// The signals by name, independent of their slot numbers.
     var contents: [String: Signal] {
         Dictionary(
             uniqueKeysWithValues: slots.compactMap { $0 }.map { held in
@@ -64,7 +62,7 @@ extension SignalMap {
             })
     }
 
-    /// The first thing that is counted or hashed otherwise than it is.
+    /// Recomputes the map's counters and hashes, and describes the first mismatch.
     var inconsistency: String? {
         let held = slots.compactMap { $0 }
         if held.count != count { return "holds \(held.count) signals and counts \(count)" }
@@ -81,15 +79,15 @@ extension SignalMap {
     }
 }
 
-/// A history over a few signals, in rounds: whatever its stamps, a round lies wholly before the next.
+/// A random history of a few signals, divided into rounds. All stamps of one round precede those of the next.
 struct MapHistory {
     static let roundMs: UInt64 = 17 * 60_000
     let start: UInt64 = 29_000_000 * 60_000
     private(set) var rounds: [[MapStep]] = []
 
-    init(rounds count: Int, operations: Int, using random: inout Seeded) {
+    init(rounds count: Int, operations: Int, using random: inout SeededGenerator) {
         for round in 0..<count {
-            // A quiet round now and then, so that signals fade and begin anew.
+            // Make some rounds quiet, so that signals fade and are created again.
             let quiet = Int.random(in: 0..<4, using: &random) == 0
             rounds.append(
                 (0..<(quiet ? 1 : operations)).map { index in
@@ -106,16 +104,16 @@ struct MapHistory {
         }
     }
 
-    /// Where a round ends and the next begins.
+    /// Returns the end of a round, which is also the start of the next.
     func endMs(of round: Int) -> UInt64 { UInt64(Int(start) + (round + 1) * Int(Self.roundMs)) }
 
-    /// The first difference between what a map reads at a moment and what one broker would have.
+    /// Describes the first difference between the map and the reference model at `atMs`.
     func difference(from map: SignalMap, atMs: UInt64, lambda: Double) -> String? {
         for scope in 0..<3 {
             for pattern in 0..<3 {
                 let (s, p) = (Array("s\(scope)".utf8), Array("p\(pattern)".utf8))
                 let history = rounds.joined().filter { $0.scope == s && $0.pattern == p }.map(\.step)
-                let expected = brokerReading(history, atMs: atMs, lambda: lambda)
+                let expected = referenceReading(history, atMs: atMs, lambda: lambda)
                 let reading = map.reading(scope: s.span.bytes, pattern: p.span.bytes, atMs: atMs)
                 if bits(reading) != bits(expected) {
                     return "s\(scope)/p\(pattern) at \(atMs) reads \(reading as Any), not \(expected as Any)"

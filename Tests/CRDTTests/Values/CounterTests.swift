@@ -7,7 +7,7 @@ private let (ada, bob, cyd) = (ReplicaID(1), ReplicaID(2), ReplicaID(3))
 struct CounterTests {
     @Test("have the same value for any order and repetition of the replicas' states")
     func everyDelivery() {
-        // Ada's states as they grew, and one each of Bob's and Cyd's: what gossip may bring in any order.
+        // Two successive states of one replica, and one state each of two others. Gossip may deliver them in any order.
         var states: [GCounter] = []
         var counter = GCounter()
         for amount in [1, 4] as [UInt64] {
@@ -27,7 +27,7 @@ struct CounterTests {
         #expect(brokenLaw(states + [GCounter()]) == nil)
     }
 
-    @Test("can also decrease if they have two slots per node")
+    @Test("support decrements as a PN-counter")
     func positiveNegative() {
         var (left, right) = (PNCounter(), PNCounter())
         left.add(5, by: ada)
@@ -49,7 +49,7 @@ struct CounterTests {
         #expect(counter == GCounter())
     }
 
-    @Test("stay at the highest number instead of overflowing")
+    @Test("saturate instead of overflowing")
     func saturation() {
         var counter = GCounter()
         counter.add(.max, by: ada)
@@ -60,7 +60,7 @@ struct CounterTests {
         for _ in 0..<3 { both.add(.max, by: ada) }
         #expect(both.value == .max)
         for _ in 0..<6 { both.add(.min, by: bob) }
-        #expect(both.value == 0, "both sums are at their end")
+        #expect(both.value == 0, "both sums are saturated")
         var down = PNCounter()
         for _ in 0..<3 { down.add(.min, by: bob) }
         #expect(down.value == -.max)

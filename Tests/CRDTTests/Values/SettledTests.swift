@@ -14,7 +14,7 @@ private func joined(_ a: Settled, _ b: Settled) -> Settled {
     return both
 }
 
-@Suite("The settled entries of a queue group")
+@Suite("The progress of a queue group")
 struct SettledTests {
     @Test("obeys the laws of a join")
     func laws() {
@@ -29,15 +29,15 @@ struct SettledTests {
 
     @Test("joins entry by entry: an entry settled on one side is settled, others keep the higher attempt")
     func entryByEntry() {
-        var dice = Seeded(11)
+        var generator = SeededGenerator(11)
         func random() -> Settled {
             var it = Settled()
-            let first = UInt64.random(in: 1..<9, using: &dice)
-            for sequence in first...12 where UInt64.random(in: 0..<3, using: &dice) > 0 {
-                if Bool.random(using: &dice) {
+            let first = UInt64.random(in: 1..<9, using: &generator)
+            for sequence in first...12 where UInt64.random(in: 0..<3, using: &generator) > 0 {
+                if Bool.random(using: &generator) {
                     it.pass(sequence, from: first)
                 } else {
-                    it.tried(sequence, attempt: .random(in: 0..<4, using: &dice), from: first)
+                    it.tried(sequence, attempt: .random(in: 0..<4, using: &generator), from: first)
                 }
             }
             return it
@@ -94,7 +94,7 @@ struct SettledTests {
         #expect(!second)
     }
 
-    @Test("is encoded and decoded, and hostile bytes are refused")
+    @Test("is encoded and decoded, and malformed bytes are rejected")
     func bytes() {
         var late = Settled()
         late.tried(7, attempt: 2, from: 5)
@@ -119,7 +119,8 @@ struct SettledTests {
         refused([5, 0, 2, 5, 1, 1, 1])
         refused([5, 0, 2, 3, 1, .max, 1])
         refused([5, 0, 1, 3, 1 << 32])
-        // A range that was not reached: at the end, out of bounds, beside the last one, and with an open entry in it.
+        // Invalid unreached ranges: at `through`, overflowing, adjacent to the previous range, and containing an open
+        // entry.
         refused([5, 1, 5, 0, 0])
         refused([5, 1, 2, .max, 0])
         refused([9, 2, 2, 1, 1, 1, 0])

@@ -19,7 +19,7 @@ private func read(_ text: String) throws(DecodeError) -> CompactVector {
     return try CompactVector(text: bytes.span.bytes)
 }
 
-/// The text of bytes that no `CompactVector` need have written.
+/// Encodes arbitrary bytes as base64url, to build malformed vectors.
 private func base64(_ bytes: [UInt8]) -> String {
     var out: [UInt8] = []
     var writer = Base64URL.Writer()
@@ -30,8 +30,8 @@ private func base64(_ bytes: [UInt8]) -> String {
 
 private let safe = Set("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_")
 
-/// Ids drawn so that prefixes clash at every length.
-private func drawnVector(_ random: inout Seeded, logs: ClosedRange<Int>) -> VersionVector {
+/// Returns a random vector whose ids share prefixes of every length.
+private func randomVector(_ random: inout SeededGenerator, logs: ClosedRange<Int>) -> VersionVector {
     var it = VersionVector()
     for _ in 0..<Int.random(in: logs, using: &random) {
         let kept = UInt64.random(in: 0...7, using: &random) * 8
@@ -48,16 +48,16 @@ private func drawnVector(_ random: inout Seeded, logs: ClosedRange<Int>) -> Vers
 struct CompactVectorTests {
     @Test("is encoded and decoded, and covers exactly the same entries as its vector")
     func roundTrip() throws {
-        var random = Seeded(11)
+        var random = SeededGenerator(11)
         for _ in 0..<500 {
-            let whole = drawnVector(&random, logs: 0...40)
+            let whole = randomVector(&random, logs: 0...40)
             let it = CompactVector(whole)
             let token = text(it)
             #expect(token.allSatisfy(safe.contains))
             #expect(try read(token) == it)
             #expect(it.isCovered(by: whole))
             #expect(it.missing(from: whole).isEmpty)
-            // One short in one log is noticed, and named.
+            // A vector that lacks one entry of one log must be reported as missing exactly that log.
             guard let log = whole.entries.randomElement(using: &random) else { continue }
             var less = VersionVector()
             for entry in whole.entries {
@@ -77,9 +77,9 @@ struct CompactVectorTests {
         ]
         let it = CompactVector(vector(ids.map { ($0, 5) }))
         #expect(it.entries.map(\.prefixBytes) == [8, 8, 5, 4])
-        var random = Seeded(3)
+        var random = SeededGenerator(3)
         for _ in 0..<200 {
-            let whole = drawnVector(&random, logs: 1...60)
+            let whole = randomVector(&random, logs: 1...60)
             for (entry, log) in zip(CompactVector(whole).entries, whole.entries) {
                 #expect(whole.entries.filter { entry.matches($0.replica) } == [log])
             }
@@ -90,7 +90,7 @@ struct CompactVectorTests {
         "takes at most 64 bytes for three peers",
         arguments: [(4, 1 << 62 - 1), (5, 1 << 62 - 1), (8, 1 << 42 - 1)] as [(UInt64, UInt64)])
     func short(sharedUpTo: UInt64, sequence: UInt64) {
-        // Ids that need so many bytes each.
+        // Three ids that need `sharedUpTo` bytes to be distinguished.
         let ids = (1...3).map { 0x5555_5555_5555_5555 ^ (UInt64($0) << (64 - sharedUpTo * 8)) }
         let it = CompactVector(vector(ids.map { ($0, sequence) }))
         #expect(it.entries.allSatisfy { UInt64($0.prefixBytes) == sharedUpTo })
@@ -134,15 +134,15 @@ struct CompactVectorTests {
 
     @Test("obeys the laws of a join, and the join is covered where both are")
     func laws() {
-        var random = Seeded(5)
-        let some = (0..<7).map { _ in CompactVector(drawnVector(&random, logs: 0...4)) }
+        var random = SeededGenerator(5)
+        let some = (0..<7).map { _ in CompactVector(randomVector(&random, logs: 0...4)) }
         #expect(brokenLaw(some) == nil)
         for _ in 0..<300 {
-            let (a, b) = (drawnVector(&random, logs: 0...12), drawnVector(&random, logs: 0...12))
+            let (a, b) = (randomVector(&random, logs: 0...12), randomVector(&random, logs: 0...12))
             let (left, right) = (CompactVector(a), CompactVector(b))
             var both = left
             both.merge(right)
-            let reader = drawnVector(&random, logs: 0...12)
+            let reader = randomVector(&random, logs: 0...12)
             for seen in [a, b, reader] {
                 #expect(both.isCovered(by: seen) == (left.isCovered(by: seen) && right.isCovered(by: seen)))
             }
@@ -150,8 +150,8 @@ struct CompactVectorTests {
     }
 
     @Test("omits logs beyond 8 KiB, and keeps the important ones")
-    func bound() throws {
-        var random = Seeded(9)
+    func sizeLimit() throws {
+        var random = SeededGenerator(9)
         var whole = VersionVector()
         while whole.entries.count < 3_000 {
             whole.advance(
@@ -166,12 +166,12 @@ struct CompactVectorTests {
         #expect((8_000...CompactVector.maximumTextBytes).contains(token.utf8.count))
         #expect(try read(token) == it)
         #expect(it.isCovered(by: whole))
-        // Whoever forgets to shorten is held to the bound all the same.
+        // Encoding enforces the limit even if the caller does not call `shorten`.
         #expect(text(CompactVector(whole)).utf8.count <= CompactVector.maximumTextBytes)
         #expect(throws: DecodeError.tooLong(limit: 8_192)) { try read(String(repeating: "A", count: 8_193)) }
     }
 
-    @Test("is refused unless it has the canonical form")
+    @Test("is rejected unless it has the canonical form")
     func hostile() throws {
         #expect(try read("AQ").isEmpty)
         let good = text(CompactVector(vector([(0x0102_0304_0506_0708, 300)])))
@@ -194,9 +194,9 @@ struct CompactVectorTests {
         for (bytes, error) in cases { #expect(throws: error, "\(bytes)") { try read(base64(bytes)) } }
     }
 
-    @Test("of random bytes is refused or encodes to the same bytes")
+    @Test("of random bytes is rejected or encodes to the same bytes")
     func fuzz() throws {
-        var random = Seeded(13)
+        var random = SeededGenerator(13)
         var accepted = 0
         for _ in 0..<20_000 {
             var bytes: [UInt8] = [1]

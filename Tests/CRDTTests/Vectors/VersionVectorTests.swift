@@ -61,7 +61,7 @@ struct VersionVectorTests {
 
     @Test("has a hash that can be updated incrementally, and that differs for different vectors")
     func hash() {
-        var random = Seeded(1)
+        var random = SeededGenerator(1)
         var (it, kept) = (VersionVector(), UInt64(0))
         var seen: [UInt64: VersionVector] = [:]
         for _ in 0..<2_000 {
@@ -87,7 +87,7 @@ struct VersionVectorTests {
         }
     }
 
-    @Test("refuses invalid encodings")
+    @Test("rejects invalid encodings")
     func hostile() {
         var many: [UInt8] = []
         many.append(varint: UInt64(VersionVector.maximumEntries) + 1)
@@ -102,7 +102,7 @@ struct VersionVectorTests {
             }
             return bytes
         }
-        // Twice, out of order, not read at all, and beyond any sequence number that a log can reach.
+        // A duplicate replica, unsorted replicas, sequence number zero, and two sequence numbers that are too large.
         for entries in [[(5, 1), (5, 2)], [(6, 1), (5, 2)], [(5, 0)], [(5, .max)], [(5, 1 << 62)]]
             as [[(UInt64, UInt64)]]
         {

@@ -12,7 +12,7 @@ private func body(_ response: String) -> String {
 private func status(_ response: String) -> Int? { Int(response.split(separator: " ").dropFirst().first ?? "") }
 
 extension String {
-    /// Where `text` stands first.
+    /// Returns the first occurrence of `text`.
     fileprivate func range(of text: String) -> Range<String.Index>? {
         let (all, wanted) = (Array(utf8), Array(text.utf8))
         guard all.count >= wanted.count else { return nil }
@@ -55,7 +55,7 @@ struct ClientServerTests {
         #expect(world.server.counters.requests == 3)
     }
 
-    @Test("Pipelined requests are answered in order")
+    @Test("Pipelined requests get their responses in order")
     func pipelining() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -66,7 +66,7 @@ struct ClientServerTests {
         #expect(world.handler.requests == (0..<50).map { "GET /\($0)" })
     }
 
-    @Test("A request whose head is forgotten while its body arrives waits for the earlier responses")
+    @Test("A request whose head is evicted from the cache while its body arrives waits for the earlier responses")
     func evictedHead() throws {
         let world = try ServerWorld()
         (world.handler.isOrdered, world.handler.holds) = (true, true)
@@ -86,7 +86,7 @@ struct ClientServerTests {
         #expect(world.handler.bodies == [2, 2, 2])
     }
 
-    @Test("A handler that answers in order gets requests with the same head together, and others after them")
+    @Test("A handler that allows pipelining gets requests with the same head together, and other requests afterwards")
     func ordered() throws {
         let world = try ServerWorld { $0.request.body = 100 }
         (world.handler.isOrdered, world.handler.holds) = (true, true)
@@ -94,7 +94,7 @@ struct ClientServerTests {
         func post(_ body: String) -> String {
             "POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: \(body.utf8.count)\r\n\r\n\(body)"
         }
-        // The first one teaches the server the head.
+        // The first request puts the head into the cache.
         peer.send((0..<5).map { post("\($0)") }.joined() + get("/b") + post(String(repeating: "x", count: 101)))
         world.world.turn { world.handler.held.count == 1 }
         for count in [4, 1] {
@@ -111,7 +111,7 @@ struct ClientServerTests {
     }
 
     @Test(
-        "No request overtakes one for which the handler has not promised the order, or follows one that closes",
+        "Pipelining stops at a request for which the handler has not allowed it, and after one that closes",
         arguments: [false, true])
     func orderEnds(closes: Bool) throws {
         let world = try ServerWorld()
@@ -128,7 +128,7 @@ struct ClientServerTests {
         #expect(world.handler.held.count == 1)
     }
 
-    @Test("A refusal follows the responses to earlier requests with the same head")
+    @Test("An error response follows the responses to earlier requests with the same head")
     func orderedRefusal() throws {
         let world = try ServerWorld { $0.request.body = 100 }
         let peer = world.connect()
@@ -173,7 +173,7 @@ struct ClientServerTests {
         var peer: Peer? = world.connect()
         peer?.send(get("/a"))
         world.world.turn { !world.handler.held.isEmpty }
-        // Data that nobody reads makes the close a reset, which is a client that is gone for good.
+        // A zero linger time makes `close` send a reset, which the server cannot mistake for a half-close.
         var option = linger(l_onoff: 1, l_linger: 0)
         setsockopt(peer!.descriptor, SOL_SOCKET, SO_LINGER, &option, socklen_t(MemoryLayout<linger>.size))
         peer = nil
@@ -212,7 +212,7 @@ struct ClientServerTests {
         #expect(text.utf8.count < 1_000)
     }
 
-    @Test("An HTTP/1.0 client is told that its connection is kept alive, or sees it close")
+    @Test("An HTTP/1.0 connection is kept alive only on request, and the response confirms it")
     func oldClients() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -265,7 +265,7 @@ struct ClientServerTests {
     func refusals(text: String, expected: Int) throws {
         let world = try ServerWorld()
         let peer = world.connect()
-        // What comes behind is not read as a request.
+        // The bytes after the invalid request must not be parsed as another request.
         peer.send(text + get("/smuggled"))
         let response = world.receive(peer) { $0.hasSuffix("\"}") }
         #expect(status(response) == expected)
@@ -279,7 +279,7 @@ struct ClientServerTests {
         #expect(world.server.counters.open == 0)
     }
 
-    @Test("The last response arrives even while the client is still sending a refused body")
+    @Test("The error response arrives even while the client is still sending a rejected body")
     func refusedBody() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -300,7 +300,7 @@ struct ClientServerTests {
         peer.send((0..<8).map { _ in get("/large") }.joined())
         world.world.turn { !world.handler.requests.isEmpty }
         world.world.settle()
-        // One answer alone is above the limit, so the rest waits.
+        // A single response exceeds the limit, so the remaining requests wait.
         #expect(world.handler.requests.count < 8)
         var total = 0
         world.world.turn {

@@ -218,9 +218,9 @@ struct EventStreamTests {
     }
 }
 
-@Suite("Slow subscribers and notices")
+@Suite("Slow subscribers and flush notifications")
 struct OverrunTests {
-    @Test("A stream that does not read is identified by the mark of the last chunk that it gets")
+    @Test("An overrun reports the mark of the last chunk that the slow stream receives")
     func marks() throws {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
         let slow = world.streaming()
@@ -257,7 +257,7 @@ struct OverrunTests {
             world.handler.send(member.id, text)
             world.world.loop.turn(waitingAtMost: 0)
         }
-        // Another one moved the channel on before.
+        // Advance the channel with another member before this one joins.
         let early = world.streaming()
         world.server.setChannel(early.id, BroadcastChannel(0))
         world.handler.broadcast(0, "before", mark: 1)
@@ -322,7 +322,7 @@ struct OverrunTests {
         #expect(world.handler.events == ["emptied", "emptied"])
     }
 
-    @Test("A connection that closes or disconnects gets no notice that it is empty")
+    @Test("A connection that closes or disconnects gets no flush notification")
     func noNotice() throws {
         let world = try ServerWorld()
         let member = world.upgraded()

@@ -2,13 +2,13 @@ import Testing
 
 @testable import Transport
 
-/// `#expect` cannot look into values that are not copyable; this takes what was read from them.
+/// A substitute for `#expect`, which cannot capture expressions on noncopyable values.
 private func equal<Value: Equatable>(_ found: Value, _ expected: Value, at place: SourceLocation = #_sourceLocation) {
     #expect(found == expected, sourceLocation: place)
 }
 
 extension FrameRing {
-    /// Frames a text, and returns its bytes as they lie in the ring.
+    /// Appends a text and returns its framed bytes as stored in the ring.
     fileprivate mutating func add(_ text: String, mark: UInt64 = 0) -> [UInt8] {
         let before = head
         var text = text
@@ -35,7 +35,7 @@ struct FrameRingTests {
             _ = ring.add(text)
             boundaries.append(ring.head)
             equal(ring.bytes(ring.tail, ring.head), Array(expected.suffix(ring.held)))
-            // Three frames are held on average, so the ring wraps all the time.
+            // Keep only the last three frames, so that the ring wraps frequently.
             if boundaries.count > 4 { ring.release(upTo: boundaries[boundaries.count - 4]) }
         }
         equal(ring.head, UInt64(expected.count))
@@ -61,7 +61,7 @@ struct FrameRingTests {
 
     @Test("A reader that stopped at any byte finds the end of its frame", arguments: [Framing.frames, .chunks, .bare])
     func cuts(framing: Framing) {
-        // Lengths on both sides of each change of the header.
+        // Lengths just below and above each point where the header size changes.
         let lengths = [1, 15, 16, 125, 126, 127, 255, 256, 300, 4_095, 4_096, 65_535, 65_536, 3]
         var ring = FrameRing(framing, smallest: 64)
         var boundaries: [UInt64] = []
@@ -79,7 +79,7 @@ struct FrameRingTests {
             #expect(reader.isInsideFrame == (end > UInt64(cut)))
             if reader.isInsideFrame { #expect(reader.frameEnd == end) }
         }
-        // Sent in many small parts, the frame's end is still known at every one.
+        // The frame boundary must also be correct after each of many partial writes.
         var reader = start
         while reader.position < ring.head {
             reader.sent(min(step, Int(ring.head - reader.position)), of: ring)
@@ -100,7 +100,7 @@ struct FrameRingTests {
         let middle = ring.head
         _ = ring.add("f")
         let total = ring.held
-        // Each bit says whether a send ended behind that byte.
+        // Each bit of `pattern` decides whether a write ends after the corresponding byte.
         for pattern in 0..<(1 << (total - 1)) {
             var reader = first
             var part = 0
@@ -135,7 +135,7 @@ struct FrameRingTests {
         for number in 0..<1_000 {
             _ = ring.add(String(repeating: "m", count: 1 + number % 5), mark: UInt64(number) * 3)
             ends.append(ring.head)
-            // One is let go of for each that comes, after the first hundred.
+            // After the first hundred frames, release one for each that is appended.
             guard number >= 100 else { continue }
             ring.release(upTo: ends[number - 100])
             equal(ring.heldFrames, 100)

@@ -27,7 +27,7 @@ struct WebSocketServerTests {
         #expect(frameEvents(by: peer.received) == [.text("early"), .binary([1, 2])])
     }
 
-    @Test("A ping is answered with its own payload, between the messages of the turn")
+    @Test("A ping gets a pong with the same payload")
     func ping() throws {
         let world = try ServerWorld()
         let (peer, _) = world.upgraded()
@@ -35,7 +35,7 @@ struct WebSocketServerTests {
         #expect(world.frames(peer, count: 1) == [.pong("are you there?")])
     }
 
-    @Test("A close is answered with its code, and the connection ends")
+    @Test("A client's close frame is echoed with its code, and the connection ends")
     func clientCloses() throws {
         let world = try ServerWorld()
         let (peer, _) = world.upgraded()
@@ -68,7 +68,7 @@ struct WebSocketServerTests {
     }
 
     @Test(
-        "A protocol violation is answered with the right close code",
+        "A protocol violation closes the connection with the right close code",
         arguments: [
             (frame(0x81, "x", isMasked: false), 1002), (frame(0xc1, "x"), 1002), (frame(0x81, [0xff]), 1007),
             ([0x82, 0xff, 0, 0, 0, 0, 0, 0x20, 0, 0], 1009), (frame(0x88, [3, 237]), 1002),
@@ -118,7 +118,7 @@ struct WebSocketServerTests {
         #expect(response.contains("\r\nConnection: close\r\n"))
     }
 
-    @Test("A quiet client is pinged, and closed when it does not answer")
+    @Test("An idle client is pinged, and disconnected if it does not reply")
     func quiet() throws {
         let world = try ServerWorld()
         let (alive, _) = world.upgraded()
@@ -168,7 +168,7 @@ struct FanoutTests {
         #expect(other.peer.received.isEmpty)
     }
 
-    @Test("A turn's messages take one send call for each member")
+    @Test("The broadcasts of one loop iteration take one send call per member")
     func oneSend() throws {
         let world = try ServerWorld()
         let members = (0..<3).map { _ in world.upgraded() }
@@ -181,7 +181,7 @@ struct FanoutTests {
     }
 
     @Test(
-        "A large turn is flushed early, after each member's earlier data, and no member is marked slow for it"
+        "A flood of broadcasts is flushed early, after each member's direct output, and marks no member as slow"
     )
     func floodInOneTurn() throws {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
@@ -226,7 +226,7 @@ struct FanoutTests {
         for member in [slow, quick] { world.server.setChannel(member.id, BroadcastChannel(0)) }
         let text = String(repeating: "x", count: 50_000)
         var sent = 0
-        // The sockets' own buffers take some megabytes first.
+        // The kernel's socket buffers absorb several megabytes before the member starts to lag.
         while world.server.counters.slowSubscribers == 0, sent < 1_000 {
             world.handler.broadcast(0, text + "\(sent)", mark: UInt64(sent) + 100)
             sent += 1
@@ -240,7 +240,7 @@ struct FanoutTests {
         let ring = try #require(world.server.channels[0])
         #expect(ring.count == 1)
 
-        // The slow one wakes up: whole frames in order, then the close frame.
+        // When the slow member finally reads, it gets whole frames in order and then the close frame.
         let lastFrames = world.frames(slow.peer, count: sent)
         #expect(lastFrames.count < sent)
         for (index, frame) in lastFrames.dropLast().enumerated() { #expect(frame == all[index]) }

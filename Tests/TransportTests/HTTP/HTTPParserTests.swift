@@ -3,7 +3,7 @@ import Testing
 
 @testable import Transport
 
-/// A request as a test wants to compare it.
+/// A parsed request with its ranges resolved to strings, for comparison.
 struct ParsedRequest: Equatable, CustomStringConvertible {
     var method: String
     var path: String
@@ -19,7 +19,7 @@ enum ParseResult: Equatable {
     case refused(HTTPRequestError, after: Int)
 }
 
-/// Feeds `pieces` as a connection would: what was not consumed is passed again with what came behind.
+/// Parses `pieces` as successive reads from a connection, keeping unconsumed bytes between them.
 func parse(_ pieces: [[UInt8]], limits: HTTPParser.Limits = .init()) -> ParseResult {
     var parser = HTTPParser()
     var waiting: [UInt8] = []
@@ -170,7 +170,7 @@ struct HTTPParserTests {
         ("GET /" + String(repeating: "x", count: 17 << 10) + " HTTP/1.1\r\nHost: a\r\n\r\n", .headTooLong),
     ]
 
-    @Test("An ambiguous request is refused with the appropriate status", arguments: refusals)
+    @Test("An ambiguous request is rejected with the appropriate error", arguments: refusals)
     func refusal(text: String, reason: HTTPRequestError) {
         #expect(parse(text) == .refused(reason, after: 0))
         #expect(parse(Array(text.utf8).map { [$0] }) == .refused(reason, after: 0))
@@ -191,7 +191,7 @@ struct HTTPParserTests {
         ("0\r\na:" + String(repeating: "e", count: 17 << 10), .headTooLong),
     ]
 
-    @Test("A malformed chunk is refused", arguments: badChunks)
+    @Test("A malformed chunk is rejected", arguments: badChunks)
     func badChunk(text: String, reason: HTTPRequestError) {
         let head = "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
         #expect(parse(head + text) == .refused(reason, after: 0))
@@ -240,7 +240,7 @@ struct HTTPParserTests {
     }
 
     @Test(
-        "Connections stay open as RFC 9112, section 9.3 says",
+        "Keep-alive follows RFC 9112, section 9.3",
         arguments: [
             ("1.1", "", true), ("1.1", "close", false), ("1.1", "Keep-Alive, CLOSE", false), ("1.1", "upgrade", true),
             ("1.0", "", false), ("1.0", "Keep-Alive", true), ("1.0", "keep-alive, close", false),
@@ -311,7 +311,7 @@ struct HTTPParserTests {
     }
 
     @Test(
-        "Every refusal has a status of the right kind and a text that fits into JSON",
+        "Every request error has an error status and a message that needs no JSON escaping",
         arguments: HTTPRequestError.allCases)
     func texts(reason: HTTPRequestError) {
         #expect((400..<600).contains(reason.status))

@@ -7,9 +7,9 @@ final class LinkRecorder: LinksHandler {
     var links: Links!
     var opened: [(id: TransportLinkID, dialled: SocketAddress?, isSealed: Bool)] = []
     var failed: [SocketAddress] = []
-    /// Dials that failed for want of a common key.
+    /// Dials that failed for lack of a common key.
     var refused: [SocketAddress] = []
-    /// Others who had none of this end's keys.
+    /// The reasons for failed inbound handshakes.
     var handshakeFailures: [String] = []
     var frames: [String] = []
     var drained: [TransportLinkID] = []
@@ -36,7 +36,7 @@ final class LinkRecorder: LinksHandler {
     }
 }
 
-/// Two ends on one loop.
+/// Two `Links` instances on one event loop.
 private final class Pair {
     let world: World
     let a = LinkRecorder()
@@ -134,7 +134,7 @@ struct LinksTests {
         let pair = try Pair()
         pair.connect()
         let id = pair.a.opened[0].id
-        /// Returns the bytes that still wait after the turn.
+        /// Writes frames, runs one busy iteration, and returns the bytes that are still unsent.
         func busyTurn(frames: Int) -> Int {
             for _ in 0..<frames { pair.a.write(id, "ab") }
             pair.world.loop.waker.wake()
@@ -150,7 +150,7 @@ struct LinksTests {
         #expect(pair.b.frames.count == 9)
     }
 
-    @Test("A busy loop holds back one large frame, too: it may carry the events of many posts")
+    @Test("A busy loop also delays a single large frame, which may carry the events of many posts")
     func batchesBursts() throws {
         let pair = try Pair()
         pair.connect()
@@ -188,10 +188,11 @@ struct LinksTests {
         #expect(pair.b.links.counters.oversized == 1)
     }
 
-    @Test("A refused dial fails, and an unanswered one times out")
+    @Test("A refused dial fails, and one without a reply times out")
     func dialFails() throws {
         let pair = try Pair()
-        // A listener whose queue is full does not answer: that is as silent as a host that is gone.
+        // This socket first refuses connections. Once it listens with a full backlog, it ignores them like an
+        // unreachable host.
         let listener = socket(AF_INET, Int32(SOCK_STREAM.rawValue), 0)
         defer { close(listener) }
         let any = SocketAddress.loopback(port: 0)

@@ -2,7 +2,7 @@ import Testing
 
 @testable import Transport
 
-/// Two ends on one loop, each with keys of its own.
+/// Two `Links` instances on one event loop, each with its own keys.
 private final class SealedPair {
     let world: World
     let a = LinkRecorder()
@@ -24,7 +24,7 @@ private final class SealedPair {
         b.links.shutDown()
     }
 
-    /// Dials, and waits for whatever becomes of it.
+    /// Dials and waits until the attempt succeeds or fails.
     func dial() {
         let before = a.opened.count + a.failed.count + a.refused.count
         a.links.dial(address)
@@ -36,7 +36,7 @@ private func key(_ number: UInt8) -> LinkKey {
     LinkKey(name: "hypha/\(number)", secret: [UInt8](repeating: number, count: 32))
 }
 
-@Suite("Sealed links")
+@Suite("Links over TLS")
 struct SealedLinksTests {
     @Test("Ends with the same key are linked, and frames of any size arrive whole")
     func frames() throws {
@@ -66,7 +66,7 @@ struct SealedLinksTests {
         #expect(pair.b.frames == frames)
     }
 
-    @Test("Without a common key there is no link: another key, another secret under its name, or none")
+    @Test("No link opens with a different key, a different secret under the same name, or no key")
     func handshakeFailures() throws {
         let twin = LinkKey(name: key(1).name, secret: key(2).secret)
         for (mine, theirs) in [([key(2)], [key(1)]), ([twin], [key(1)])] {
@@ -106,7 +106,7 @@ struct SealedLinksTests {
     }
 
     @Test(
-        "No link stays under a key that is dropped during the handshake",
+        "A link does not survive if its key is removed during the handshake",
         arguments: 0...5, [false, true])
     func droppedDuringHandshake(afterTurns turns: Int, atDialler: Bool) throws {
         let pair = try SealedPair([key(1)], [key(1)])
@@ -119,7 +119,7 @@ struct SealedLinksTests {
         #expect(end.closed.count == end.opened.count)
     }
 
-    @Test("A dial that loses its next key does not continue without one", arguments: 0...5)
+    @Test("A dial whose next key is removed does not fall back to plaintext", arguments: 0...5)
     func keysShrink(afterTurns turns: Int) throws {
         let pair = try SealedPair([key(1), key(2)], [key(3)], isOptional: (false, true))
         pair.a.links.dial(pair.address)
@@ -129,7 +129,7 @@ struct SealedLinksTests {
         #expect(pair.a.opened.isEmpty && pair.a.refused.count == 1)
     }
 
-    @Test("A connection that has been silent since keys were optional needs one afterwards")
+    @Test("A connection accepted while keys were optional needs a key if it sends nothing until they are required")
     func silentSinceOptional() throws {
         let pair = try SealedPair([], [key(1)], isOptional: (false, true))
         pair.dial()

@@ -2,7 +2,7 @@ import Testing
 
 @testable import Transport
 
-/// What a text is read as: operations with their texts, and why it ends.
+/// Parses `text` in reads of `pieces` bytes, and describes each operation and any final error.
 private func read(_ text: String, pieces: Int = .max) -> [String] {
     let all = Array(text.utf8)
     var (found, given, used) = ([String](), 0, 0)
@@ -55,7 +55,7 @@ struct NATSParserTests {
     }
 
     @Test(
-        "is refused with the error messages that clients know",
+        "is rejected with the error messages that NATS clients expect",
         arguments: [
             ("GET / HTTP/1.1\r\n", "Unknown Protocol Operation"), ("\r\n", "Unknown Protocol Operation"),
             ("PUB a\r\n", "Parser Error"), ("PUB a b c 1\r\n", "Parser Error"), ("PUB a 1x\r\n", "Parser Error"),

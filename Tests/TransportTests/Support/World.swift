@@ -3,7 +3,7 @@ import Testing
 
 @testable import Transport
 
-/// A loop whose clock a test moves by hand, with whatever is added to it.
+/// An event loop with a simulated clock.
 final class World {
     final class Clock { var now: UInt64 = 1_000_000_000 }
     let clock = Clock()
@@ -14,8 +14,7 @@ final class World {
         loop = try EventLoop(clock: { clock.now })
     }
 
-    /// Takes turns until `isDone`, or until it is clear that it will never be: loopback answers within milliseconds,
-    /// and each turn waits for the next event.
+    /// Runs the loop until `isDone` returns true, giving up after 400 iterations of at most 25 ms each.
     func turn(until isDone: () -> Bool) {
         var turns = 0
         while !isDone(), turns < 400 {
@@ -24,10 +23,11 @@ final class World {
         }
     }
 
-    /// A few turns that wait for nothing.
+    /// Runs a few iterations without waiting, to finish pending work.
     func settle() { for _ in 0..<5 { loop.turn(waitingAtMost: 0) } }
 
-    /// One second after the other: a loop that comes much later than it wanted to blames nobody for it.
+    /// Advances the clock one second at a time. The server would treat a larger jump as a suspended process and extend
+    /// its timeouts.
     func pass(seconds: UInt64) {
         for _ in 0..<seconds {
             clock.now += 1_000_000
@@ -36,7 +36,7 @@ final class World {
     }
 }
 
-/// The other end of a connection: an ordinary socket.
+/// The client end of a test connection: a plain non-blocking socket.
 final class Peer {
     let descriptor: Int32
     private(set) var received: [UInt8] = []
@@ -57,7 +57,7 @@ final class Peer {
 
     deinit { close(descriptor) }
 
-    /// Sends as much as the socket takes; how much that was.
+    /// Sends as much as the socket accepts, and returns the number of bytes.
     @discardableResult
     func send(_ bytes: [UInt8]) -> Int {
         Glibc.send(descriptor, bytes, bytes.count, Int32(MSG_NOSIGNAL))
@@ -67,7 +67,7 @@ final class Peer {
 
     func shutWriting() { shutdown(descriptor, Int32(SHUT_WR)) }
 
-    /// Reads what is there.
+    /// Reads the available bytes into `received`.
     func read(atMost limit: Int = .max) {
         var buffer = [UInt8](repeating: 0, count: min(limit, 1 << 16))
         var left = limit
@@ -84,19 +84,19 @@ final class Peer {
 
     private var decoder = FrameDecoder(.client, limit: 64 << 20)
     private var fed = 0
-    /// The frames among what came.
+    /// The WebSocket messages and control frames decoded so far.
     var frameEvents: [FrameEvent] { decoder.frameEvents }
-    /// Whether a close frame came.
+    /// Whether a close frame or a protocol error was decoded.
     var isOver: Bool { decoder.isOver }
 
-    /// Reads what is there, as frames.
+    /// Reads the available bytes and decodes them as WebSocket frames.
     func readFrames() {
         read()
         decoder.feed(received[fed...])
         fed = received.count
     }
 
-    /// What came, as text, and forgets it.
+    /// Returns the received bytes as text and clears them.
     func take() -> String {
         defer {
             received = []
@@ -109,19 +109,19 @@ final class Peer {
     func drop(_ count: Int) { received.removeFirst(count) }
 }
 
-/// Answers every request and records everything.
+/// A handler that records all callbacks and responds according to the request's path.
 final class RecordingHandler: ClientHandler {
     var server: ClientServer!
     var requests: [String] = []
     var events: [String] = []
-    /// Requests whose answer the test gives itself.
+    /// The connections whose requests were left pending because `holds` is set.
     var held: [ConnectionID] = []
     var holds = false
-    /// Promises to answer in order.
+    /// Whether to call `allowPipelining` for each request.
     var isOrdered = false
     var sockets: [ConnectionID] = []
     var streams: [ConnectionID] = []
-    /// What to do with one that overran, before it is closed with 1013.
+    /// Called for a connection that overran, before it is closed with code 1013.
     var onOverrun: ((ConnectionID) -> Void)?
     var bodies: [Int] = []
     var isEcho = false
@@ -189,7 +189,7 @@ final class RecordingHandler: ClientHandler {
     func receivedPeerFrame(_ remote: SocketAddress) { events.append("receivedPeerFrame") }
 }
 
-/// A server in a world of its own.
+/// A `ClientServer` on its own event loop, listening on a loopback port.
 final class ServerWorld {
     let world: World
     let handler = RecordingHandler()
@@ -209,7 +209,8 @@ final class ServerWorld {
 
     func connect() -> Peer { Peer(to: address) }
 
-    /// Turns until what `peer` received satisfies `isDone`, and returns it.
+    /// Runs the loop until the text received by `peer` satisfies `isDone` or the connection ends, and returns that
+    /// text.
     func receive(_ peer: Peer, until isDone: (String) -> Bool) -> String {
         world.turn {
             peer.read()
@@ -218,7 +219,7 @@ final class ServerWorld {
         return String(decoding: peer.received, as: UTF8.self)
     }
 
-    /// Turns until `peer` is told that the connection ends.
+    /// Runs the loop until the server closes the connection, and returns everything received.
     func receiveAll(_ peer: Peer) -> String {
         world.turn {
             peer.read()
@@ -241,7 +242,7 @@ final class ServerWorld {
         return (peer, handler.sockets[count])
     }
 
-    /// A connection that gets an event stream; its head is taken.
+    /// Opens an event stream and consumes its response head.
     func streaming(version: String = "1.1") -> (peer: Peer, id: ConnectionID) {
         let peer = connect()
         let count = handler.streams.count
@@ -252,7 +253,7 @@ final class ServerWorld {
         return (peer, handler.streams[count])
     }
 
-    /// Turns until `peer` has got so many chunks, or the end, and returns all that came.
+    /// Runs the loop until `peer` has received `count` chunks or the stream ends, and returns all chunks.
     func chunks(_ peer: Peer, count: Int) -> Chunks {
         var found = Chunks(peer.received)
         world.turn {
@@ -264,7 +265,7 @@ final class ServerWorld {
         return found
     }
 
-    /// Turns until `peer` has been told so many things, and returns them.
+    /// Runs the loop until `peer` has received `count` WebSocket messages or control frames, and returns them.
     func frames(_ peer: Peer, count: Int) -> [FrameEvent] {
         world.turn {
             peer.readFrames()
@@ -274,13 +275,13 @@ final class ServerWorld {
     }
 }
 
-/// What a client makes of a chunked body (RFC 9112, section 7.1).
+/// An independent decoder for a chunked body (RFC 9112, section 7.1).
 struct Chunks {
-    /// Whole chunks, in order.
+    /// The complete chunks, in order.
     var texts: [String] = []
-    /// The last chunk came.
+    /// Whether the terminating chunk has arrived.
     var isWhole = false
-    /// Bytes behind the last whole chunk.
+    /// The number of bytes after the last complete chunk.
     var rest = 0
 
     init(_ bytes: [UInt8]) {
@@ -304,5 +305,5 @@ struct Chunks {
     }
 }
 
-/// What a client makes of all that a server sent.
+/// Decodes the WebSocket frames that a server sent.
 func frameEvents(by bytes: [UInt8]) -> [FrameEvent] { receive([bytes], .client, limit: 64 << 20) }

@@ -21,7 +21,7 @@ private final class PipeReader: EventHandler {
     }
 }
 
-/// Two descriptors that are ready to read.
+/// Returns a pipe whose read end is readable.
 private func readyPair() -> (read: Int32, write: Int32) {
     var ends: [Int32] = [0, 0]
     #expect(pipe(&ends) == 0)
@@ -57,7 +57,7 @@ struct EventLoopTests {
         }
     }
 
-    @Test("An event of a descriptor that was closed in the same turn does not reach its successor")
+    @Test("An event for a descriptor that was closed in the same turn does not reach a new one with the same number")
     func stale() throws {
         let world = try World()
         let reader = PipeReader()
@@ -69,7 +69,7 @@ struct EventLoopTests {
             guard token == 1 else { return }
             world.loop.deregister(second.read)
             close(second.read)
-            // An empty pipe that gets the same number.
+            // The new, empty pipe reuses the descriptor number.
             var ends: [Int32] = [0, 0]
             _ = pipe(&ends)
             successor = (ends[0], ends[1])
@@ -83,9 +83,9 @@ struct EventLoopTests {
         }
     }
 
-    @Test("The wait ends at the loop's own deadline and at those of its parts")
+    @Test("The wait ends at the loop's deadline and at those of its observers")
     func deadlines() throws {
-        // A real clock, since it is the wait of the system call that is tried; nothing is measured.
+        // Use the real clock, because this tests the timeout of `epoll_wait`. No duration is asserted.
         let loop = try EventLoop()
         let part = Observer()
         loop.add(part)
@@ -142,7 +142,7 @@ struct EventLoopTests {
         let loop = try EventLoop()
         var seen: [Int32] = []
         try loop.onSignals([SIGUSR2]) { seen.append($0) }
-        // To this thread, which the source has just told to keep the signal for it.
+        // Send the signal to this thread, the only one in which `onSignals` has blocked it.
         #expect(pthread_kill(pthread_self(), SIGUSR2) == 0)
         for _ in 0..<100 where seen.isEmpty { loop.turn(waitingAtMost: 25_000) }
         #expect(seen == [SIGUSR2])
@@ -189,7 +189,7 @@ struct AddressTests {
     }
 
     @Test(
-        "An invalid address is refused with the expected form",
+        "An invalid address is rejected with a description of the expected syntax",
         arguments: [
             "", "127.0.0.1", "127.0.0.1:", ":80", "127.0.0.1:65536", "127.0.0.1:-1", "127.0.0.1:+1", "::1:80", "[::1]",
             "[::1]80", "a:80",
@@ -219,7 +219,7 @@ struct AddressTests {
         #expect(try SocketAddress.resolve("localhost:80").allSatisfy { $0.isLoopback && $0.port == 80 })
     }
 
-    @Test("Errors give advice")
+    @Test("Error messages suggest a remedy")
     func texts() {
         #expect(
             SocketError.cannotListen(address: "10.9.9.9:80", code: EADDRNOTAVAIL, option: "--http").description

@@ -7,7 +7,7 @@ private func hex(_ bytes: [UInt8]) -> String {
 }
 
 @Test(
-    "SHA-1 gives the digests of FIPS 180 and RFC 3174",
+    "SHA-1 matches the test vectors of FIPS 180 and RFC 3174",
     arguments: [
         ("", "da39a3ee5e6b4b0d3255bfef95601890afd80709"),
         ("abc", "a9993e364706816aba3e25717850c26c9cd0d89d"),
@@ -23,7 +23,7 @@ func sha1(text: String, digest: String) {
 }
 
 @Test(
-    "Base64 gives the vectors of RFC 4648, section 10",
+    "Base64 matches the test vectors of RFC 4648, section 10",
     arguments: [
         ("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg=="), ("fooba", "Zm9vYmE="),
         ("foobar", "Zm9vYmFy"),

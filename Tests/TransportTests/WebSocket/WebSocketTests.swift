@@ -2,7 +2,7 @@ import Testing
 
 @testable import Transport
 
-/// What a receiver told, with the bytes that ranges pointed to.
+/// A `WebSocketReceiver.Step` with its ranges resolved to bytes, for comparison.
 enum FrameEvent: Equatable, CustomStringConvertible {
     case text(String)
     case binary([UInt8])
@@ -23,7 +23,7 @@ enum FrameEvent: Equatable, CustomStringConvertible {
     }
 }
 
-/// Tells what a receiver makes of bytes as they come.
+/// Feeds input to a `WebSocketReceiver` and records the results.
 struct FrameDecoder {
     private var receiver: WebSocketReceiver
     private var waiting: [UInt8] = []
@@ -66,14 +66,14 @@ struct FrameDecoder {
     }
 }
 
-/// Feeds `pieces` as a connection would, until the conversation ends.
+/// Decodes `pieces` as successive reads from a connection, until a close frame or an error.
 func receive(_ pieces: [[UInt8]], _ role: WebSocketReceiver.Role = .server, limit: Int = 1 << 20) -> [FrameEvent] {
     var decoder = FrameDecoder(role, limit: limit)
     for piece in pieces { decoder.feed(piece[...]) }
     return decoder.frameEvents
 }
 
-/// One frame of a client, masked, with every bit to choose.
+/// Builds a frame with an arbitrary first byte, which may be invalid. It is masked by default.
 func frame(_ first: UInt8, _ payload: [UInt8], isMasked: Bool = true) -> [UInt8] {
     var bytes = [first]
     let bit: UInt8 = isMasked ? 0x80 : 0
@@ -92,7 +92,7 @@ func frame(_ first: UInt8, _ text: String, isMasked: Bool = true) -> [UInt8] {
 
 @Suite("WebSocket frames")
 struct WebSocketFrameTests {
-    @Test("The samples of RFC 6455, section 5.7")
+    @Test("The examples of RFC 6455, section 5.7 are decoded")
     func samples() {
         let hello: [UInt8] = [0x48, 0x65, 0x6c, 0x6c, 0x6f]
         #expect(receive([[0x81, 0x05] + hello], .client) == [.text("Hello")])
@@ -106,7 +106,7 @@ struct WebSocketFrameTests {
         #expect(receive([[0x82, 0x7f, 0, 0, 0, 0, 0, 1, 0, 0] + longer], .client) == [.binary(longer)])
     }
 
-    @Test("A conversation is parsed the same whole, byte by byte, and split at every boundary")
+    @Test("A sequence of frames is parsed the same whole, byte by byte, and split at every boundary")
     func cuts() {
         let text = String(repeating: "grüße ", count: 30)
         let bytes =
@@ -148,21 +148,21 @@ struct WebSocketFrameTests {
         ("reason not UTF-8", frame(0x88, [3, 232, 0xff]), 1007), ("half a reason", frame(0x88, [3, 232, 0xc3]), 1007),
     ]
 
-    @Test("A protocol violation ends the conversation with the right close code", arguments: violations)
+    @Test("A protocol violation fails with the right close code", arguments: violations)
     func violation(name: String, bytes: [UInt8], code: UInt16) {
         #expect(receive([bytes]).last == .failed(code), "\(name)")
         #expect(receive(bytes.map { [$0] }).last == .failed(code), "\(name), byte by byte")
         #expect(receive([frame(0x81, "before") + bytes]).first == .text("before"))
     }
 
-    @Test("A client refuses masked frames")
+    @Test("A client rejects masked frames")
     func maskedServer() { #expect(receive([frame(0x81, "x")], .client) == [.failed(1002)]) }
 
     @Test("A character may be split across fragments, with a ping in between")
     func cutCharacter() {
         let bytes = frame(0x01, [0xf0, 0x9f]) + frame(0x89, "p") + frame(0x00, [0x8d]) + frame(0x80, [0x84])
         #expect(receive([bytes]) == [.ping("p"), .text("🍄")])
-        // The next message begins afresh.
+        // No state carries over into the next message.
         #expect(receive([bytes + frame(0x81, "ok")]).last == .text("ok"))
     }
 
@@ -216,7 +216,7 @@ struct WebSocketFrameTests {
     }
 }
 
-@Suite("UTF-8 in pieces")
+@Suite("Incremental UTF-8 validation")
 struct UTF8ValidatorTests {
     private func isValid(_ pieces: [[UInt8]]) -> Bool {
         var validator = UTF8Validator()
@@ -251,7 +251,7 @@ struct UTF8ValidatorTests {
         }
     }
 
-    @Test("ASCII runs around other characters do not hide anything")
+    @Test("The ASCII fast path does not skip invalid bytes")
     func runs() {
         for before in 0..<20 {
             let ascii = [UInt8](repeating: 0x61, count: before)
@@ -265,7 +265,7 @@ struct UTF8ValidatorTests {
 
 @Suite("The opening handshake")
 struct HandshakeTests {
-    @Test("The key of RFC 6455, section 1.3")
+    @Test("The accept value matches the example in RFC 6455, section 1.3")
     func sample() {
         let value = WebSocketHandshake.acceptValue(for: Array("dGhlIHNhbXBsZSBub25jZQ==".utf8))
         #expect(String(decoding: value, as: UTF8.self) == "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=")
