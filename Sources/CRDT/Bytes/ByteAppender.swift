@@ -2,7 +2,7 @@
 ///
 /// `Array.append` checks uniqueness and capacity on every call. This type checks only the reserved limit, which makes
 /// it faster for encoders that write many small pieces. Exceeding the limit traps.
-public struct ByteAppender: ~Copyable {
+@usableFromInline package struct ByteAppender: ~Copyable {
     /// The address of the array's first byte.
     @usableFromInline let base: UnsafeMutableRawPointer
     @usableFromInline let limit: Int
@@ -15,10 +15,10 @@ public struct ByteAppender: ~Copyable {
     }
 
     /// The length of the array, including the bytes appended so far.
-    @inlinable public var count: Int { end }
+    @inlinable package var count: Int { end }
 
     /// Appends `count` bytes. `fill` must write all of them to the address that it receives.
-    @inlinable @inline(__always) public mutating func append(
+    @inlinable @inline(__always) package mutating func append(
         exactly count: Int, _ fill: (UnsafeMutableRawPointer) -> Void
     ) {
         precondition(UInt(bitPattern: count) <= UInt(bitPattern: limit &- end), "more bytes than were reserved")
@@ -26,17 +26,17 @@ public struct ByteAppender: ~Copyable {
         end &+= count
     }
 
-    @inlinable @inline(__always) public mutating func append(_ byte: UInt8) { append(littleEndian: byte) }
+    @inlinable @inline(__always) package mutating func append(_ byte: UInt8) { append(littleEndian: byte) }
 
     /// Appends a fixed-width integer, little-endian.
-    @inlinable @inline(__always) public mutating func append<T: FixedWidthInteger & BitwiseCopyable>(
+    @inlinable @inline(__always) package mutating func append<T: FixedWidthInteger & BitwiseCopyable>(
         littleEndian value: T
     ) {
         append(exactly: MemoryLayout<T>.size) { $0.storeBytes(of: value.littleEndian, as: T.self) }
     }
 
     /// Appends a LEB128 integer: at most 10 bytes.
-    @inlinable @inline(__always) public mutating func append(varint value: UInt64) {
+    @inlinable @inline(__always) package mutating func append(varint value: UInt64) {
         var rest = value
         while rest >= 0x80 {
             append(UInt8(truncatingIfNeeded: rest) | 0x80)
@@ -45,14 +45,14 @@ public struct ByteAppender: ~Copyable {
         append(UInt8(truncatingIfNeeded: rest))
     }
 
-    @inlinable @inline(__always) public mutating func append(copying bytes: RawSpan) {
+    @inlinable @inline(__always) package mutating func append(copying bytes: RawSpan) {
         bytes.withUnsafeBytes { bytes in
             guard let start = bytes.baseAddress else { return }
             append(exactly: bytes.count) { $0.copyMemory(from: start, byteCount: bytes.count) }
         }
     }
 
-    @inlinable @inline(__always) public mutating func append(constant: StaticString) {
+    @inlinable @inline(__always) package mutating func append(constant: StaticString) {
         append(exactly: constant.utf8CodeUnitCount) {
             $0.copyMemory(from: constant.utf8Start, byteCount: constant.utf8CodeUnitCount)
         }
@@ -61,7 +61,7 @@ public struct ByteAppender: ~Copyable {
 
 extension [UInt8] {
     /// Reserves `limit` bytes and lets `fill` append up to that many. `limit` must be at least 1.
-    @inlinable @inline(__always) public mutating func append(atMost limit: Int, _ fill: (inout ByteAppender) -> Void) {
+    @inlinable @inline(__always) package mutating func append(atMost limit: Int, _ fill: (inout ByteAppender) -> Void) {
         let start = count
         append(addingCapacity: limit) { out in
             out.withUnsafeMutableBufferPointer { free, used in

@@ -1,7 +1,7 @@
 /// Encoders for the formats that ``ByteCursor`` reads.
 extension [UInt8] {
     /// Appends `count` bytes that `fill` writes in place, without an intermediate copy. `count` must be at least 1.
-    @inlinable @inline(__always) public mutating func append(
+    @inlinable @inline(__always) package mutating func append(
         exactly count: Int, _ fill: (UnsafeMutableRawPointer) -> Void
     ) {
         append(addingCapacity: count) { out in
@@ -31,14 +31,14 @@ extension [UInt8] {
         append(contentsOf: text.utf8)
     }
 
-    @inlinable public mutating func append(copying bytes: RawSpan) {
+    @inlinable package mutating func append(copying bytes: RawSpan) {
         bytes.withUnsafeBytes { bytes in
             guard let start = bytes.baseAddress, !bytes.isEmpty else { return }
             append(exactly: bytes.count) { $0.copyMemory(from: start, byteCount: bytes.count) }
         }
     }
 
-    @inlinable public mutating func append(constant: StaticString) {
+    @inlinable package mutating func append(constant: StaticString) {
         guard constant.utf8CodeUnitCount > 0 else { return }
         append(exactly: constant.utf8CodeUnitCount) {
             $0.copyMemory(from: constant.utf8Start, byteCount: constant.utf8CodeUnitCount)

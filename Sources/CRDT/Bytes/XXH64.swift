@@ -2,18 +2,18 @@
 ///
 /// Implements "xxHash fast digest algorithm", version 0.1.1 (Collet), section "XXH64 algorithm description". The
 /// replicated log chains hashes by using the hash of each entry as the seed for the next.
-public enum XXH64 {
+@usableFromInline package enum XXH64 {
     @usableFromInline static let p1: UInt64 = 0x9e37_79b1_85eb_ca87
     @usableFromInline static let p2: UInt64 = 0xc2b2_ae3d_27d4_eb4f
     @usableFromInline static let p3: UInt64 = 0x1656_67b1_9e37_79f9
     @usableFromInline static let p4: UInt64 = 0x85eb_ca77_c2b2_ae63
     @usableFromInline static let p5: UInt64 = 0x27d4_eb2f_1656_67c5
 
-    public static func hash(_ bytes: RawSpan, seed: UInt64 = 0) -> UInt64 {
+    package static func hash(_ bytes: RawSpan, seed: UInt64 = 0) -> UInt64 {
         bytes.withUnsafeBytes { hash($0, seed: seed) }
     }
 
-    public static func hash(_ bytes: UnsafeRawBufferPointer, seed: UInt64) -> UInt64 {
+    package static func hash(_ bytes: UnsafeRawBufferPointer, seed: UInt64) -> UInt64 {
         func word(_ at: Int) -> UInt64 {
             UInt64(littleEndian: (bytes.baseAddress.unsafelyUnwrapped + at).loadUnaligned(as: UInt64.self))
         }
@@ -55,7 +55,7 @@ public enum XXH64 {
     }
 
     /// The final mixing step of XXH64: every input bit affects every output bit.
-    @inlinable public static func avalanche(_ value: UInt64) -> UInt64 {
+    @inlinable package static func avalanche(_ value: UInt64) -> UInt64 {
         var h = value
         h = (h ^ h >> 33) &* p2
         h = (h ^ h >> 29) &* p3

@@ -6,7 +6,7 @@
 ///
 /// Followers do not count as votes, and a follower returns to its own clock when the majority is gone. Otherwise a
 /// wrong time could persist in the cluster after the machines that introduced it have left.
-public struct DisciplinedClock: Equatable, Sendable {
+package struct DisciplinedClock: Equatable, Sendable {
     /// The latest sample of a peer's clock, relative to this clock.
     private struct Reading: Equatable, Sendable {
         let peer: ReplicaID
@@ -24,46 +24,46 @@ public struct DisciplinedClock: Equatable, Sendable {
     private static let followerBit: UInt64 = 1 << 48
 
     /// Added to monotonic milliseconds to give milliseconds since the Unix epoch.
-    public private(set) var offsetMs: Int64
+    package private(set) var offsetMs: Int64
     /// How often the offset has been corrected.
-    public private(set) var corrections = 0
+    package private(set) var corrections = 0
     /// How far the peers' median was ahead of this clock at the last comparison.
-    public private(set) var medianAheadMs: Int64 = 0
+    package private(set) var medianAheadMs: Int64 = 0
     /// Whether most peers were more than a minute behind this clock at the last comparison; nil before the first.
-    public private(set) var isFarAhead: Bool?
+    package private(set) var isFarAhead: Bool?
     /// The offset taken from this machine's wall clock at startup.
     private let ownOffsetMs: Int64
     private let maxSkewMs: Int64
     private var readings: [Reading] = []
 
-    public init(wallMs: UInt64, monotonicMs: UInt64, maxSkewMs: UInt64) {
+    package init(wallMs: UInt64, monotonicMs: UInt64, maxSkewMs: UInt64) {
         offsetMs = Int64(wallMs) - Int64(monotonicMs)
         ownOffsetMs = offsetMs
         self.maxSkewMs = Int64(maxSkewMs)
     }
 
     /// Returns milliseconds since the Unix epoch, clamped to the 48 bits of a stamp.
-    public func milliseconds(monotonicMs: UInt64) -> UInt64 {
+    package func milliseconds(monotonicMs: UInt64) -> UInt64 {
         UInt64(min(max(Int64(monotonicMs) + offsetMs, 0), (1 << 48) - 1))
     }
 
     /// Whether this node uses its peers' time instead of its own.
-    public var isFollowing: Bool { offsetMs != ownOffsetMs }
+    package var isFollowing: Bool { offsetMs != ownOffsetMs }
 
     /// The time to send to peers: `milliseconds`, with bit 48 set if this node follows other clocks.
-    public func announced(monotonicMs: UInt64) -> UInt64 {
+    package func announced(monotonicMs: UInt64) -> UInt64 {
         milliseconds(monotonicMs: monotonicMs) | (isFollowing ? Self.followerBit : 0)
     }
 
     /// Removes the follower bit from a peer's announced time.
-    public static func milliseconds(announced: UInt64) -> UInt64 { announced & ~followerBit }
+    package static func milliseconds(announced: UInt64) -> UInt64 { announced & ~followerBit }
 
     /// Records the time that a peer announced. Returns the correction in milliseconds if the offset changed.
     ///
     /// `ageMs` is an upper limit on the age of the message, or nil if that is unknown. A delayed message makes its
     /// sender's clock look slow, but never fast. A clock that looks slow is therefore counted only if the message is at
     /// most `maxSkewMs / 4` old.
-    public mutating func observe(
+    package mutating func observe(
         _ peer: ReplicaID, clockMs: UInt64, ageMs: UInt64?, monotonicMs: UInt64
     ) -> Int64? {
         guard clockMs < 2 * Self.followerBit else { return nil }
@@ -98,9 +98,9 @@ public struct DisciplinedClock: Equatable, Sendable {
     }
 
     /// The peers whose clocks differ from this one by more than `maxSkewMs`. `aheadMs` is negative for a slow clock.
-    public var skewedPeers: [(peer: ReplicaID, aheadMs: Int64)] {
+    package var skewedPeers: [(peer: ReplicaID, aheadMs: Int64)] {
         readings.filter { abs($0.aheadMs) > maxSkewMs }.map { ($0.peer, $0.aheadMs) }
     }
 
-    public mutating func forget(_ peer: ReplicaID) { readings.removeAll { $0.peer == peer } }
+    package mutating func forget(_ peer: ReplicaID) { readings.removeAll { $0.peer == peer } }
 }

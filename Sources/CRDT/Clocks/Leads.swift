@@ -6,55 +6,55 @@
 /// Ordering, decay and compaction use stamp time. Times that users see or set, such as dates, leases and schedules, use
 /// wall time, which is a stamp minus the lead of its log at that stamp. All leads are zero in a cluster whose clocks
 /// have always been correct.
-public struct Leads: Equatable, Sendable {
+package struct Leads: Equatable, Sendable {
     /// A change of a log's lead.
-    public struct Change: Equatable, Sendable {
+    package struct Change: Equatable, Sendable {
         /// The packed time of the first entry with this lead.
-        public let from: UInt64
+        package let from: UInt64
         /// The stamp clock minus the writer's wall clock, in milliseconds.
-        public let leadMs: UInt64
+        package let leadMs: UInt64
     }
 
     /// The changes of every log that has ever had a lead, in ascending order of time.
-    public private(set) var changes: [ReplicaID: [Change]] = [:]
+    package private(set) var changes: [ReplicaID: [Change]] = [:]
 
     /// The current lead of this node. It is missing from `changes` until the node writes an entry with it.
-    public private(set) var own = Change(from: 0, leadMs: 0)
+    package private(set) var own = Change(from: 0, leadMs: 0)
 
     /// Two nodes whose leads differ by more than this disagree about the wall time.
     private static let toleranceMs: UInt64 = 60_000
 
-    public init() {}
+    package init() {}
 
     /// Records that `log` has this lead from the packed time `time` on. Idempotent.
-    public mutating func set(_ leadMs: UInt64, of log: ReplicaID, from time: UInt64) {
+    package mutating func set(_ leadMs: UInt64, of log: ReplicaID, from time: UInt64) {
         guard self.leadMs(of: log, at: time) != leadMs else { return }
         let others = (changes[log] ?? []).filter { $0.from != time }
         changes[log] = (others + [Change(from: time, leadMs: leadMs)]).sorted { $0.from < $1.from }
     }
 
     /// Records that this node has this lead from the packed time `time` on.
-    public mutating func setOwn(_ leadMs: UInt64, from time: UInt64) {
+    package mutating func setOwn(_ leadMs: UInt64, from time: UInt64) {
         if leadMs != own.leadMs { own = Change(from: time, leadMs: leadMs) }
     }
 
     /// Returns the lead of `log` at the packed time `time`; by default, its latest lead.
-    public func leadMs(of log: ReplicaID, at time: UInt64 = .max) -> UInt64 {
+    package func leadMs(of log: ReplicaID, at time: UInt64 = .max) -> UInt64 {
         changes.isEmpty ? 0 : changes[log]?.last { $0.from <= time }?.leadMs ?? 0
     }
 
     /// Returns the writer's wall time at `stamp`, in milliseconds since the Unix epoch.
-    public func wallMs(of stamp: HybridTimestamp) -> UInt64 {
+    package func wallMs(of stamp: HybridTimestamp) -> UInt64 {
         stamp.milliseconds - min(stamp.milliseconds, leadMs(of: stamp.replica, at: stamp.time))
     }
 
     /// Converts a stamp time that belongs to no particular log to wall time, using the most recent lead before it.
-    public func wallMs(atStampMs stampMs: UInt64) -> UInt64 {
+    package func wallMs(atStampMs stampMs: UInt64) -> UInt64 {
         stampMs - min(stampMs, latestLeadMs { $0.from >> 16 <= stampMs })
     }
 
     /// Converts a wall time to stamp time. This is the inverse of `wallMs(atStampMs:)`.
-    public func stampMs(atWallMs wallMs: UInt64) -> UInt64 {
+    package func stampMs(atWallMs wallMs: UInt64) -> UInt64 {
         min(wallMs + latestLeadMs { $0.from >> 16 <= wallMs + $0.leadMs }, 1 << 48 - 1)
     }
 

@@ -1,7 +1,7 @@
 extension RandomAccessCollection where Index == Int {
     /// Returns the index of the first element that satisfies `isPast`, or `endIndex`, by binary search. All elements
     /// after that one must satisfy `isPast` too.
-    @inlinable public func partitionPoint(_ isPast: (Element) -> Bool) -> Int {
+    @inlinable package func partitionPoint(_ isPast: (Element) -> Bool) -> Int {
         var (low, high) = (startIndex, endIndex)
         while low < high {
             let middle = (low + high) / 2

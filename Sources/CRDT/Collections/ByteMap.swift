@@ -3,18 +3,18 @@
 /// It uses open addressing with linear probing and XXH64. Keys and values are stored in dense arrays, and an index
 /// stays valid until the next removal: `remove(at:)` moves the last entry into the gap, and `removeAll(where:)`
 /// renumbers all entries.
-public struct ByteMap<Value: Sendable>: Sendable {
+package struct ByteMap<Value: Sendable>: Sendable {
     private var slots: [Int32] = Array(repeating: -1, count: 8)
     private var hashes: [UInt64] = []
-    public private(set) var keys: [[UInt8]] = []
+    package private(set) var keys: [[UInt8]] = []
     /// The values, parallel to `keys`. Change them in place, but do not insert or remove elements.
-    public var values: [Value] = []
+    package var values: [Value] = []
 
-    public init() {}
+    package init() {}
 
-    public var count: Int { keys.count }
+    package var count: Int { keys.count }
 
-    public func index(of key: RawSpan) -> Int? {
+    package func index(of key: RawSpan) -> Int? {
         guard !keys.isEmpty else { return nil }
         let hash = XXH64.hash(key)
         var slot = Int(truncatingIfNeeded: hash) & (slots.count - 1)
@@ -27,7 +27,7 @@ public struct ByteMap<Value: Sendable>: Sendable {
     }
 
     /// Returns the index of `key`, inserting it with `value` if it is missing.
-    public mutating func index(of key: RawSpan, default value: @autoclosure () -> Value) -> Int {
+    package mutating func index(of key: RawSpan, default value: @autoclosure () -> Value) -> Int {
         if let index = index(of: key) { return index }
         keys.append(key.withUnsafeBytes { Array($0) })
         hashes.append(XXH64.hash(key))
@@ -37,7 +37,7 @@ public struct ByteMap<Value: Sendable>: Sendable {
     }
 
     /// Removes an entry in constant expected time, and moves the last entry to its index.
-    public mutating func remove(at index: Int) {
+    package mutating func remove(at index: Int) {
         let last = keys.count - 1
         var hole = slot(of: index)
         if index != last { slots[slot(of: last)] = Int32(index) }
@@ -65,7 +65,7 @@ public struct ByteMap<Value: Sendable>: Sendable {
     }
 
     /// Removes all matching values. The remaining ones get new indices.
-    public mutating func removeAll(where matches: (Value) -> Bool) {
+    package mutating func removeAll(where matches: (Value) -> Bool) {
         let kept = values.indices.filter { !matches(values[$0]) }
         guard kept.count < values.count else { return }
         keys = kept.map { keys[$0] }
@@ -94,7 +94,7 @@ public struct ByteMap<Value: Sendable>: Sendable {
 
 extension RawSpan {
     /// Returns whether the span contains exactly the bytes of `other`.
-    public func isEqual(to other: [UInt8]) -> Bool {
+    package func isEqual(to other: [UInt8]) -> Bool {
         guard byteCount == other.count else { return false }
         return withUnsafeBytes { mine in
             other.withUnsafeBytes { theirs in

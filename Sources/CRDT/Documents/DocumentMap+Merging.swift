@@ -99,7 +99,7 @@ extension DocumentMap {
     // MARK: - Decoding
 
     /// Validates a chunk without merging it.
-    public static func check(chunk bytes: RawSpan) throws(DecodeError) {
+    package static func check(chunk bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         guard cursor.remaining > 0 else { return }
         guard case .document = try Item(&cursor, bytes) else { throw .badValue(field: "first item of a chunk") }

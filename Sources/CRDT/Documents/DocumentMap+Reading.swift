@@ -9,9 +9,9 @@ extension DocumentMap {
         /// The stamp of the write that set the value.
         public let stamp: HybridTimestamp
         /// The wall time of the write, in milliseconds since the Unix epoch.
-        public let wallMs: UInt64
+        package let wallMs: UInt64
 
-        public init(name: String, value: [UInt8], stamp: HybridTimestamp, leads: Leads = Leads()) {
+        package init(name: String, value: [UInt8], stamp: HybridTimestamp, leads: Leads = Leads()) {
             (self.name, self.value, self.stamp, wallMs) = (name, value, stamp, leads.wallMs(of: stamp))
         }
     }
@@ -21,7 +21,7 @@ extension DocumentMap {
 
     /// Returns whether a document that does not exist still has fields, which re-creating it would make visible. This
     /// happens when a node writes to the document before it learns of the removal.
-    public func hasOrphanedFields(_ document: String) -> Bool {
+    package func hasOrphanedFields(_ document: String) -> Bool {
         let key = Array(document.utf8)
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
         guard slot != noSlot, !documents[slot].exists else { return false }
@@ -34,7 +34,7 @@ extension DocumentMap {
     }
 
     /// Returns the stamp of a document's tombstone, or nil if the document exists or has no tombstone.
-    public func removed(_ document: String) -> HybridTimestamp? {
+    package func removed(_ document: String) -> HybridTimestamp? {
         let key = Array(document.utf8)
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
         guard slot != noSlot, !documents[slot].exists, documents[slot].removed != .never else { return nil }
@@ -86,7 +86,7 @@ extension DocumentMap {
     }
 
     /// Returns the number of fields, or 0 if the document does not exist.
-    public func fieldCount(of document: String) -> Int {
+    package func fieldCount(of document: String) -> Int {
         guard let slot = existing(document) else { return 0 }
         var count = 0
         var at = documents[slot].first
@@ -98,7 +98,7 @@ extension DocumentMap {
     }
 
     /// Returns the last write to a field, even if the document does not exist. Its value is nil if it was a removal.
-    public func write(to field: String, of document: String) -> (stamp: HybridTimestamp, value: [UInt8]?)? {
+    package func write(to field: String, of document: String) -> (stamp: HybridTimestamp, value: [UInt8]?)? {
         let name = Array(document.utf8)
         let hash = XXH64.hash(name.span.bytes)
         let slot = find(name.span.bytes, hash)
@@ -114,7 +114,7 @@ extension DocumentMap {
     /// Calls `body` for each field of a document without copying it, sorted by name if `inOrder` is true. Returns the
     /// stamp of the document's creation, or nil if it does not exist.
     @discardableResult
-    public func readFields(
+    package func readFields(
         of document: RawSpan, inOrder: Bool = true,
         _ body: (_ name: RawSpan, _ value: RawSpan, _ stamp: HybridTimestamp) -> Void
     ) -> HybridTimestamp? {
@@ -158,7 +158,7 @@ extension DocumentMap {
 
     /// Returns the names of the `limit` most recently created documents that start with `prefix`, newest first. If
     /// `before` is given, only documents created before that stamp are considered. This scans all documents.
-    public func newest(_ limit: Int, prefix: String, before: HybridTimestamp? = nil) -> [String] {
+    package func newest(_ limit: Int, prefix: String, before: HybridTimestamp? = nil) -> [String] {
         guard limit > 0 else { return [] }
         let limit = min(limit, documents.end)
         let start = Array(prefix.utf8)

@@ -95,7 +95,7 @@ public struct DocumentMap: Mergeable, Sendable {
     /// The bytes charged to each owner.
     var usage: [UInt32: Int] = [:]
     /// Converts stamps to wall time for readers. This is local state, which merging and comparison ignore.
-    public var leads = Leads()
+    package var leads = Leads()
 
     /// The number of documents that exist.
     public private(set) var count = 0

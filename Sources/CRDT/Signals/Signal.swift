@@ -1,5 +1,5 @@
 /// The effect of an event on a signal. The amounts already include the reward factor α.
-public enum SignalOperation: Equatable, Sendable {
+package enum SignalOperation: Equatable, Sendable {
     /// Creates the signal at `Signal.initialStrength`, or refreshes its time. Used for proposal, ready and test events.
     case touch
     /// Acts like `touch`, and also overrides the signal's rates.
@@ -11,16 +11,16 @@ public enum SignalOperation: Equatable, Sendable {
 }
 
 /// Per-signal overrides of the reward factor and the decay factor.
-public struct SignalRates: Equatable, BitwiseCopyable, Sendable {
+package struct SignalRates: Equatable, BitwiseCopyable, Sendable {
     /// The reward factor α for events that do not specify one, or nil for the default.
-    public var alpha: Double? { alphaBits == 0 ? nil : Double(Float(bitPattern: alphaBits)) }
+    package var alpha: Double? { alphaBits == 0 ? nil : Double(Float(bitPattern: alphaBits)) }
     /// The decay factor λ per tick, or nil for the cluster's setting.
-    public var lambda: Double? { lambdaBits == 0 ? nil : Double(Float(bitPattern: lambdaBits)) }
+    package var lambda: Double? { lambdaBits == 0 ? nil : Double(Float(bitPattern: lambdaBits)) }
     private let alphaBits: UInt32
     private let lambdaBits: UInt32
 
     /// Rounds the rates to single precision, as they are stored and replicated.
-    public init(alpha: Double? = nil, lambda: Double? = nil) {
+    package init(alpha: Double? = nil, lambda: Double? = nil) {
         alphaBits = alpha.map { Float($0).bitPattern } ?? 0
         lambdaBits = lambda.map { Float(min($0, Signal.maximumLambda)).bitPattern } ?? 0
     }
@@ -47,32 +47,32 @@ public struct SignalRates: Equatable, BitwiseCopyable, Sendable {
 ///
 /// To limit memory, operations that every member has received are *folded* into a checkpoint: the exact value after the
 /// last of them. Merging two states takes the later checkpoint and the union of the operations after it.
-public struct Signal: Mergeable, Sendable {
+package struct Signal: Mergeable, Sendable {
     /// The strength at which a touch creates a signal.
-    public static let initialStrength = 0.3
+    package static let initialStrength = 0.3
     /// A signal whose strength falls below this value no longer exists.
-    public static let removalThreshold = 0.01
+    package static let removalThreshold = 0.01
     /// The reward factor α for events that do not specify one.
-    public static let defaultAlpha = 1.2
+    package static let defaultAlpha = 1.2
     /// The decay factor λ per tick, unless the cluster configures another.
-    public static let defaultLambda = 0.95
+    package static let defaultLambda = 0.95
     /// The slowest allowed decay. At 0.995, a signal of full strength disappears after 919 ticks.
-    public static let maximumLambda = 0.995
-    public static let tickMs: UInt64 = 60_000
+    package static let maximumLambda = 0.995
+    package static let tickMs: UInt64 = 60_000
     /// The maximum number of unfolded operations. Beyond it the oldest are folded early, which can make the value
     /// approximate.
-    public static let maximumOperations = 4_096
+    package static let maximumOperations = 4_096
 
     /// The value of a signal at a given time.
-    public struct Reading: Equatable, Sendable {
+    package struct Reading: Equatable, Sendable {
         /// The strength, from 0.01 to 1.
-        public let strength: Double
+        package let strength: Double
         /// The stamp time of the last operation, in milliseconds since the Unix epoch.
-        public let lastUpdatedMs: UInt64
+        package let lastUpdatedMs: UInt64
     }
 
     /// The result of inserting an operation.
-    public enum Insertion: Equatable, Sendable {
+    package enum Insertion: Equatable, Sendable {
         /// The operation is a duplicate.
         case present
         case inserted
@@ -93,17 +93,17 @@ public struct Signal: Mergeable, Sendable {
     }
 
     /// The decay factor per tick, which must be the same on all nodes.
-    public let lambda: Double
+    package let lambda: Double
     private(set) var checkpoint: Checkpoint?
     /// The operations after the checkpoint, sorted by stamp.
     private(set) var operations: [Operation] = []
     /// The number of `tune` operations in `operations`.
     private var tunings = 0
     /// The rates after the last operation, cached so that appending and reading need not replay the history.
-    public private(set) var rates = SignalRates()
+    package private(set) var rates = SignalRates()
 
     /// A signal without operations. `lambda` must be above 0 and at most `maximumLambda`.
-    public init(lambda: Double = Signal.defaultLambda) {
+    package init(lambda: Double = Signal.defaultLambda) {
         precondition(
             lambda > 0 && lambda <= Self.maximumLambda, "λ must be in (0, \(Self.maximumLambda)], is \(lambda)")
         self.lambda = lambda
@@ -118,13 +118,13 @@ public struct Signal: Mergeable, Sendable {
         refold(from: 0)
     }
 
-    public var operationCount: Int { operations.count }
+    package var operationCount: Int { operations.count }
 
-    public var isEmpty: Bool { checkpoint == nil && operations.isEmpty }
+    package var isEmpty: Bool { checkpoint == nil && operations.isEmpty }
 
     /// The packed time at which this signal next needs garbage collection: the stamp of its oldest operation or, if it
     /// has none, the time at which its checkpoint has faded. `UInt64.max` means never.
-    public var due: UInt64 { operations.first?.stamp.time ?? fadesAt ?? 0 }
+    package var due: UInt64 { operations.first?.stamp.time ?? fadesAt ?? 0 }
 
     /// The packed time at which the checkpoint decays below `removalThreshold`, or nil if there is no checkpoint.
     private var fadesAt: UInt64? {
@@ -142,7 +142,7 @@ public struct Signal: Mergeable, Sendable {
 
     /// Inserts an operation in stamp order. This is idempotent as long as the operation has not been folded.
     @discardableResult
-    public mutating func insert(_ operation: SignalOperation, at stamp: HybridTimestamp) -> Insertion {
+    package mutating func insert(_ operation: SignalOperation, at stamp: HybridTimestamp) -> Insertion {
         if let folded = checkpoint, stamp <= folded.stamp {
             guard stamp < folded.stamp else { return .present }
             let late = Operation(operation, at: stamp)
@@ -165,7 +165,7 @@ public struct Signal: Mergeable, Sendable {
 
     /// Removes the operation of an event that turned out to be a duplicate. Returns false if it is missing or already
     /// folded.
-    @discardableResult public mutating func remove(at stamp: HybridTimestamp) -> Bool {
+    @discardableResult package mutating func remove(at stamp: HybridTimestamp) -> Bool {
         let at = firstIndex(from: stamp)
         guard at < operations.count, operations[at].stamp == stamp else { return false }
         if operations.remove(at: at).kind == .tune { tunings -= 1 }
@@ -204,7 +204,7 @@ public struct Signal: Mergeable, Sendable {
 
     /// Returns the value at `atMs`, considering only the operations up to that time. Returns nil if the signal does not
     /// exist then, or if that time is before the checkpoint.
-    public func reading(atMs: UInt64) -> Reading? {
+    package func reading(atMs: UInt64) -> Reading? {
         let count = self.count(through: atMs < 1 << 48 ? atMs << 16 | 0xffff : .max)
         let last: (strength: Double, stamp: HybridTimestamp)
         if count > 0 {
@@ -222,7 +222,7 @@ public struct Signal: Mergeable, Sendable {
 
     /// Folds up to `limit` operations stamped at or before the packed time `time` into the checkpoint, and returns
     /// their number. Readings at or after that time do not change.
-    @discardableResult public mutating func collapse(through time: UInt64, atMost limit: Int = .max) -> Int {
+    @discardableResult package mutating func collapse(through time: UInt64, atMost limit: Int = .max) -> Int {
         let count = min(limit, self.count(through: time))
         guard count > 0 else { return 0 }
         let last = operations[count - 1]
@@ -234,7 +234,7 @@ public struct Signal: Mergeable, Sendable {
         return count
     }
 
-    @discardableResult public mutating func merge(_ other: borrowing Signal) -> Bool {
+    @discardableResult package mutating func merge(_ other: borrowing Signal) -> Bool {
         let before = self
         if let theirs = other.checkpoint, checkpoint.map({ $0 < theirs }) ?? true { checkpoint = theirs }
         let mine = operations

@@ -12,7 +12,7 @@
 /// longer stores was deleted there. Pass every chunk of one snapshot to `merge(chunk:_:)`, then call `finish`.
 extension SignalMap {
     /// The state of an incremental merge with another replica.
-    public struct Join: Sendable {
+    package struct Join: Sendable {
         let mine: CausalContext
         let theirs: CausalContext
         var hasContexts: Bool { mine != CausalContext() || theirs != CausalContext() }
@@ -21,20 +21,20 @@ extension SignalMap {
         /// The keys of the signals that the other replica has sent.
         var received: Set<UInt64> = []
         /// The number of operations dropped because the other replica had removed them.
-        public internal(set) var dropped = 0
+        package internal(set) var dropped = 0
 
         /// Starts a join between replicas with these causal contexts. With empty contexts, the result is the union of
         /// their operations.
-        public init(mine: CausalContext = .init(), theirs: CausalContext = .init()) {
+        package init(mine: CausalContext = .init(), theirs: CausalContext = .init()) {
             (self.mine, self.theirs) = (mine, theirs)
         }
     }
 
     /// The position of `encodeChunk` in a map. The map must not change during a walk, so encode a copy.
-    public struct Walk: Sendable {
+    package struct Walk: Sendable {
         fileprivate var slot = 0
 
-        public init() {}
+        package init() {}
     }
 
     /// The maximum number of slots scanned per call, because many may be free.
@@ -42,7 +42,7 @@ extension SignalMap {
 
     /// Appends the next chunk and returns whether more follow. A chunk has at most `limit` bytes, unless it holds a
     /// single larger signal (at most about 100 KB).
-    public func encodeChunk(_ walk: inout Walk, atMost limit: Int, into out: inout [UInt8]) -> Bool {
+    package func encodeChunk(_ walk: inout Walk, atMost limit: Int, into out: inout [UInt8]) -> Bool {
         let start = out.count
         out.append(littleEndian: target)
         let first = out.count
@@ -72,7 +72,7 @@ extension SignalMap {
     ///
     /// An operation is lost if it precedes the winning checkpoint without being included in it. The causal contexts
     /// detect this case, which is counted in `approximations`.
-    public mutating func merge(chunk: RawSpan, _ join: inout Join) throws(DecodeError) {
+    package mutating func merge(chunk: RawSpan, _ join: inout Join) throws(DecodeError) {
         let (theirs, signals) = try decode(chunk)
         join.targets = join.targets ?? (target, theirs)
         adopt(target: theirs)
@@ -83,7 +83,7 @@ extension SignalMap {
     }
 
     /// Validates a chunk without merging it.
-    public func check(chunk: RawSpan) throws(DecodeError) { _ = try decode(chunk) }
+    package func check(chunk: RawSpan) throws(DecodeError) { _ = try decode(chunk) }
 
     private func decode(
         _ chunk: RawSpan
@@ -102,7 +102,7 @@ extension SignalMap {
 
     /// Completes a join. For the signals that the other replica did not send, this drops the history and operations
     /// that it has deleted.
-    public mutating func finish(_ join: inout Join) {
+    package mutating func finish(_ join: inout Join) {
         let absent = Signal(lambda: lambda)
         var outdated: [StoredSignal] = []
         for case let stored? in slots where !join.received.contains(stored.key) {

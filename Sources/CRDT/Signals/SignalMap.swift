@@ -3,12 +3,12 @@
 /// `collapse` limits memory use: it folds the operations that every member has received into checkpoints, and deletes
 /// signals that have faded. Neither step changes a reading at or after `horizon`. The invariant is `horizon <= target
 /// <= foldedThrough`.
-public struct SignalMap: Sendable {
+package struct SignalMap: Sendable {
     /// A signal's keys and its value at the time of a query.
-    public struct Entry: Sendable {
-        public let scope: [UInt8]
-        public let pattern: [UInt8]
-        public let reading: Signal.Reading
+    package struct Entry: Sendable {
+        package let scope: [UInt8]
+        package let pattern: [UInt8]
+        package let reading: Signal.Reading
     }
 
     /// A signal with its keys, as stored in a slot.
@@ -21,23 +21,23 @@ public struct SignalMap: Sendable {
     }
 
     /// The default decay factor per tick for all signals.
-    public let lambda: Double
+    package let lambda: Double
     /// How often a value became approximate, because an operation arrived after later ones were folded or because a
     /// signal exceeded `Signal.maximumOperations`. This stays zero if the horizon is causally stable and no signal is
     /// that busy.
-    public private(set) var approximations = 0
+    package private(set) var approximations = 0
     /// The number of signals, including faded ones that are not deleted yet.
-    public private(set) var count = 0
+    package private(set) var count = 0
     /// The number of operations that are not folded.
-    public private(set) var operationCount = 0
+    package private(set) var operationCount = 0
     /// The packed time up to which all operations have been folded.
-    public private(set) var horizon: UInt64 = 0
+    package private(set) var horizon: UInt64 = 0
     /// The packed time up to which `collapse` is folding: the highest that was passed to it or received in a chunk. It
     /// is above `horizon` while work remains.
-    public private(set) var target: UInt64 = 0
+    package private(set) var target: UInt64 = 0
     /// The packed time after which no operation has been folded. It exceeds `target` only if a signal was folded early
     /// for having too many operations.
-    public private(set) var foldedThrough: UInt64 = 0
+    package private(set) var foldedThrough: UInt64 = 0
 
     /// The slot of each signal, by scope and pattern.
     private var scopes = ByteMap<ByteMap<Int32>>()
@@ -48,24 +48,24 @@ public struct SignalMap: Sendable {
     private var minuteHashes = SignalHashes()
     private var nameBytes = 0
 
-    public init(lambda: Double) { self.lambda = lambda }
+    package init(lambda: Double) { self.lambda = lambda }
 
     var scopeCount: Int { scopes.count }
 
     /// Memory used, in bytes, without spare capacity: 32 bytes per operation, about 150 per signal, and the names.
-    public var byteCount: Int {
+    package var byteCount: Int {
         operationCount * MemoryLayout<Signal.Operation>.stride + nameBytes
             + slots.count * (MemoryLayout<StoredSignal?>.stride + SignalQueue.bytesPerSignal)
     }
 
     /// The earliest time that can be read, in milliseconds since the Unix epoch. Older history has been folded into
     /// checkpoints.
-    public var oldestReadableMs: UInt64 { foldedThrough >> 16 }
+    package var oldestReadableMs: UInt64 { foldedThrough >> 16 }
 
     // MARK: - Operations
 
     /// Adds an operation to a signal. An operation at or before `target` is late and is counted in `approximations`.
-    public mutating func insert(
+    package mutating func insert(
         _ operation: SignalOperation, scope: RawSpan, pattern: RawSpan, at stamp: HybridTimestamp
     ) {
         let slot = slot(scope, pattern) ?? add(scope, pattern)
@@ -81,7 +81,7 @@ public struct SignalMap: Sendable {
 
     /// Removes an operation. A folded operation cannot be removed and is counted in `approximations`, unless
     /// `mayBeAbsent` indicates that it may never have been inserted.
-    public mutating func remove(
+    package mutating func remove(
         scope: RawSpan, pattern: RawSpan, at stamp: HybridTimestamp, mayBeAbsent: Bool = false
     ) {
         guard let slot = slot(scope, pattern) else {
@@ -98,7 +98,7 @@ public struct SignalMap: Sendable {
     }
 
     /// Removes the operations with these stamps from all signals and returns their number. This scans every operation.
-    @discardableResult public mutating func remove(at stamps: Set<HybridTimestamp>) -> Int {
+    @discardableResult package mutating func remove(at stamps: Set<HybridTimestamp>) -> Int {
         guard !stamps.isEmpty else { return 0 }
         var found: [(scope: [UInt8], pattern: [UInt8], stamp: HybridTimestamp)] = []
         for case let stored? in slots {
@@ -124,13 +124,13 @@ public struct SignalMap: Sendable {
     // MARK: - Readings
 
     /// Returns the value of a signal at `atMs`, which must not be before `oldestReadableMs`.
-    public func reading(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> Signal.Reading? {
+    package func reading(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> Signal.Reading? {
         slot(scope, pattern).flatMap { slots[$0]!.signal.reading(atMs: atMs) }
     }
 
     /// Returns a signal's current rates, or nil if it does not exist at `atMs`, which must not be before
     /// `oldestReadableMs`.
-    public func rates(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> SignalRates? {
+    package func rates(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> SignalRates? {
         guard let signal = slot(scope, pattern).map({ slots[$0]!.signal }), signal.reading(atMs: atMs) != nil else {
             return nil
         }
@@ -138,14 +138,14 @@ public struct SignalMap: Sendable {
     }
 
     /// Returns whether the scope has any signal, including faded ones that have not been deleted yet.
-    public func has(scope: RawSpan) -> Bool { scopes.index(of: scope) != nil }
+    package func has(scope: RawSpan) -> Bool { scopes.index(of: scope) != nil }
 
     /// The number of signals in a scope, including faded ones that are not deleted yet.
-    public func count(scope: RawSpan) -> Int { scopes.index(of: scope).map { scopes.values[$0].count } ?? 0 }
+    package func count(scope: RawSpan) -> Int { scopes.index(of: scope).map { scopes.values[$0].count } ?? 0 }
 
     /// Returns the matching signals that exist at `atMs`, sorted by scope and pattern. `atMs` must not be before
     /// `oldestReadableMs`. If more than `limit` match, the selection is arbitrary.
-    public func entries(
+    package func entries(
         scope: [UInt8]?, pattern: [UInt8]?, minimumStrength: Double, atMs: UInt64, atMost limit: Int = .max
     ) -> [Entry] {
         var found: [Entry] = []
@@ -175,7 +175,7 @@ public struct SignalMap: Sendable {
 
     /// Returns the `limit` strongest signals of a scope at `atMs`, strongest first, with ties sorted by pattern. `atMs`
     /// must not be before `oldestReadableMs`.
-    public func strongest(_ limit: Int, scope: RawSpan, atMs: UInt64) -> [Entry] {
+    package func strongest(_ limit: Int, scope: RawSpan, atMs: UInt64) -> [Entry] {
         guard limit > 0, let s = scopes.index(of: scope) else { return [] }
         let scope = scope.withUnsafeBytes { Array($0) }
         var found: [(reading: Signal.Reading, slot: Int)] = []
@@ -201,7 +201,7 @@ public struct SignalMap: Sendable {
     /// Returns a hash of the operations in each minute, in ascending order. Only minutes entirely after the packed time
     /// `time` and after `foldedThrough` are included. To compare two nodes, pass the later of their `foldedThrough`
     /// values.
-    public func hashes(after time: UInt64) -> [(minute: UInt64, hash: UInt64)] { minuteHashes.list(after: time) }
+    package func hashes(after time: UInt64) -> [(minute: UInt64, hash: UInt64)] { minuteHashes.list(after: time) }
 
     // MARK: - Collapsing
 
@@ -210,7 +210,7 @@ public struct SignalMap: Sendable {
     ///
     /// `time` must be causally stable: every member has received all operations up to it. One call handles at most
     /// `limit` operations and signals. The cost is O(log n) for each signal that is due, and nothing for the others.
-    public mutating func collapse(through time: UInt64, atMost limit: Int) -> Bool {
+    package mutating func collapse(through time: UInt64, atMost limit: Int) -> Bool {
         target = max(target, time)
         foldThrough(target)
         var left = limit

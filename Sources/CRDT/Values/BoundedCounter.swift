@@ -7,35 +7,35 @@
 /// As an extension of the paper, a replica can inherit the share of one that has left permanently. If two replicas
 /// inherit the same share, or its owner returns, it can be spent twice and the value can become negative. The value
 /// always equals the total added minus the total spent.
-public struct BoundedCounter: Mergeable, Sendable {
+package struct BoundedCounter: Mergeable, Sendable {
     /// The cumulative operations of one replica.
-    public struct Slot: Equatable, Sendable {
+    package struct Slot: Equatable, Sendable {
         /// The total that the replica has added.
-        public var added: UInt64 = 0
+        package var added: UInt64 = 0
         /// The total that the replica has spent.
-        public var spent: UInt64 = 0
+        package var spent: UInt64 = 0
         /// The total that the replica has transferred to each other replica.
-        public var given: [ReplicaID: UInt64] = [:]
+        package var given: [ReplicaID: UInt64] = [:]
         /// The total that the replica has inherited from each departed replica.
-        public var inherited: [ReplicaID: UInt64] = [:]
+        package var inherited: [ReplicaID: UInt64] = [:]
 
-        public init() {}
+        package init() {}
     }
 
-    public private(set) var slots: [ReplicaID: Slot] = [:]
+    package private(set) var slots: [ReplicaID: Slot] = [:]
 
-    public init() {}
+    package init() {}
 
     /// Restores a counter from stored slots.
-    public init(_ slots: [ReplicaID: Slot]) { self.slots = slots }
+    package init(_ slots: [ReplicaID: Slot]) { self.slots = slots }
 
-    public subscript(replica: ReplicaID) -> Slot { slots[replica] ?? Slot() }
+    package subscript(replica: ReplicaID) -> Slot { slots[replica] ?? Slot() }
 
     /// The total added minus the total spent, over all replicas.
-    public var value: Int64 { slots.values.reduce(0) { $0 &+ Int64(truncatingIfNeeded: $1.added &- $1.spent) } }
+    package var value: Int64 { slots.values.reduce(0) { $0 &+ Int64(truncatingIfNeeded: $1.added &- $1.spent) } }
 
     /// Returns the amount that `replica` may spend or transfer without coordination.
-    public func share(of replica: ReplicaID) -> UInt64 {
+    package func share(of replica: ReplicaID) -> UInt64 {
         let mine = self[replica]
         var (got, gone) = (mine.added, mine.spent)
         for amount in mine.inherited.values { got &+= amount }
@@ -48,34 +48,34 @@ public struct BoundedCounter: Mergeable, Sendable {
     }
 
     /// Increases the value and the share of `replica`.
-    public mutating func add(_ amount: UInt64, by replica: ReplicaID) {
+    package mutating func add(_ amount: UInt64, by replica: ReplicaID) {
         slots[replica, default: Slot()].added += amount
     }
 
     /// Spends from the share of `replica`, or returns false if it is too small. After a share was inherited twice, the
     /// shares add up to more than the value, so the value is checked too.
-    public mutating func spend(_ amount: UInt64, by replica: ReplicaID) -> Bool {
+    package mutating func spend(_ amount: UInt64, by replica: ReplicaID) -> Bool {
         guard min(share(of: replica), UInt64(clamping: value)) >= amount else { return false }
         slots[replica, default: Slot()].spent += amount
         return true
     }
 
     /// Transfers part of the share of `replica` to `other`, or returns false if it is too small.
-    public mutating func give(_ amount: UInt64, from replica: ReplicaID, to other: ReplicaID) -> Bool {
+    package mutating func give(_ amount: UInt64, from replica: ReplicaID, to other: ReplicaID) -> Bool {
         guard replica != other, share(of: replica) >= amount else { return false }
         slots[replica, default: Slot()].given[other, default: 0] += amount
         return true
     }
 
     /// Moves the whole share of a permanently departed replica to `replica`, and returns the amount.
-    @discardableResult public mutating func inherit(from gone: ReplicaID, by replica: ReplicaID) -> UInt64 {
+    @discardableResult package mutating func inherit(from gone: ReplicaID, by replica: ReplicaID) -> UInt64 {
         let amount = share(of: gone)
         guard replica != gone, amount > 0 else { return 0 }
         slots[replica, default: Slot()].inherited[gone, default: 0] += amount
         return amount
     }
 
-    @discardableResult public mutating func merge(_ other: borrowing BoundedCounter) -> Bool {
+    @discardableResult package mutating func merge(_ other: borrowing BoundedCounter) -> Bool {
         let before = slots
         for (replica, theirs) in other.slots {
             var mine = self[replica]

@@ -64,3 +64,40 @@ public struct PNCounter: Mergeable, Sendable {
         return decrements.merge(other.decrements) || up
     }
 }
+
+extension GCounter {
+    /// Appends the number of slots as a varint, then each slot as an 8-byte replica id and a varint, sorted by id.
+    public func encode(into out: inout [UInt8]) {
+        out.append(varint: UInt64(slots.count))
+        for (replica, total) in slots.sorted(by: { $0.key < $1.key }) {
+            out.append(replica: replica)
+            out.append(varint: total)
+        }
+    }
+
+    /// Decodes the output of ``encode(into:)`` and advances the cursor past it.
+    ///
+    /// - Throws: ``DecodeError`` if the input is truncated, or if a slot is zero or repeated.
+    public init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+        for _ in 0..<(try cursor.count(bytes, limit: .max)) {
+            let (replica, total) = (try cursor.replica(bytes), try cursor.varint(bytes))
+            guard total > 0, slots.updateValue(total, forKey: replica) == nil else { throw .badValue(field: "slot") }
+        }
+    }
+}
+
+extension PNCounter {
+    /// Appends the increments and then the decrements, each in the format of ``GCounter/encode(into:)``.
+    public func encode(into out: inout [UInt8]) {
+        increments.encode(into: &out)
+        decrements.encode(into: &out)
+    }
+
+    /// Decodes the output of ``encode(into:)`` and advances the cursor past it.
+    ///
+    /// - Throws: ``DecodeError`` if the input is truncated or malformed.
+    public init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+        increments = try GCounter(&cursor, bytes)
+        decrements = try GCounter(&cursor, bytes)
+    }
+}

@@ -8,41 +8,41 @@
 /// Consumers move through the log in order, so the unreached entries form a few ranges. Only those ranges and the open
 /// entries are stored, and everything else is implicitly settled. The size is thus proportional to the work in
 /// progress.
-public struct Settled: Mergeable, Hashable, Sendable {
+package struct Settled: Mergeable, Hashable, Sendable {
     /// An entry that has been reached but not settled.
-    public struct Open: Hashable, Sendable {
+    package struct Open: Hashable, Sendable {
         /// The entry's sequence number in the log.
-        public let sequence: UInt64
+        package let sequence: UInt64
         /// The attempt count supplied by the caller. It never decreases.
-        public internal(set) var attempt: UInt32
+        package internal(set) var attempt: UInt32
     }
 
     /// The maximum number of open entries that decoding accepts.
-    public static let maximumOpen = 16_384
+    package static let maximumOpen = 16_384
 
     /// The sorted ranges of unreached entries. The last one extends to `UInt64.max`.
     private var unreached: [ClosedRange<UInt64>] = [1...(.max)]
     /// The open entries, sorted by sequence number.
-    public private(set) var open: [Open] = []
+    package private(set) var open: [Open] = []
 
-    public init() {}
+    package init() {}
 
     /// The highest sequence number reached, or 0.
-    public var through: UInt64 { unreached[unreached.count - 1].lowerBound - 1 }
+    package var through: UInt64 { unreached[unreached.count - 1].lowerBound - 1 }
 
     /// Returns the first unreached sequence number at or after `first`.
-    public func next(from first: UInt64) -> UInt64 {
+    package func next(from first: UInt64) -> UInt64 {
         unreached.first { $0.upperBound >= first }.map { max(first, $0.lowerBound) } ?? first
     }
 
-    public func isSettled(_ sequence: UInt64) -> Bool {
+    package func isSettled(_ sequence: UInt64) -> Bool {
         guard sequence > 0, next(from: sequence) > sequence else { return false }
         let at = index(of: sequence)
         return at == open.count || open[at].sequence != sequence
     }
 
     /// Returns the attempt count of an open entry, or nil if it is unreached or settled.
-    public func attempt(of sequence: UInt64) -> UInt32? {
+    package func attempt(of sequence: UInt64) -> UInt32? {
         let at = index(of: sequence)
         return at < open.count && open[at].sequence == sequence ? open[at].attempt : nil
     }
@@ -51,7 +51,7 @@ public struct Settled: Mergeable, Hashable, Sendable {
     ///
     /// If the entry was unreached, the unreached entries directly before it, back to `first`, become settled, because
     /// the caller has skipped them.
-    @discardableResult public mutating func tried(_ sequence: UInt64, attempt: UInt32, from first: UInt64 = 1) -> Bool {
+    @discardableResult package mutating func tried(_ sequence: UInt64, attempt: UInt32, from first: UInt64 = 1) -> Bool {
         let at = index(of: sequence)
         if reach(sequence, from: first) {
             open.insert(Open(sequence: sequence, attempt: attempt), at: at)
@@ -63,7 +63,7 @@ public struct Settled: Mergeable, Hashable, Sendable {
     }
 
     /// Settles an open entry. Returns whether anything changed.
-    @discardableResult public mutating func settle(_ sequence: UInt64) -> Bool {
+    @discardableResult package mutating func settle(_ sequence: UInt64) -> Bool {
         let at = index(of: sequence)
         guard at < open.count, open[at].sequence == sequence else { return false }
         open.remove(at: at)
@@ -71,7 +71,7 @@ public struct Settled: Mergeable, Hashable, Sendable {
     }
 
     /// Settles an unreached entry and, like `tried`, the skipped entries before it. Returns whether anything changed.
-    @discardableResult public mutating func pass(_ sequence: UInt64, from first: UInt64 = 1) -> Bool {
+    @discardableResult package mutating func pass(_ sequence: UInt64, from first: UInt64 = 1) -> Bool {
         reach(sequence, from: first)
     }
 
@@ -85,7 +85,7 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return true
     }
 
-    @discardableResult public mutating func merge(_ other: borrowing Settled) -> Bool {
+    @discardableResult package mutating func merge(_ other: borrowing Settled) -> Bool {
         var merged: [Open] = []
         var (i, j) = (0, 0)
         while i < open.count || j < other.open.count {
@@ -112,7 +112,7 @@ public struct Settled: Mergeable, Hashable, Sendable {
 
     /// Settles the open entries that `other` has settled. Unlike `merge`, this leaves unreached entries alone. Returns
     /// whether anything changed.
-    @discardableResult public mutating func prune(_ other: borrowing Settled) -> Bool {
+    @discardableResult package mutating func prune(_ other: borrowing Settled) -> Bool {
         let before = open.count
         var kept: [Open] = []
         for entry in open where !other.isSettled(entry.sequence) { kept.append(entry) }
@@ -121,7 +121,7 @@ public struct Settled: Mergeable, Hashable, Sendable {
     }
 
     /// A copy with all attempt counts reset to zero.
-    public var untried: Settled {
+    package var untried: Settled {
         var copy = self
         for at in copy.open.indices { copy.open[at].attempt = 0 }
         return copy
@@ -142,7 +142,7 @@ extension Settled {
     /// Appends the state as varints: `through`; the number of unreached ranges below it, each as a gap and a length;
     /// and the number of open entries, each as a gap and an attempt count. A gap is the distance from the previous
     /// item.
-    public func encode(into out: inout [UInt8]) {
+    package func encode(into out: inout [UInt8]) {
         out.append(varint: through)
         out.append(varint: UInt64(unreached.count - 1))
         var last: UInt64 = 0
@@ -161,7 +161,7 @@ extension Settled {
     }
 
     /// Decodes the output of `encode`. Throws if it is malformed or followed by extra bytes.
-    public init(_ bytes: RawSpan) throws(DecodeError) {
+    package init(_ bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         let through = try cursor.varint(bytes)
         guard through < VersionVector.sequences.upperBound else { throw .badValue(field: "through") }

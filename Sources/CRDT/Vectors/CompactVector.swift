@@ -18,37 +18,37 @@
 ///
 /// **Size limit.** The text has at most 8 KiB, enough for about 680 logs. `shorten` omits logs from a longer vector,
 /// which gives up the guarantee for those logs only. Decoding rejects longer texts.
-public struct CompactVector: Mergeable, Hashable, Sendable {
+package struct CompactVector: Mergeable, Hashable, Sendable {
     /// A position in one log, which is identified by a prefix of its replica id.
-    public struct Entry: Hashable, Sendable, CustomStringConvertible {
+    package struct Entry: Hashable, Sendable, CustomStringConvertible {
         /// The prefix in the most significant bytes, padded with zeros.
-        public let prefix: UInt64
+        package let prefix: UInt64
         /// The length of the prefix, 4 to 8.
-        public let prefixBytes: UInt8
-        public let sequence: UInt64
+        package let prefixBytes: UInt8
+        package let sequence: UInt64
 
-        public init(_ replica: ReplicaID, bytes: UInt8 = 8, sequence: UInt64) {
+        package init(_ replica: ReplicaID, bytes: UInt8 = 8, sequence: UInt64) {
             precondition(CompactVector.prefixLengths.contains(bytes), "a prefix of \(bytes) bytes")
             prefix = replica.rawValue & Self.mask(bytes)
             prefixBytes = bytes
             self.sequence = sequence
         }
 
-        public func matches(_ replica: ReplicaID) -> Bool { replica.rawValue & Self.mask(prefixBytes) == prefix }
+        package func matches(_ replica: ReplicaID) -> Bool { replica.rawValue & Self.mask(prefixBytes) == prefix }
 
         /// Returns whether `vector` has a matching log and has read all matching logs up to `sequence`.
-        public func isRead(in vector: VersionVector) -> Bool {
+        package func isRead(in vector: VersionVector) -> Bool {
             let logs = logs(in: vector)
             return !logs.isEmpty && logs.allSatisfy { $0.sequence >= sequence }
         }
 
         /// Returns whether `vector` has read at least one matching log up to `sequence`.
-        public func isReadSomewhere(in vector: VersionVector) -> Bool {
+        package func isReadSomewhere(in vector: VersionVector) -> Bool {
             logs(in: vector).contains { $0.sequence >= sequence }
         }
 
         /// Returns whether `vector` has a matching log, at any position.
-        public func isNamed(in vector: VersionVector) -> Bool { !logs(in: vector).isEmpty }
+        package func isNamed(in vector: VersionVector) -> Bool { !logs(in: vector).isEmpty }
 
         /// Returns the matching entries of `vector`, which are adjacent because it is sorted by replica id.
         private func logs(in vector: VersionVector) -> ArraySlice<VersionVector.Entry> {
@@ -62,10 +62,10 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
         }
 
         /// The form used in error messages, such as `9f3c21aa up to 17`.
-        public var description: String { "\(digits) up to \(sequence)" }
+        package var description: String { "\(digits) up to \(sequence)" }
 
         /// The prefix in hexadecimal.
-        public var digits: Substring { hexadecimal(prefix, digits: 16).prefix(Int(prefixBytes) * 2) }
+        package var digits: Substring { hexadecimal(prefix, digits: 16).prefix(Int(prefixBytes) * 2) }
 
         static func mask(_ bytes: UInt8) -> UInt64 { ~0 << (64 - UInt64(bytes) * 8) }
 
@@ -77,21 +77,21 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
         }
     }
 
-    public static let maximumTextBytes = 8 << 10
+    package static let maximumTextBytes = 8 << 10
     /// The size limit before base64.
     static let maximumBytes = maximumTextBytes / 4 * 3
     static let version: UInt8 = 1
     static let prefixLengths: ClosedRange<UInt8> = 4...8
 
     /// Sorted by prefix, shorter ones first. Each prefix of one length occurs once.
-    public private(set) var entries: [Entry] = []
+    package private(set) var entries: [Entry] = []
 
-    public init() {}
+    package init() {}
 
-    public init(_ replica: ReplicaID, sequence: UInt64) { entries = [Entry(replica, sequence: sequence)] }
+    package init(_ replica: ReplicaID, sequence: UInt64) { entries = [Entry(replica, sequence: sequence)] }
 
     /// Compacts a version vector by truncating each replica id to a unique prefix.
-    public init(_ vector: VersionVector) {
+    package init(_ vector: VersionVector) {
         let logs = vector.entries
         entries.reserveCapacity(logs.count)
         for i in logs.indices {
@@ -107,9 +107,9 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
 
     private init(_ entries: [Entry]) { self.entries = entries }
 
-    public var isEmpty: Bool { entries.isEmpty }
+    package var isEmpty: Bool { entries.isEmpty }
 
-    @discardableResult public mutating func merge(_ other: borrowing CompactVector) -> Bool {
+    @discardableResult package mutating func merge(_ other: borrowing CompactVector) -> Bool {
         var joined: [Entry] = []
         joined.reserveCapacity(entries.count + other.entries.count)
         var (i, j) = (0, 0)
@@ -131,24 +131,24 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
     }
 
     /// Returns the entries that `vector` has not read yet.
-    public func missing(from vector: VersionVector) -> CompactVector {
+    package func missing(from vector: VersionVector) -> CompactVector {
         CompactVector(entries.filter { !$0.isRead(in: vector) })
     }
 
     /// Returns whether `vector` has read all entries.
-    public func isCovered(by vector: VersionVector) -> Bool { entries.allSatisfy { $0.isRead(in: vector) } }
+    package func isCovered(by vector: VersionVector) -> Bool { entries.allSatisfy { $0.isRead(in: vector) } }
 
     /// Splits the entries into those for which `isWanted` returns true, and the others.
-    public func split(_ isWanted: (Entry) -> Bool) -> (wanted: CompactVector, others: CompactVector) {
+    package func split(_ isWanted: (Entry) -> Bool) -> (wanted: CompactVector, others: CompactVector) {
         (CompactVector(entries.filter(isWanted)), CompactVector(entries.filter { !isWanted($0) }))
     }
 
     /// Whether the text would be longer than `maximumTextBytes`.
-    public var isTooLong: Bool { entries.reduce(1) { $0 + $1.byteCount } > Self.maximumBytes }
+    package var isTooLong: Bool { entries.reduce(1) { $0 + $1.byteCount } > Self.maximumBytes }
 
     /// Removes entries until the text fits into `maximumTextBytes`, and returns their number. Entries that satisfy
     /// `isImportant` are kept first, and lower prefixes before higher ones.
-    @discardableResult public mutating func shorten(keeping isImportant: (Entry) -> Bool) -> Int {
+    @discardableResult package mutating func shorten(keeping isImportant: (Entry) -> Bool) -> Int {
         guard isTooLong else { return 0 }
         var available = Self.maximumBytes - 1
         let before = entries.count
@@ -169,7 +169,7 @@ public struct CompactVector: Mergeable, Hashable, Sendable {
 
 extension CompactVector {
     /// Appends the text, omitting entries that exceed `maximumTextBytes`.
-    public func encode(into out: inout [UInt8]) {
+    package func encode(into out: inout [UInt8]) {
         var short = self
         short.shorten { _ in false }
         var text = Base64URL.Writer()
@@ -179,7 +179,7 @@ extension CompactVector {
     }
 
     /// Appends the text of a vector with a single, untruncated entry. This is a fast path that avoids temporary arrays.
-    public static func encode(_ replica: ReplicaID, sequence: UInt64, into out: inout [UInt8]) {
+    package static func encode(_ replica: ReplicaID, sequence: UInt64, into out: inout [UInt8]) {
         // The response to every write carries this text. Its first nine bytes encode to exactly 12 digits, and for
         // sequence numbers below 2^42 the remaining bytes fit into one integer.
         guard sequence < 1 << 42 else { return CompactVector(replica, sequence: sequence).encode(into: &out) }
@@ -214,7 +214,7 @@ extension CompactVector {
 
     /// Decodes the output of `encode`. Throws for any non-canonical text: padding, another alphabet, or duplicate or
     /// unsorted entries.
-    public init(text: RawSpan) throws(DecodeError) {
+    package init(text: RawSpan) throws(DecodeError) {
         guard text.byteCount <= Self.maximumTextBytes else { throw .tooLong(limit: Self.maximumTextBytes) }
         let raw = try Base64URL.decode(text)
         let bytes = raw.span.bytes

@@ -75,10 +75,10 @@ public struct VersionVector: Mergeable, Hashable, Sendable {
     }
 
     /// A hash that is the same in every process, unlike `hashValue`.
-    public var hash64: UInt64 { entries.reduce(0) { $0 &+ Self.hash64($1.replica, $1.sequence) } }
+    package var hash64: UInt64 { entries.reduce(0) { $0 &+ Self.hash64($1.replica, $1.sequence) } }
 
     /// Returns one entry's term in `hash64`, so that callers can maintain the sum incrementally.
-    public static func hash64(_ replica: ReplicaID, _ sequence: UInt64) -> UInt64 {
+    package static func hash64(_ replica: ReplicaID, _ sequence: UInt64) -> UInt64 {
         sequence == 0 ? 0 : XXH64.avalanche(replica.rawValue ^ XXH64.avalanche(sequence))
     }
 

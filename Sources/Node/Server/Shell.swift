@@ -302,11 +302,11 @@ final class Shell {
     /// Binds one port for both datagrams and links. If the system picks a UDP port that is in use for TCP, it retries.
     private func listenForPeers(on address: SocketAddress) throws -> SocketAddress {
         for _ in 1..<(address.port == 0 ? 16 : 1) {
-            datagrams = try DatagramSocket(loop, on: address, handler: self)
+            datagrams = try DatagramSocket(loop, on: address, option: "--gossip", handler: self)
             if let bound = try? links.listen(on: datagrams.address) { return bound }
             datagrams.close()
         }
-        datagrams = try DatagramSocket(loop, on: address, handler: self)
+        datagrams = try DatagramSocket(loop, on: address, option: "--gossip", handler: self)
         return try links.listen(on: datagrams.address)
     }
 

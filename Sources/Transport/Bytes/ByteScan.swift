@@ -92,7 +92,7 @@ enum ByteScan {
 
 extension RawSpan {
     /// Returns whether the bytes contain `text`, which must not be empty.
-    public func contains(_ text: StaticString) -> Bool {
+    package func contains(_ text: StaticString) -> Bool {
         withUnsafeBytes { bytes in
             guard var at = bytes.baseAddress else { return false }
             let (end, count) = (at + bytes.count, text.utf8CodeUnitCount)
@@ -105,7 +105,7 @@ extension RawSpan {
     }
 
     /// Whether the bytes in `range` are exactly `text`.
-    public func equals(_ range: Range<Int>, _ text: StaticString) -> Bool {
+    package func equals(_ range: Range<Int>, _ text: StaticString) -> Bool {
         guard range.count == text.utf8CodeUnitCount else { return false }
         return withUnsafeBytes { all in
             range.isEmpty || memcmp(all.baseAddress! + range.lowerBound, text.utf8Start, range.count) == 0
@@ -113,7 +113,7 @@ extension RawSpan {
     }
 
     /// Decodes `range` as UTF-8, replacing invalid sequences with U+FFFD.
-    public func text(_ range: Range<Int>) -> String {
+    package func text(_ range: Range<Int>) -> String {
         withUnsafeBytes { String(decoding: UnsafeRawBufferPointer(rebasing: $0[range]), as: UTF8.self) }
     }
 }

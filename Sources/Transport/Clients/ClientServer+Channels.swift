@@ -5,7 +5,7 @@ extension ClientServer {
 
     /// Sends one message to a WebSocket or an event stream. An event stream ignores `kind` and empty messages. Does
     /// nothing if the connection is closing, has overrun or is gone.
-    public func send(_ id: ConnectionID, _ kind: WebSocketMessage = .text, _ bytes: RawSpan) {
+    package func send(_ id: ConnectionID, _ kind: WebSocketMessage = .text, _ bytes: RawSpan) {
         guard let connection = connection(id), connection.isOpen, !connection.hasOverrun, !connection.isCutOff else {
             return
         }
@@ -21,7 +21,7 @@ extension ClientServer {
 
     /// Requests one call of `ClientHandler.emptied` when everything sent or broadcast to this connection so far has
     /// been written to its socket. Repeated requests are coalesced, and a closing connection gets no call.
-    public func notify(_ id: ConnectionID) {
+    package func notify(_ id: ConnectionID) {
         guard let connection = connection(id), connection.isOpen else { return }
         connection.wantsNotice = true
         // `flush` queues the notification.
@@ -35,7 +35,7 @@ extension ClientServer {
     ///   - reason: For a WebSocket, the close reason, truncated to 123 bytes. For a line protocol, the last line
     ///     including its CR LF.
     ///   - abruptly: Omits the close frame or the last chunk, so that the client sees a lost connection.
-    public func close(_ id: ConnectionID, code: UInt16, reason: String, abruptly: Bool = false) {
+    package func close(_ id: ConnectionID, code: UInt16, reason: String, abruptly: Bool = false) {
         guard let connection = connection(id), connection.isOpen else { return }
         setChannel(id, nil)
         if connection.phase == .webSocket, !abruptly { return sendClose(connection, code, reason) }
@@ -55,7 +55,7 @@ extension ClientServer {
 
     /// Acknowledges `ClientHandler.overran` and lets the handler send again. Messages sent between the overrun and this
     /// call are dropped.
-    public func resumeSending(_ id: ConnectionID) { connection(id)?.isCutOff = false }
+    package func resumeSending(_ id: ConnectionID) { connection(id)?.isCutOff = false }
 
     /// Handles a slow subscriber: drops its unsent broadcasts and queues a call of `ClientHandler.overran`.
     private func overrun(_ connection: ClientConnection) {
@@ -75,17 +75,17 @@ extension ClientServer {
     }
 
     /// Stops reading from a line-protocol connection, as backpressure. The caller must call `release` soon.
-    public func hold(_ id: ConnectionID) { connection(id)?.isHeld = true }
+    package func hold(_ id: ConnectionID) { connection(id)?.isHeld = true }
 
     /// Resumes reading from a connection after `hold`.
-    public func release(_ id: ConnectionID) {
+    package func release(_ id: ConnectionID) {
         guard let connection = connection(id), connection.isHeld else { return }
         connection.isHeld = false
         resume(connection)
     }
 
     /// Sends the concatenation of three pieces to a line-protocol connection.
-    public func send(_ id: ConnectionID, _ first: RawSpan, _ second: RawSpan, _ third: RawSpan) {
+    package func send(_ id: ConnectionID, _ first: RawSpan, _ second: RawSpan, _ third: RawSpan) {
         guard let connection = lineConnection(id) else { return }
         connection.output.append(first)
         connection.output.append(second)
@@ -94,7 +94,7 @@ extension ClientServer {
     }
 
     /// Sends `first`, `number` in decimal, and `third` to a line-protocol connection.
-    public func send(_ id: ConnectionID, _ first: RawSpan, _ number: Int, _ third: RawSpan) {
+    package func send(_ id: ConnectionID, _ first: RawSpan, _ number: Int, _ third: RawSpan) {
         guard let connection = lineConnection(id) else { return }
         connection.output.append(first)
         connection.output.append(decimal: number)
@@ -140,7 +140,7 @@ extension ClientServer {
     /// Subscribes a WebSocket or an event stream to `channel` instead of its current one, or to none if `channel` is
     /// nil. Pending messages of the old channel are delivered first. A channel must not mix WebSockets and event
     /// streams.
-    public func setChannel(_ id: ConnectionID, _ channel: BroadcastChannel?) {
+    package func setChannel(_ id: ConnectionID, _ channel: BroadcastChannel?) {
         guard let connection = connection(id), connection.isOpen, !connection.isCutOff, let framing = connection.framing
         else { return }
         let wanted = channel.map { Int32($0.rawValue) } ?? -1
@@ -192,7 +192,7 @@ extension ClientServer {
     ///
     /// - Parameter mark: A position chosen by the caller. `ClientHandler.overran` reports the mark of the last message
     ///   that a slow member receives.
-    public func broadcast(_ channel: BroadcastChannel, _ bytes: RawSpan, mark: UInt64 = 0) {
+    package func broadcast(_ channel: BroadcastChannel, _ bytes: RawSpan, mark: UInt64 = 0) {
         guard let fanout = channels[channel.rawValue] else { return }
         broadcast(fanout, bytes, mark)
         if let bare = fanout.bare { broadcast(bare, bytes, mark) }
@@ -219,7 +219,7 @@ extension ClientServer {
 
     /// Removes all members from a channel, after which its number can be reused. They still receive their pending
     /// messages.
-    public func closeChannel(_ channel: BroadcastChannel) {
+    package func closeChannel(_ channel: BroadcastChannel) {
         guard let fanout = channels.removeValue(forKey: channel.rawValue) else { return }
         empty(fanout)
         if let bare = fanout.bare { empty(bare) }

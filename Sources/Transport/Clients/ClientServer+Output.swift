@@ -12,7 +12,7 @@ extension ClientServer {
     ///     must not come from a client.
     ///   - headers: More header lines, each ending with CR LF (see `HTTPHeaderLines`).
     ///   - body: Omitted for `HEAD` requests and for the statuses 204 and 304.
-    public func respond(
+    package func respond(
         _ id: ConnectionID, status: UInt16, contentType: StaticString? = "application/json",
         header: StaticString = "", value: RawSpan = RawSpan(), headers: RawSpan = RawSpan(), body: RawSpan
     ) {
@@ -87,7 +87,7 @@ extension ClientServer {
     /// false after responding with 400 or 426 if the handshake is invalid, or with 503 if the server is draining.
     ///
     /// - Parameter messageBytes: The maximum message size, or nil for `ClientSettings.messageBytes`.
-    public func upgrade(
+    package func upgrade(
         _ id: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, messageBytes: Int? = nil
     ) -> Bool {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return false }
@@ -127,7 +127,7 @@ extension ClientServer {
     /// method is `HEAD`, or the server is draining (503).
     ///
     /// - Parameter headers: More header lines, each ending with CR LF.
-    public func stream(_ id: ConnectionID, headers: RawSpan = RawSpan()) -> Bool {
+    package func stream(_ id: ConnectionID, headers: RawSpan = RawSpan()) -> Bool {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return false }
         if isDraining { return refuse(connection, 503, Self.shuttingDown) }
         let isBare = connection.isHTTP10

@@ -5,7 +5,7 @@ import Glibc
 /// Output is buffered and written at the end of each event loop iteration, so that many responses share a system call.
 /// A broadcast message is framed once and sent from a ring that all members of its channel share (see `Fanout`). A
 /// connection's direct output (responses, `send` and pongs) precedes the broadcasts of the same iteration.
-public final class ClientServer: EventHandler, LoopObserver {
+package final class ClientServer: EventHandler, LoopObserver {
     let loop: EventLoop
     let settings: ClientSettings
     unowned let handler: any ClientHandler
@@ -52,12 +52,12 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     /// Reports `count` responses for metrics. They share a label from `setMetricsLabel` (0 for none), a status, and the
     /// start time of the iteration in which their requests arrived. The callback must not call the server.
-    public var onResponses: ((_ route: UInt8, _ status: UInt16, _ since: UInt64, _ count: UInt64) -> Void)?
+    package var onResponses: ((_ route: UInt8, _ status: UInt16, _ since: UInt64, _ count: UInt64) -> Void)?
     /// The current run of similar responses, not yet reported to `onResponses`.
     private var responses: (route: UInt8, status: UInt16, since: UInt64, count: UInt64) = (0, 0, 0, 0)
 
     /// Creates a server that is not listening yet. The caller must keep `handler` alive.
-    public init(_ loop: EventLoop, handler: any ClientHandler, settings: ClientSettings = ClientSettings()) {
+    package init(_ loop: EventLoop, handler: any ClientHandler, settings: ClientSettings = ClientSettings()) {
         self.loop = loop
         self.handler = handler
         self.settings = settings
@@ -67,7 +67,7 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     deinit { readBuffer.deallocate() }
 
-    public var counters: TransportCounters {
+    package var counters: TransportCounters {
         var now = counts
         now.refusedConnections += listeners.reduce(0) { $0 + $1.listener.errors }
         return now
@@ -85,21 +85,21 @@ public final class ClientServer: EventHandler, LoopObserver {
     }
 
     /// Passes all unreported responses to `onResponses`.
-    public func reportResponses() {
+    package func reportResponses() {
         guard responses.count > 0 else { return }
         onResponses?(responses.route, responses.status, responses.since, responses.count)
         responses.count = 0
     }
 
     /// Sets the label under which `onResponses` reports the connection's current request.
-    public func setMetricsLabel(_ id: ConnectionID, _ route: UInt8) { connection(id)?.route = route }
+    package func setMetricsLabel(_ id: ConnectionID, _ route: UInt8) { connection(id)?.route = route }
 
     /// Lets the server pass on further requests with the same head before this one has its response. The handler must
     /// then respond to them in order. This also sets the metrics label.
     ///
     /// Returns false without effect for a spare or TLS connection, or if `isLocal` does not match the connection,
     /// because the head alone does not determine how such a request is handled.
-    public func allowPipelining(_ id: ConnectionID, _ head: HTTPRequestHead, label: UInt8, isLocal: Bool) -> Bool {
+    package func allowPipelining(_ id: ConnectionID, _ head: HTTPRequestHead, label: UInt8, isLocal: Bool) -> Bool {
         guard let connection = connection(id), !connection.isSpare, !connection.isSecured, connection.isLocal == isLocal
         else { return false }
         // Do not pipeline chunked requests, because an error in their body is detected too late.
@@ -109,7 +109,7 @@ public final class ClientServer: EventHandler, LoopObserver {
     }
 
     /// Revokes every `allowPipelining`, so that the next request on each connection waits for the earlier responses.
-    public func clearHeadCache() { heads.removeAll() }
+    package func clearHeadCache() { heads.removeAll() }
 
     /// Starts accepting clients, and returns the bound address, which has the assigned port if `address` has port 0.
     ///
@@ -119,7 +119,7 @@ public final class ClientServer: EventHandler, LoopObserver {
     ///   - isLineProtocol: Passes raw input to `ClientHandler.received` instead of parsing HTTP. The server sends
     ///     `ClientHandler.greeting` first, before any TLS handshake.
     @discardableResult
-    public func listen(
+    package func listen(
         on address: SocketAddress, option: String = "--http", as identity: TLSIdentity? = nil,
         isLineProtocol: Bool = false
     ) throws(SocketError) -> SocketAddress {
@@ -133,7 +133,7 @@ public final class ClientServer: EventHandler, LoopObserver {
     }
 
     /// Presents this certificate to new TLS clients.
-    public func use(_ identity: TLSIdentity) {
+    package func use(_ identity: TLSIdentity) {
         guard proxy == nil else {
             proxy?.identity = identity
             lineProxy?.identity = identity
@@ -174,7 +174,7 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     /// Accepts clients on the listening sockets of another server, which runs on another thread. Whichever server is
     /// idle takes the next connection.
-    public func listen(sharingWith other: ClientServer) throws(SocketError) {
+    package func listen(sharingWith other: ClientServer) throws(SocketError) {
         if let identity = other.proxy?.identity { use(identity) }
         for endpoint in other.listeners {
             let own = try Listener(loop, sharingWith: endpoint.listener) { [unowned self] descriptor, remote in
@@ -187,7 +187,7 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     /// Starts serving a connected stream socket. Returns nil and closes the socket if the server is full or draining.
     @discardableResult
-    public func adopt(
+    package func adopt(
         _ descriptor: consuming FileDescriptor, from remote: SocketAddress? = nil, isLineProtocol: Bool = false
     ) -> ConnectionID? {
         let isSpare = taken >= settings.connections
@@ -231,30 +231,30 @@ public final class ClientServer: EventHandler, LoopObserver {
     }
 
     /// Returns a unique id that belongs to no connection, for requests that the handler generates internally.
-    public func makeConnectionID() -> ConnectionID {
+    package func makeConnectionID() -> ConnectionID {
         serial += 1
         return ConnectionID(serial: serial, server: settings.server, slot: 0xff_ffff)
     }
 
     /// Returns whether the connection was accepted beyond the limit, and so closes after one response.
-    public func isSpare(_ id: ConnectionID) -> Bool { connection(id)?.isSpare ?? false }
+    package func isSpare(_ id: ConnectionID) -> Bool { connection(id)?.isSpare ?? false }
 
     /// Returns whether the connection uses TLS.
-    public func isSecured(_ id: ConnectionID) -> Bool { proxy != nil && connection(id)?.isSecured ?? false }
+    package func isSecured(_ id: ConnectionID) -> Bool { proxy != nil && connection(id)?.isSecured ?? false }
 
     /// Returns whether the client connected from a loopback address without TLS.
-    public func isLocal(_ id: ConnectionID) -> Bool { connection(id)?.isLocal ?? false }
+    package func isLocal(_ id: ConnectionID) -> Bool { connection(id)?.isLocal ?? false }
 
     /// Returns the subject of the client's certificate, if it presented one.
-    public func peer(_ id: ConnectionID) -> TLSPeer? { connection(id)?.peer }
+    package func peer(_ id: ConnectionID) -> TLSPeer? { connection(id)?.peer }
 
     /// Returns the client's address with port 0, or nil if it is unknown.
-    public func host(_ id: ConnectionID) -> SocketAddress? {
+    package func host(_ id: ConnectionID) -> SocketAddress? {
         connection(id)?.remote.map { SocketAddress(high: $0.high, low: $0.low, port: 0) }
     }
 
     /// Returns whether the server's end of the connection has a loopback address.
-    public func isOverLoopback(_ id: ConnectionID) -> Bool {
+    package func isOverLoopback(_ id: ConnectionID) -> Bool {
         connection(id).flatMap { SocketAddress.local(of: $0.descriptor) }?.isLoopback ?? false
     }
 
@@ -271,7 +271,7 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     /// Adds headers to the next response that keep pages of other origins from embedding it or detecting it (Fetch
     /// standard, section 3.7; CSP level 3, section 6.4.2).
-    public func forbidEmbedding(_ id: ConnectionID) {
+    package func forbidEmbedding(_ id: ConnectionID) {
         var lines = HTTPHeaderLines()
         lines.add("Cross-Origin-Resource-Policy", "same-origin")
         lines.add("Content-Security-Policy", "frame-ancestors 'self'")
@@ -280,7 +280,7 @@ public final class ClientServer: EventHandler, LoopObserver {
 
     /// Adds CORS headers to the next response that let pages of `origin` read it and all its headers (Fetch standard,
     /// section 3.3).
-    public func allowOrigin(_ id: ConnectionID, _ origin: RawSpan) {
+    package func allowOrigin(_ id: ConnectionID, _ origin: RawSpan) {
         var lines = HTTPHeaderLines()
         lines.add("Access-Control-Allow-Origin", origin)
         lines.add("Access-Control-Expose-Headers", "*")
@@ -299,12 +299,12 @@ public final class ClientServer: EventHandler, LoopObserver {
     // MARK: Event loop callbacks
 
     /// Zero if work is pending, so that the loop does not sleep. Otherwise the time of the next timeout check.
-    public var deadline: UInt64 {
+    package var deadline: UInt64 {
         dirty.isEmpty && dirtyChannels.isEmpty && resuming.isEmpty && dead.isEmpty && notices.isEmpty
             && !isDrainComplete && yielding.isEmpty ? nextSweep : 0
     }
 
-    public func ready(_ token: UInt32, _ readiness: Readiness) {
+    package func ready(_ token: UInt32, _ readiness: Readiness) {
         guard let connection = connections[Int(token)] else { return }
         if readiness.contains(.write) { flush(connection) }
         if !readiness.isDisjoint(with: [.read, .failed]), !connection.isDead {
@@ -320,7 +320,7 @@ public final class ClientServer: EventHandler, LoopObserver {
     }
 
     /// Flushes the output of this iteration, runs deferred callbacks, and checks timeouts.
-    public func endTurn(now: UInt64) {
+    package func endTurn(now: UInt64) {
         if !yielding.isEmpty { continueYielding() }
         // Callbacks can produce more output. After eight rounds, leave the rest to the next iteration, which `deadline`
         // schedules immediately.
@@ -408,7 +408,7 @@ public final class ClientServer: EventHandler, LoopObserver {
     /// Starts a graceful shutdown: stops accepting clients, finishes pending requests, and calls
     /// `ClientHandler.drained` when the last connection has closed. The handler must close WebSockets and event streams
     /// itself, so that it can send them a final message.
-    public func drain() {
+    package func drain() {
         for endpoint in listeners { endpoint.listener.close() }
         counts.refusedConnections += listeners.reduce(0) { $0 + $1.listener.errors }
         listeners = []
@@ -427,7 +427,7 @@ public final class ClientServer: EventHandler, LoopObserver {
     }
 
     /// Closes all listeners and connections immediately, without notifying the handler.
-    public func shutDown() {
+    package func shutDown() {
         for endpoint in listeners { endpoint.listener.close() }
         listeners = []
         proxy?.shutDown()

@@ -1,29 +1,29 @@
 import Glibc
 
 /// Identifies a client connection. Ids are never reused within a process.
-public struct ConnectionID: Hashable, Comparable, Sendable {
-    public let rawValue: UInt64
-    public init(_ rawValue: UInt64) { self.rawValue = rawValue }
+package struct ConnectionID: Hashable, Comparable, Sendable {
+    package let rawValue: UInt64
+    package init(_ rawValue: UInt64) { self.rawValue = rawValue }
     /// Orders connections from oldest to newest.
-    public static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
+    package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 
     /// Packs a 34-bit serial number, a 6-bit server number and a 24-bit slot, from most to least significant.
     init(serial: UInt64, server: Int, slot: Int) { rawValue = serial << 30 | UInt64(server) << 24 | UInt64(slot) }
     var slot: Int { Int(rawValue & 0xff_ffff) }
     /// The `ClientSettings.server` of the server that owns the connection.
-    public var server: Int { Int(rawValue >> 24 & 0x3f) }
+    package var server: Int { Int(rawValue >> 24 & 0x3f) }
 }
 
 /// A group of connections that receive the same broadcasts: either all WebSockets or all event streams. The caller
 /// assigns the numbers.
-public struct BroadcastChannel: Hashable, Sendable {
-    public let rawValue: UInt32
-    public init(_ rawValue: UInt32) { self.rawValue = rawValue }
+package struct BroadcastChannel: Hashable, Sendable {
+    package let rawValue: UInt32
+    package init(_ rawValue: UInt32) { self.rawValue = rawValue }
 }
 
 /// The application side of a `ClientServer`. Methods are called on the event loop's thread and, except where noted,
 /// never from within a call to the server.
-public protocol ClientHandler: AnyObject {
+package protocol ClientHandler: AnyObject {
     /// A complete request has arrived. Complete it with `respond` or `stream`, now or later, or with `upgrade` during
     /// this call.
     ///
@@ -65,84 +65,84 @@ public protocol ClientHandler: AnyObject {
 }
 
 extension ClientHandler {
-    public func closing(_ connection: ConnectionID) {}
-    public func passedWaitingRequests() {}
-    public func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] { [] }
-    public func received(_ connection: ConnectionID, _ bytes: RawSpan) -> Int { bytes.byteCount }
+    package func closing(_ connection: ConnectionID) {}
+    package func passedWaitingRequests() {}
+    package func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] { [] }
+    package func received(_ connection: ConnectionID, _ bytes: RawSpan) -> Int { bytes.byteCount }
 }
 
 /// The limits and timeouts of a `ClientServer`.
-public struct ClientSettings: Sendable {
+package struct ClientSettings: Sendable {
     /// The size limits for HTTP requests.
-    public var request = HTTPParser.Limits()
+    package var request = HTTPParser.Limits()
     /// The maximum size of an incoming WebSocket message.
-    public var messageBytes = 1 << 20
+    package var messageBytes = 1 << 20
     /// The time allowed for a request head to arrive before the server responds with 408.
-    public var headSeconds: UInt32 = 10
+    package var headSeconds: UInt32 = 10
     /// How far a request may fall behind the rate `bodyBytesPerSecond` before the server responds with 408.
-    public var requestSeconds: UInt32 = 30
+    package var requestSeconds: UInt32 = 30
     /// The minimum sustained upload rate for a request body.
-    public var bodyBytesPerSecond = 1 << 10
+    package var bodyBytesPerSecond = 1 << 10
     /// The idle time after which a connection is closed.
-    public var idleSeconds: UInt32 = 75
+    package var idleSeconds: UInt32 = 75
     /// The idle time after which a WebSocket or line-protocol client is pinged. Event streams get an empty comment at
     /// this interval, so that proxies keep them open.
-    public var pingSeconds: UInt32 = 30
+    package var pingSeconds: UInt32 = 30
     /// The `TCP_USER_TIMEOUT` for event streams, whose clients send nothing but TCP acknowledgements. It is long
     /// because a paused agent is indistinguishable from a dead one.
-    public var unacknowledgedSeconds: UInt32 = 300
+    package var unacknowledgedSeconds: UInt32 = 300
     /// The time allowed for a connection to finish closing.
-    public var closeSeconds: UInt32 = 5
+    package var closeSeconds: UInt32 = 5
     /// Reading from a connection pauses while its pending output exceeds this.
-    public var unsentBytes = 1 << 20
+    package var unsentBytes = 1 << 20
     /// How far a subscriber may lag behind its channel. The same limit applies to its pending direct messages.
-    public var subscriberBytes = 8 << 20
+    package var subscriberBytes = 8 << 20
     /// Distinguishes the servers of one process in `ConnectionID`. Must be in 0...63.
-    public var server = 0
+    package var server = 0
     /// The maximum number of open connections.
-    public var connections = 100_000
+    package var connections = 100_000
     /// The extra connections accepted beyond `connections`, for one request each, so that a full server still responds
     /// to health checks. When these run out, the oldest one that has not sent a request is closed.
-    public var spareConnections = 16
+    package var spareConnections = 16
     /// Header lines added to every response, each ending with CR LF.
-    public var standardHeaders = "X-Content-Type-Options: nosniff\r\n"
+    package var standardHeaders = "X-Content-Type-Options: nosniff\r\n"
 
-    public init() {}
+    package init() {}
 }
 
 /// Statistics of a `ClientServer`. They are totals since startup, except for the numbers of open connections.
-public struct TransportCounters: Equatable, Sendable {
-    public var accepted = 0
+package struct TransportCounters: Equatable, Sendable {
+    package var accepted = 0
     /// Currently open connections of all kinds.
-    public var open = 0
+    package var open = 0
     /// Currently open WebSockets.
-    public var webSockets = 0
+    package var webSockets = 0
     /// Currently open line-protocol connections.
-    public var lineClients = 0
+    package var lineClients = 0
     /// Currently open event streams.
-    public var eventStreams = 0
+    package var eventStreams = 0
     /// Connections rejected because of the connection limit or a system error.
-    public var refusedConnections = 0
+    package var refusedConnections = 0
     /// Complete requests passed to the handler.
-    public var requests = 0
+    package var requests = 0
     /// Requests rejected before they reached the handler.
-    public var badRequests = 0
+    package var badRequests = 0
     /// WebSocket messages received.
-    public var messages = 0
+    package var messages = 0
     /// WebSockets closed for a protocol violation.
-    public var badFrames = 0
-    public var bytesIn = 0
-    public var bytesOut = 0
+    package var badFrames = 0
+    package var bytesIn = 0
+    package var bytesOut = 0
     /// Socket writes of broadcasts. One write can carry many messages.
-    public var deliveries = 0
+    package var deliveries = 0
     /// How often a subscriber lost messages because it read too slowly.
-    public var slowSubscribers = 0
+    package var slowSubscribers = 0
     /// Connections that failed during a write.
-    public var sendErrors = 0
+    package var sendErrors = 0
     /// Connections closed for being idle or too slow.
-    public var timeouts = 0
+    package var timeouts = 0
 
-    public init() {}
+    package init() {}
 }
 
 /// The state and buffers of one client connection.

@@ -2,7 +2,7 @@ import Glibc
 
 /// An incremental decoder for a chunked HTTP body (RFC 9112, section 7.1). Chunk extensions and trailers are validated
 /// and discarded.
-package struct ChunkReader: Sendable {
+public struct ChunkReader: Sendable {
     private enum State: Sendable {
         /// Reading the line with the chunk size.
         case length
@@ -21,15 +21,17 @@ package struct ChunkReader: Sendable {
     private var extra = 0
     private static let extraLimit = 16 << 10
 
-    package init() {}
+    /// Creates a decoder for one body.
+    public init() {}
 
-    package var isDone: Bool { if case .done = state { true } else { false } }
+    /// Whether the last chunk and the trailers have been read.
+    public var isDone: Bool { if case .done = state { true } else { false } }
 
     /// Decodes `bytes` from offset `start`, appends the data to `body`, and returns the offset of the first unconsumed
     /// byte.
     ///
     /// - Throws: ``HTTPRequestError`` if the encoding is malformed or `body` would exceed `limit` bytes.
-    package mutating func read(
+    public mutating func read(
         _ bytes: RawSpan, from start: Int, limit: Int, into body: inout [UInt8]
     ) throws(HTTPRequestError) -> Int {
         var at = start

@@ -27,7 +27,7 @@ public struct HTTPParser: Sendable {
         /// The maximum size of the body after decoding. Must fit into 32 bits.
         public var body: Int
         /// Higher body limits for requests to these exact paths.
-        public var longBodies: [(path: [UInt8], bytes: Int)] = []
+        package var longBodies: [(path: [UInt8], bytes: Int)] = []
 
         /// Creates limits, by default 16 KiB for the head and 1 MiB for the body.
         public init(head: Int = 16 << 10, body: Int = 1 << 20) {

@@ -54,7 +54,7 @@ public struct HTTPRequestHead: Sendable {
     /// The value of the `Host` header, which is optional only in HTTP/1.0.
     public internal(set) var host = HeadSlice()
     /// All header lines, including their line ends.
-    public internal(set) var lines = HeadSlice()
+    package internal(set) var lines = HeadSlice()
     var webSocketKey = HeadSlice()
     var webSocketVersion = HeadSlice()
     /// The offset at which the body starts.
@@ -63,7 +63,7 @@ public struct HTTPRequestHead: Sendable {
     var contentLength: UInt32 = 0
     /// Identifies a head in the `HeadCache`; 0 if it did not come from there. Heads with the same serial differ only in
     /// `Content-Length`.
-    public internal(set) var serial: UInt64 = 0
+    package internal(set) var serial: UInt64 = 0
     /// The digits of `Content-Length`. Empty if there is no such header.
     var lengthDigits = HeadSlice()
     /// A bitmap of the lengths of all header names, with bit 31 for 31 or more. Most lookups of absent headers stop
@@ -227,7 +227,7 @@ public enum HTTPRequestError: Error, Equatable, Sendable, CaseIterable {
 
     /// The error message for clients, which quotes the node's default limits. It contains no quotes or backslashes, so
     /// it can be embedded in JSON without escaping.
-    public var message: StaticString {
+    package var message: StaticString {
         switch self {
         case .bareLineEnd:
             "a line does not end with CR LF; use CR LF after the request line and every header (RFC 9112, section 2.2)"

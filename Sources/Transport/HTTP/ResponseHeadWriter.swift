@@ -1,32 +1,32 @@
 import Glibc
 
 /// A builder for response header lines, each ending with CR LF.
-public struct HTTPHeaderLines: Sendable {
-    public private(set) var bytes: [UInt8] = []
+package struct HTTPHeaderLines: Sendable {
+    package private(set) var bytes: [UInt8] = []
 
-    public init() {}
+    package init() {}
 
     /// Adds a header. Control characters in `value` are replaced by spaces to prevent header injection.
-    public mutating func add(_ name: StaticString, _ value: String) {
+    package mutating func add(_ name: StaticString, _ value: String) {
         var value = value
         value.withUTF8 { add(name, UnsafeRawBufferPointer($0).bytes) }
     }
 
     /// Adds a header whose value is given as bytes, with the same replacement.
-    public mutating func add(_ name: StaticString, _ value: RawSpan) {
+    package mutating func add(_ name: StaticString, _ value: RawSpan) {
         name.withUTF8Buffer { bytes += $0 }
         bytes += ": ".utf8
         value.withUnsafeBytes { bytes += $0.lazy.map { $0 < 32 || $0 == 127 ? 32 : $0 } }
         bytes += "\r\n".utf8
     }
 
-    public var isEmpty: Bool { bytes.isEmpty }
+    package var isEmpty: Bool { bytes.isEmpty }
 
     /// Removes all lines and keeps the capacity.
-    public mutating func removeAll() { bytes.removeAll(keepingCapacity: true) }
+    package mutating func removeAll() { bytes.removeAll(keepingCapacity: true) }
 
     /// The headers of a response to a CORS preflight request, which allow the usual methods and any header.
-    public static let preflight: HTTPHeaderLines = {
+    package static let preflight: HTTPHeaderLines = {
         var lines = HTTPHeaderLines()
         lines.add("Access-Control-Allow-Methods", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")
         lines.add("Access-Control-Allow-Headers", "*, Authorization")

@@ -4,7 +4,7 @@ import Glibc
 ///
 /// A link carries frames, each consisting of a 4-byte little-endian length and that many bytes. Frames are buffered and
 /// written at the end of the event loop iteration, so that many share one system call.
-public final class Links: EventHandler, LoopObserver {
+package final class Links: EventHandler, LoopObserver {
     private let loop: EventLoop
     private unowned let handler: any LinksHandler
     private let settings: LinkSettings
@@ -25,11 +25,11 @@ public final class Links: EventHandler, LoopObserver {
     private var counts = LinkCounters()
 
     /// The keys that authenticate links, or nil to use plaintext and accept any peer.
-    public var security: LinkSecurity?
+    package var security: LinkSecurity?
 
     /// Simulates a network partition: outbound links to these addresses neither send nor receive. Their data is
     /// delayed, not lost.
-    public var cutOff: Set<SocketAddress> = [] {
+    package var cutOff: Set<SocketAddress> = [] {
         didSet {
             for case let link? in links {
                 watch(link)
@@ -84,7 +84,7 @@ public final class Links: EventHandler, LoopObserver {
     }
 
     /// The caller must keep `handler` alive.
-    public init(_ loop: EventLoop, handler: any LinksHandler, settings: LinkSettings = LinkSettings()) {
+    package init(_ loop: EventLoop, handler: any LinksHandler, settings: LinkSettings = LinkSettings()) {
         self.loop = loop
         self.handler = handler
         self.settings = settings
@@ -96,14 +96,14 @@ public final class Links: EventHandler, LoopObserver {
         plaintextBuffer.deallocate()
     }
 
-    public var counters: LinkCounters {
+    package var counters: LinkCounters {
         var now = counts
         now.refused += listener?.errors ?? 0
         return now
     }
 
     /// The statistics of each open link.
-    public var traffic: [LinkTraffic] {
+    package var traffic: [LinkTraffic] {
         links.compactMap { link in
             guard let link, link.phase == .open else { return nil }
             return LinkTraffic(
@@ -114,7 +114,7 @@ public final class Links: EventHandler, LoopObserver {
 
     /// Starts accepting links, and returns the bound address, which has the assigned port if `address` has port 0.
     @discardableResult
-    public func listen(on address: SocketAddress, option: String = "--gossip") throws(SocketError) -> SocketAddress {
+    package func listen(on address: SocketAddress, option: String = "--gossip") throws(SocketError) -> SocketAddress {
         let listener = try Listener(loop, on: address, option: option) { [unowned self] descriptor, remote in
             accept(descriptor, remote)
         }
@@ -231,7 +231,7 @@ public final class Links: EventHandler, LoopObserver {
 
     /// Connects to `address`, trying each key of `realm` in order. The result is reported later by `linkOpened` or
     /// `dialFailed`.
-    public func dial(_ address: SocketAddress, realm: String = "") { dial(address, realm, keysTried: 0) }
+    package func dial(_ address: SocketAddress, realm: String = "") { dial(address, realm, keysTried: 0) }
 
     private func dial(_ address: SocketAddress, _ realm: String, keysTried: Int) {
         let raw = socket(address.family, Int32(SOCK_STREAM.rawValue) | nonBlocking, 0)
@@ -256,12 +256,12 @@ public final class Links: EventHandler, LoopObserver {
 
     /// Returns the local address of a link, which is one at which the peer can reach this host. Nil if the link is
     /// gone.
-    public func localAddress(_ id: TransportLinkID) -> SocketAddress? {
+    package func localAddress(_ id: TransportLinkID) -> SocketAddress? {
         link(id).flatMap { SocketAddress.local(of: $0.descriptor) }
     }
 
     /// Queues one frame. Does nothing unless the link is open. Exceeding `frameBytes` or `unsentBytes` closes the link.
-    public func write(_ id: TransportLinkID, _ body: RawSpan) {
+    package func write(_ id: TransportLinkID, _ body: RawSpan) {
         guard let link = link(id), link.phase == .open, !link.isDead else { return }
         guard body.byteCount <= settings.frameBytes else {
             counts.oversized += 1
@@ -279,10 +279,10 @@ public final class Links: EventHandler, LoopObserver {
         markDirty(link)
     }
 
-    public func unsentBytes(_ id: TransportLinkID) -> Int { link(id)?.output.count ?? 0 }
+    package func unsentBytes(_ id: TransportLinkID) -> Int { link(id)?.output.count ?? 0 }
 
     /// Closes a link, first sending its pending frames if `flush` is true. `linkClosed` follows in either case.
-    public func hangUp(_ id: TransportLinkID, flush: Bool) {
+    package func hangUp(_ id: TransportLinkID, flush: Bool) {
         guard let link = link(id), link.phase == .open else { return }
         guard flush else { return markDead(link) }
         link.phase = .hangingUp
@@ -292,14 +292,14 @@ public final class Links: EventHandler, LoopObserver {
 
     /// Replaces the keys, and gracefully closes the links whose key was removed. `isOptional` also allows plaintext
     /// links.
-    public func use(_ keys: [LinkKey], isOptional: Bool) {
+    package func use(_ keys: [LinkKey], isOptional: Bool) {
         guard let security else { return }
         (security.keys, security.isOptional) = (keys, isOptional)
         for case let link? in links where !isAllowed(link) { hangUp(link.id, flush: true) }
     }
 
     /// Closes the listener and all links immediately, without notifying the handler.
-    public func shutDown() {
+    package func shutDown() {
         listener?.close()
         listener = nil
         for slot in links.indices {
@@ -318,13 +318,13 @@ public final class Links: EventHandler, LoopObserver {
     // MARK: Event loop callbacks
 
     /// Zero if work is pending, so that the loop does not sleep. Otherwise the earliest timeout of a link.
-    public var deadline: UInt64 {
+    package var deadline: UInt64 {
         if !dirty.isEmpty || !dead.isEmpty || !failedDials.isEmpty { return 0 }
         if timed == 0 { return .max }
         return links.reduce(.max) { min($0, $1?.deadline ?? .max) }
     }
 
-    public func ready(_ token: UInt32, _ readiness: Readiness) {
+    package func ready(_ token: UInt32, _ readiness: Readiness) {
         guard let link = links[Int(token)] else { return }
         if link.phase == .dialling {
             dialled(link)
@@ -336,7 +336,7 @@ public final class Links: EventHandler, LoopObserver {
     }
 
     /// Enforces timeouts, flushes the frames of this iteration, and reports closed links and failed dials.
-    public func endTurn(now: UInt64) {
+    package func endTurn(now: UInt64) {
         if timed > 0 {
             for case let link? in links where now >= link.deadline { markDead(link) }
         }

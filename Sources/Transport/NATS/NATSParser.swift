@@ -2,14 +2,14 @@ import Glibc
 
 /// A parser for the operations that NATS clients send (docs.nats.io, "Client Protocol"). It has no state and performs
 /// no I/O.
-public enum NATSParser {
+package enum NATSParser {
     /// The maximum length of a control line, in bytes.
-    public static let maximumLine = 4_096
+    package static let maximumLine = 4_096
     /// The maximum size of a message including its headers, in bytes.
-    public static let maximumPayload = 1 << 20
+    package static let maximumPayload = 1 << 20
 
     /// A client operation. Ranges refer to the input, and omitted arguments are empty ranges.
-    public enum Operation: Equatable, Sendable {
+    package enum Operation: Equatable, Sendable {
         /// The range holds the connection options as JSON.
         case connect(Range<Int>)
         case ping
@@ -21,7 +21,7 @@ public enum NATSParser {
         case unsubscribe(id: Range<Int>, after: Int)
     }
 
-    public enum Step: Equatable, Sendable {
+    package enum Step: Equatable, Sendable {
         /// The operation is incomplete. Call again with the same bytes and more input.
         case needMore
         /// A complete operation. The next one starts at `end`.
@@ -31,7 +31,7 @@ public enum NATSParser {
     }
 
     /// The raw values are the error messages that NATS clients expect.
-    public enum Failure: String, Error, Sendable {
+    package enum Failure: String, Error, Sendable {
         case unknown = "Unknown Protocol Operation"
         case parser = "Parser Error"
         case lineTooLong = "Maximum Control Line Exceeded"
@@ -39,7 +39,7 @@ public enum NATSParser {
     }
 
     /// Parses the operation at offset `start`.
-    public static func read(_ bytes: RawSpan, from start: Int) -> Step {
+    package static func read(_ bytes: RawSpan, from start: Int) -> Step {
         bytes.withUnsafeBytes { all in
             guard start < all.count, let address = all.baseAddress else { return .needMore }
             let base = address.assumingMemoryBound(to: UInt8.self)

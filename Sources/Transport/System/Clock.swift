@@ -16,9 +16,9 @@ public enum MonotonicClock {
 }
 
 /// The CPU time used by all threads of this process.
-public enum ProcessorClock {
+package enum ProcessorClock {
     /// Returns the CPU time in microseconds.
-    public static func now() -> UInt64 {
+    package static func now() -> UInt64 {
         var time = timespec()
         clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &time)
         return UInt64(time.tv_sec) * 1_000_000 + UInt64(time.tv_nsec) / 1_000

@@ -22,7 +22,7 @@ public final class DatagramSocket: EventHandler {
         /// Other send and receive errors, such as an unreachable network.
         public var errors = 0
 
-        public init() {}
+        package init() {}
     }
 
     /// The maximum number of datagrams read per loop iteration, so that a flood cannot starve other events.
@@ -38,7 +38,7 @@ public final class DatagramSocket: EventHandler {
     /// The bound address. If port 0 was requested, this has the port that the kernel assigned.
     public let address: SocketAddress
     /// Simulates a network partition by dropping the datagrams from these senders.
-    public var cutOff: Set<SocketAddress> = []
+    package var cutOff: Set<SocketAddress> = []
 
     /// Binds a socket to `address` and registers it with `loop`, which retains it until ``close()``.
     ///
@@ -48,7 +48,7 @@ public final class DatagramSocket: EventHandler {
     /// - Throws: ``SocketError/cannotListen(address:code:option:)`` if the address cannot be bound, or
     ///   ``SocketError/system(call:code:)``.
     public init(
-        _ loop: EventLoop, on address: SocketAddress, option: String = "--gossip", handler: any DatagramHandler
+        _ loop: EventLoop, on address: SocketAddress, option: String? = nil, handler: any DatagramHandler
     ) throws(SocketError) {
         self.loop = loop
         self.handler = handler
@@ -75,7 +75,7 @@ public final class DatagramSocket: EventHandler {
     /// Joins an IPv4 multicast group on every interface (RFC 1112). The socket must be bound to the wildcard address.
     ///
     /// Call this periodically, because interfaces come and go and switches expire group memberships.
-    public func join(_ group: SocketAddress) {
+    package func join(_ group: SocketAddress) {
         for (_, interface) in NetworkInterface.addresses() {
             var request = ip_mreqn()
             request.imr_multiaddr.s_addr = (group.ipv4 ?? 0).bigEndian
@@ -87,7 +87,7 @@ public final class DatagramSocket: EventHandler {
     }
 
     /// Sends a datagram to an IPv4 multicast group on every interface.
-    public func send(_ bytes: RawSpan, toGroup group: SocketAddress) {
+    package func send(_ bytes: RawSpan, toGroup group: SocketAddress) {
         for (_, interface) in NetworkInterface.addresses() {
             var request = ip_mreqn()
             request.imr_ifindex = interface

@@ -22,7 +22,7 @@ public protocol EventHandler: AnyObject {
 }
 
 /// An object that runs at the end of every event loop iteration and can set a deadline for the next one.
-public protocol LoopObserver: AnyObject {
+package protocol LoopObserver: AnyObject {
     /// The time by which the next iteration must run, in microseconds of the loop's clock, or `.max` for no deadline.
     var deadline: UInt64 { get }
     /// Called after all ready descriptors have been served. `now` is the start of the iteration in microseconds.
@@ -79,7 +79,7 @@ public final class EventLoop {
     /// The time at which the current turn stopped waiting, in microseconds of the loop's clock.
     public private(set) var now: UInt64
     /// The number of turns so far.
-    public private(set) var turns = 0
+    package private(set) var turns = 0
     /// Whether no descriptor was ready in this turn.
     private(set) var isIdle = true
     /// When to call ``onDeadline``, in microseconds of the loop's clock. It is reset to `.max`, meaning never, before
@@ -90,7 +90,7 @@ public final class EventLoop {
     /// Called with ``now`` in every turn, after the event handlers and ``onDeadline``.
     public var onTurnEnd: ((_ now: UInt64) -> Void)?
     /// Called after each turn with its duration in microseconds, excluding the wait for events.
-    public var onTurnMeasured: ((_ took: UInt64) -> Void)?
+    package var onTurnMeasured: ((_ took: UInt64) -> Void)?
     /// Called on the loop's thread after ``Waker/wake()``.
     public var onWake: (() -> Void)?
 
@@ -162,9 +162,9 @@ public final class EventLoop {
     }
 
     /// Retains an observer and calls it at the end of every turn, after `onTurnEnd` and the observers added earlier.
-    public func add(_ part: any LoopObserver) { parts.append(part) }
+    package func add(_ part: any LoopObserver) { parts.append(part) }
 
-    public func remove(_ part: any LoopObserver) { parts.removeAll { $0 === part } }
+    package func remove(_ part: any LoopObserver) { parts.removeAll { $0 === part } }
 
     /// Delivers these signals to `report` as loop events, using signalfd(2).
     ///
@@ -185,17 +185,17 @@ public final class EventLoop {
     }
 
     /// Refreshes `now` after lengthy work outside a turn.
-    public func updateClock() { now = clock() }
+    package func updateClock() { now = clock() }
 
     /// Whether the current turn has run for more than 50 ms, so that deferrable work should wait for the next one.
-    public var isOverdue: Bool { clock() &- now > Self.turnMicroseconds }
+    package var isOverdue: Bool { clock() &- now > Self.turnMicroseconds }
     private static let turnMicroseconds: UInt64 = 50_000
 
     /// Makes ``run()`` return after the current turn.
     public func stop() { isStopping = true }
 
     /// Returns the duration of the longest turn in the last ten seconds, in microseconds.
-    public func longestTurn() -> UInt64 { lag.longest(now: now) }
+    package func longestTurn() -> UInt64 { lag.longest(now: now) }
 
     /// Runs one turn, waiting for events until the next deadline but at most `microseconds`.
     public func turn(waitingAtMost microseconds: UInt64 = .max) {

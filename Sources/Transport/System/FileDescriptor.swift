@@ -19,10 +19,10 @@ public struct FileDescriptor: ~Copyable {
 }
 
 /// The process's resource limits (see getrlimit(2)).
-public enum ResourceLimits {
+package enum ResourceLimits {
     /// Raises the soft limit on open files to the hard limit. Returns the resulting limit, or 0 if it cannot be read.
     @discardableResult
-    public static func raiseOpenDescriptors() -> Int {
+    package static func raiseOpenDescriptors() -> Int {
         var limit = rlimit()
         guard getrlimit(__rlimit_resource_t(RLIMIT_NOFILE.rawValue), &limit) == 0 else { return 0 }
         let wanted = limit.rlim_max

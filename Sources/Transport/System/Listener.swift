@@ -5,7 +5,7 @@ import Glibc
 ///
 /// It accepts at most 128 connections per turn, so that a burst of new clients cannot starve existing ones. When the
 /// process runs out of descriptors or memory, it pauses for 100 ms and leaves new connections in the kernel's backlog.
-final class Listener: EventHandler, LoopObserver {
+public final class Listener: EventHandler, LoopObserver {
     private static let maximumBatch = 128
     private static let pauseMicroseconds: UInt64 = 100_000
 
@@ -15,14 +15,21 @@ final class Listener: EventHandler, LoopObserver {
     /// The maximum number of connections accepted per turn.
     private var batch = Listener.maximumBatch
     /// The number of failed accept(2) calls.
-    private(set) var errors = 0
+    public private(set) var errors = 0
     /// The end of the current pause, or `.max` if the listener is not paused.
-    private(set) var deadline = UInt64.max
+    package private(set) var deadline = UInt64.max
     /// The bound address. If port 0 was requested, this has the port that the kernel assigned.
-    let address: SocketAddress
+    public let address: SocketAddress
 
-    init(
-        _ loop: EventLoop, on address: SocketAddress, option: String,
+    /// Listens on `address` and registers with `loop`, which retains the listener until ``close()``.
+    ///
+    /// `accepted` receives each new connection as a non-blocking socket. If the address comes from a command-line flag,
+    /// pass the flag as `option` to have error messages name it.
+    ///
+    /// - Throws: ``SocketError/cannotListen(address:code:option:)`` if the address cannot be bound, or
+    ///   ``SocketError/system(call:code:)``.
+    public init(
+        _ loop: EventLoop, on address: SocketAddress, option: String? = nil,
         accepted: @escaping (_ descriptor: consuming FileDescriptor, _ remote: SocketAddress?) -> Void
     ) throws(SocketError) {
         self.loop = loop
@@ -57,13 +64,14 @@ final class Listener: EventHandler, LoopObserver {
     }
 
     /// Stops listening. Accepted connections stay open.
-    func close() {
+    public func close() {
         loop.deregister(descriptor.raw)
         loop.remove(self)
         shutdown(descriptor.raw, Int32(SHUT_RDWR))
     }
 
-    func ready(_ token: UInt32, _ readiness: Readiness) {
+    /// Accepts pending connections. The event loop calls this.
+    public func ready(_ token: UInt32, _ readiness: Readiness) {
         for _ in 0..<batch {
             let (remote, raw) = SocketAddress.filled { cepoll_accept(descriptor.raw, $0, $1, nonBlocking) }
             if raw >= 0 {
@@ -85,7 +93,7 @@ final class Listener: EventHandler, LoopObserver {
         }
     }
 
-    func endTurn(now: UInt64) {
+    package func endTurn(now: UInt64) {
         guard now >= deadline else { return }
         deadline = .max
         loop.watch(descriptor.raw, for: .read)

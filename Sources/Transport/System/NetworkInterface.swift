@@ -1,9 +1,9 @@
 import Glibc
 
 /// Lists the host's network interfaces.
-public enum NetworkInterface {
+package enum NetworkInterface {
     /// Returns the IPv4 addresses of all interfaces that are up, except loopback, each with its interface index.
-    public static func addresses() -> [(address: SocketAddress, interface: Int32)] {
+    package static func addresses() -> [(address: SocketAddress, interface: Int32)] {
         var list: UnsafeMutablePointer<ifaddrs>?
         guard getifaddrs(&list) == 0 else { return [] }
         defer { freeifaddrs(list) }

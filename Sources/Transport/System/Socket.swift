@@ -4,7 +4,7 @@ import Glibc
 let nonBlocking = Int32(SOCK_NONBLOCK.rawValue | SOCK_CLOEXEC.rawValue)
 
 /// Non-blocking reads and writes on connected stream sockets. They retry after `EINTR` and never raise `SIGPIPE`.
-enum Socket {
+public enum Socket {
     static func set(_ descriptor: Int32, _ level: Int32, _ option: Int32, _ value: Int32) {
         var value = value
         _ = setsockopt(descriptor, level, option, &value, socklen_t(MemoryLayout<Int32>.size))
@@ -21,7 +21,7 @@ enum Socket {
     /// Writes as many bytes as the socket accepts. Returns their number, which is 0 if the send buffer is full, or nil
     /// if the connection has failed.
     @inline(__always)
-    static func send(_ descriptor: Int32, _ bytes: UnsafeRawBufferPointer) -> Int? {
+    public static func send(_ descriptor: Int32, _ bytes: UnsafeRawBufferPointer) -> Int? {
         while true {
             let count = Glibc.send(
                 descriptor, bytes.baseAddress, bytes.count, Int32(MSG_NOSIGNAL | MSG_DONTWAIT))
@@ -52,16 +52,20 @@ enum Socket {
     }
 
     /// The result of ``Socket/receive(_:into:)``.
-    enum Received {
+    public enum Received: Equatable, Sendable {
+        /// This many bytes were read into the start of the buffer.
         case bytes(Int)
+        /// No data is available yet.
         case nothing
         /// The peer has closed its sending side.
         case end
+        /// The connection has failed, for example because it was reset.
         case failed
     }
 
+    /// Reads the available bytes into `buffer`, which must not be empty.
     @inline(__always)
-    static func receive(_ descriptor: Int32, into buffer: UnsafeMutableRawBufferPointer) -> Received {
+    public static func receive(_ descriptor: Int32, into buffer: UnsafeMutableRawBufferPointer) -> Received {
         while true {
             let count = recv(descriptor, buffer.baseAddress, buffer.count, Int32(MSG_DONTWAIT))
             if count > 0 { return .bytes(count) }

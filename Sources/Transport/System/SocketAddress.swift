@@ -76,7 +76,7 @@ public struct SocketAddress: Hashable, Sendable, CustomStringConvertible {
     }
 
     /// Returns whether `host` is an IP address literal, with or without brackets.
-    public static func isNumeric(_ host: Substring) -> Bool {
+    package static func isNumeric(_ host: Substring) -> Bool {
         let bare = host.hasPrefix("[") && host.hasSuffix("]") ? host.dropFirst().dropLast() : host
         return SocketAddress(numeric: bare, port: 0) != nil
     }
@@ -150,11 +150,11 @@ extension SocketAddress {
     }
 
     /// `AF_INET` or `AF_INET6`, to pass to socket(2).
-    package var family: Int32 { ipv4 == nil ? AF_INET6 : AF_INET }
+    public var family: Int32 { ipv4 == nil ? AF_INET6 : AF_INET }
 
     /// Calls `body` with the `sockaddr` for a socket of `family`, as needed by connect(2) or bind(2). For `AF_INET6`,
     /// an IPv4 address is passed in mapped form. The pointer is valid only during the call.
-    package func withSockaddr<Result>(
+    public func withSockaddr<Result>(
         family: Int32, _ body: (UnsafePointer<sockaddr>, socklen_t) -> Result
     ) -> Result {
         if family == AF_INET, let ipv4 {

@@ -4,7 +4,7 @@ import Glibc
 public enum SocketError: Error, Equatable, Sendable {
     /// Binding to or listening on `address` failed with the `errno` value `code`. `option` is the command-line flag
     /// that set the address, if any.
-    case cannotListen(address: String, code: Int32, option: String)
+    case cannotListen(address: String, code: Int32, option: String?)
     /// The text is not a valid address. `expected` describes the accepted syntax.
     case badAddress(String, expected: String)
     /// The host name could not be resolved.
@@ -25,12 +25,13 @@ extension SocketError: CustomStringConvertible {
     public var description: String {
         switch self {
         case .cannotListen(let address, let code, let option):
+            let hint = option.map { " with \($0)" } ?? ""
             let start = "cannot listen on \(address): \(systemMessage(code)); "
             return switch code {
-            case EADDRINUSE: start + "stop the other program or choose another port with \(option)"
-            case EADDRNOTAVAIL: start + "no interface of this host has that address; choose one that has with \(option)"
-            case EACCES: start + "ports below 1024 need privileges; choose a higher one with \(option)"
-            default: start + "choose another address with \(option)"
+            case EADDRINUSE: start + "stop the other program or choose another port\(hint)"
+            case EADDRNOTAVAIL: start + "no interface of this host has that address; choose one that has\(hint)"
+            case EACCES: start + "ports below 1024 need privileges; choose a higher one\(hint)"
+            default: start + "choose another address\(hint)"
             }
         case .badAddress(let text, let expected): return "\"\(text)\" is not an address; write \(expected)"
         case .unknownHost(let host, let reason):

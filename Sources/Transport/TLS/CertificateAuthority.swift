@@ -4,7 +4,7 @@ import Glibc
 ///
 /// Its private key is derived from the cluster's secret. Every node can therefore issue its own certificate, and
 /// operators have no CA files to create or distribute.
-public struct CertificateAuthority {
+package struct CertificateAuthority {
     /// The validity period of a node's certificate.
     static let lifetimeSeconds = 90 * 86_400
     private static let unlimitedSeconds = 36_500 * 86_400
@@ -17,7 +17,7 @@ public struct CertificateAuthority {
     private let certificate: Certificate
 
     /// `secret` must have 32 bytes.
-    public init(_ library: OpenSSL, secret: [UInt8], cluster: String, constraints: NameConstraints) {
+    package init(_ library: OpenSSL, secret: [UInt8], cluster: String, constraints: NameConstraints) {
         self.library = library
         self.constraints = constraints
         key = PrivateKey(library, p256: secret)
@@ -35,10 +35,10 @@ public struct CertificateAuthority {
     }
 
     /// The CA certificate as PEM (RFC 7468), which clients add to their trusted roots.
-    public var text: String { certificate.text }
+    package var text: String { certificate.text }
 
     /// Identifies the authority in tokens: the first 88 bits of the SHA-256 of its public key, in hexadecimal.
-    public var fingerprint: String? { Self.keyDigest(library, of: certificate.object) }
+    package var fingerprint: String? { Self.keyDigest(library, of: certificate.object) }
 
     /// The fingerprints of all certificates in a PEM text.
     static func fingerprints(_ library: OpenSSL, of text: [UInt8]) -> [String] {
@@ -60,7 +60,7 @@ public struct CertificateAuthority {
     /// The fingerprint covers only the public key, and anyone with the cluster's key can issue arbitrary certificates
     /// for it. The certificate must therefore also be self-signed and have name constraints of the form that
     /// `NameConstraints` produces.
-    public static func find(_ library: OpenSSL, fingerprint wanted: String, in text: [UInt8]) -> String? {
+    package static func find(_ library: OpenSSL, fingerprint wanted: String, in text: [UInt8]) -> String? {
         var found: String?
         library.forEachCertificate(in: text) { certificate in
             guard found == nil, keyDigest(library, of: certificate) == wanted,
@@ -88,7 +88,7 @@ public struct CertificateAuthority {
 
     /// Issues a client certificate for `name`, and returns it with its private key as PEM. `name` must have 1 to 64
     /// bytes, and `random` must be 40 random bytes.
-    public func certificate(for name: String, seconds: Int, random: [UInt8]) -> String {
+    package func certificate(for name: String, seconds: Int, random: [UInt8]) -> String {
         let own = PrivateKey(library, p256: Array(random[..<32]))
         let mine = Certificate(
             library, subject: name, serial: Self.serial(random), from: time(nil) - 300, seconds: seconds + 300,
@@ -113,7 +113,7 @@ public struct CertificateAuthority {
     /// A client rejects a whole certificate if one name in it violates the client's copy of the constraints. Each
     /// single-label name therefore gets its own certificate, and the default certificate has only names that every
     /// node's constraints permit.
-    public func identity(for hosts: [String], random: () -> [UInt8]) -> TLSIdentity {
+    package func identity(for hosts: [String], random: () -> [UInt8]) -> TLSIdentity {
         let own = PrivateKey(library, p256: Array(random()[..<32]))
         func make(_ names: [String], byHost: [String: TLSIdentity]) -> TLSIdentity {
             let list = names.map { SocketAddress.isNumeric($0[...]) ? "IP:\($0)" : "DNS:\($0)" }.joined(separator: ",")

@@ -1,13 +1,13 @@
 /// A pre-shared key that authenticates both ends of a link.
-public struct LinkKey: Equatable, Sendable {
+package struct LinkKey: Equatable, Sendable {
     /// The key's identity, which is sent in plaintext during the handshake.
-    public let name: String
+    package let name: String
     /// The 32 secret bytes.
-    public let secret: [UInt8]
+    package let secret: [UInt8]
     /// Separates the clusters that share a port, such as those of tenants. Empty for the node's own cluster.
-    public let realm: String
+    package let realm: String
 
-    public init(name: String, secret: [UInt8], realm: String = "") {
+    package init(name: String, secret: [UInt8], realm: String = "") {
         (self.name, self.secret, self.realm) = (name, secret, realm)
     }
 }
@@ -15,17 +15,17 @@ public struct LinkKey: Equatable, Sendable {
 /// TLS 1.3 for links, authenticated by pre-shared keys instead of certificates (RFC 8446, section 4.2.11).
 ///
 /// The mode `psk_dhe_ke` gives forward secrecy: a key that leaks later does not decrypt recorded traffic.
-public final class LinkSecurity {
+package final class LinkSecurity {
     /// The keys accepted from peers. Dialling tries them in this order.
-    public var keys: [LinkKey]
+    package var keys: [LinkKey]
     /// Whether plaintext links are accepted, and dialled after all keys have failed.
-    public var isOptional: Bool
+    package var isOptional: Bool
 
     private let library: OpenSSL
     private let client: OpaquePointer?
     private let server: OpaquePointer?
 
-    public init(_ library: OpenSSL, keys: [LinkKey], isOptional: Bool = false) {
+    package init(_ library: OpenSSL, keys: [LinkKey], isOptional: Bool = false) {
         (self.library, self.keys, self.isOptional) = (library, keys, isOptional)
         (client, server) = (Self.context(library), Self.context(library))
         library.SSL_CTX_set_psk_use_session_callback(client) { ssl, _, name, size, session in

@@ -1,8 +1,8 @@
 /// Encrypts and authenticates individual messages with AES-256-GCM (NIST SP 800-38D). Use it from only one thread at a
 /// time.
-public final class MessageKey: @unchecked Sendable {
+package final class MessageKey: @unchecked Sendable {
     /// The size of the authentication tag that `seal` appends.
-    public static let tagBytes = 16
+    package static let tagBytes = 16
     private static let (getTag, setTag): (Int32, Int32) = (0x10, 0x11)
 
     private let library: OpenSSL
@@ -10,7 +10,7 @@ public final class MessageKey: @unchecked Sendable {
     private let opening: OpaquePointer?
 
     /// `key` must have 32 bytes.
-    public init(_ library: OpenSSL, key: [UInt8]) {
+    package init(_ library: OpenSSL, key: [UInt8]) {
         precondition(key.count == 32, "AES-256 takes 32 bytes")
         self.library = library
         (sealing, opening) = (library.EVP_CIPHER_CTX_new(), library.EVP_CIPHER_CTX_new())
@@ -31,7 +31,7 @@ public final class MessageKey: @unchecked Sendable {
 
     /// Encrypts `bytes[text...]` in place and appends a tag, which also authenticates `bytes[head..<text]`. `counter`
     /// is the nonce and must never be reused with this key.
-    public func seal(_ bytes: inout [UInt8], head: Int, text: Int, counter: UInt64) {
+    package func seal(_ bytes: inout [UInt8], head: Int, text: Int, counter: UInt64) {
         let count = bytes.count
         bytes.append(contentsOf: repeatElement(0, count: Self.tagBytes))
         let isSealed = bytes.withUnsafeMutableBufferPointer { bytes in
@@ -48,7 +48,7 @@ public final class MessageKey: @unchecked Sendable {
 
     /// Decrypts a message whose first `headBytes` bytes are authenticated plaintext. Returns nil if the message was
     /// modified or sealed with another key.
-    public func open(_ message: RawSpan, headBytes: Int, counter: UInt64) -> [UInt8]? {
+    package func open(_ message: RawSpan, headBytes: Int, counter: UInt64) -> [UInt8]? {
         let count = message.byteCount - headBytes - Self.tagBytes
         guard count >= 0 else { return nil }
         return message.withUnsafeBytes { message in

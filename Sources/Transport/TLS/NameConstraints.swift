@@ -7,7 +7,7 @@
 /// X.509 cannot express "any name without a dot", so single-label names are listed one by one. Each is permitted while its
 /// subdomains are excluded; otherwise a host named `com` would open that whole domain. The list may differ between nodes and
 /// over time. The authority's key, and with it its fingerprint, stays the same.
-public struct NameConstraints: Equatable, Sendable {
+package struct NameConstraints: Equatable, Sendable {
     /// RFC 6761, RFC 6762, RFC 8375, ICANN's reservation of `internal`, and common defaults of routers and distributions.
     private static let domains = [
         "localhost", "local", "internal", "home.arpa", "test", "lan", "localdomain", "home", "corp",
@@ -22,17 +22,17 @@ public struct NameConstraints: Equatable, Sendable {
     private static let maximumHosts = 64
 
     /// The permitted single-label names, in lower case.
-    public private(set) var hosts: [String] = []
+    package private(set) var hosts: [String] = []
 
     /// Permits the first 64 single-label names among `names`, besides the private addresses and domains.
-    public init(_ names: [String] = []) {
+    package init(_ names: [String] = []) {
         for name in names.map({ $0.lowercased() }) where hosts.count < Self.maximumHosts {
             if Self.isLabel(name[...]), !Self.domains.contains(name), !hosts.contains(name) { hosts.append(name) }
         }
     }
 
     /// Whether a certificate for this name or address (without brackets) is valid under these constraints.
-    public func permits(_ host: String) -> Bool {
+    package func permits(_ host: String) -> Bool {
         if let address = try? SocketAddress(parsing: host.contains(":") ? "[\(host)]:1" : "\(host):1") {
             if let ipv4 = address.ipv4 {
                 // A certificate would hold `::ffff:10.0.0.1` as an IPv6 address.

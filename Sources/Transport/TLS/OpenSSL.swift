@@ -5,10 +5,10 @@ import Glibc
 ///
 /// The functions have the names used in OpenSSL's manual. C macros have no symbols, so call sites use their numeric
 /// values and name the macro in a comment.
-public final class OpenSSL: Sendable {
+package final class OpenSSL: Sendable {
     /// OpenSSL 3 is not installed, or lacks a required function.
-    public struct LoadError: Error, CustomStringConvertible {
-        public let description: String
+    package struct LoadError: Error, CustomStringConvertible {
+        package let description: String
     }
 
     typealias Object = OpaquePointer?
@@ -173,7 +173,7 @@ public final class OpenSSL: Sendable {
     private struct Address: Sendable { let bits: UInt }
 
     /// The process-wide instance, loaded on first access.
-    public static let shared = Result { () throws(LoadError) in try OpenSSL() }
+    package static let shared = Result { () throws(LoadError) in try OpenSSL() }
 
     private init() throws(LoadError) {
         func open(_ name: String) throws(LoadError) -> UnsafeMutableRawPointer {
@@ -316,7 +316,7 @@ public final class OpenSSL: Sendable {
     }
 
     /// Returns the 32-byte HMAC-SHA256 of `message` (RFC 2104).
-    public func mac(_ key: [UInt8], _ message: [UInt8]) -> [UInt8] {
+    package func mac(_ key: [UInt8], _ message: [UInt8]) -> [UInt8] {
         var out = [UInt8](repeating: 0, count: 32)
         let result = HMAC(EVP_sha256(), key, Int32(key.count), message, message.count, &out, nil)
         precondition(result != nil, "HMAC-SHA256 failed: \(takeError())")
@@ -324,7 +324,7 @@ public final class OpenSSL: Sendable {
     }
 
     /// Derives a 32-byte key for `purpose` from `secret` with HKDF-SHA256 (RFC 5869).
-    public func derive(_ secret: [UInt8], salt: [UInt8] = [], for purpose: String) -> [UInt8] {
+    package func derive(_ secret: [UInt8], salt: [UInt8] = [], for purpose: String) -> [UInt8] {
         let extracted = mac(salt.isEmpty ? [UInt8](repeating: 0, count: 32) : salt, secret)
         return mac(extracted, Array(purpose.utf8) + [1])
     }

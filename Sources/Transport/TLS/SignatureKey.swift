@@ -1,26 +1,26 @@
 /// A key that verifies the signatures of JSON Web Tokens (RFC 7518). Each key is tied to one algorithm, which prevents
 /// algorithm confusion attacks (RFC 8725, section 3.1).
-public final class SignatureKey: Sendable {
+package final class SignatureKey: Sendable {
     /// The raw values are those of a token's `alg` header.
-    public enum Algorithm: String, Sendable {
+    package enum Algorithm: String, Sendable {
         case hmac = "HS256"
         case rsa = "RS256"
         case ecdsa = "ES256"
         case ed25519 = "EdDSA"
     }
 
-    public let algorithm: Algorithm
+    package let algorithm: Algorithm
     private let library: OpenSSL
     private let secret: [UInt8]
     private let address: UInt
 
     /// Creates an HMAC key from a shared secret.
-    public init(_ library: OpenSSL, secret: [UInt8]) {
+    package init(_ library: OpenSSL, secret: [UInt8]) {
         (self.library, self.secret, algorithm, address) = (library, secret, .hmac, 0)
     }
 
     /// Creates an RSA public key from its big-endian modulus and exponent. Returns nil if OpenSSL rejects them.
-    public convenience init?(_ library: OpenSSL, modulus: [UInt8], exponent: [UInt8]) {
+    package convenience init?(_ library: OpenSSL, modulus: [UInt8], exponent: [UInt8]) {
         // rsaEncryption with NULL (RFC 8017, appendix A.1)
         let name: [UInt8] = [6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1, 5, 0]
         let key = DER.sequence(DER.number(modulus) + DER.number(exponent))
@@ -28,7 +28,7 @@ public final class SignatureKey: Sendable {
     }
 
     /// Creates an ECDSA P-256 public key from two 32-byte coordinates.
-    public convenience init?(_ library: OpenSSL, x: [UInt8], y: [UInt8]) {
+    package convenience init?(_ library: OpenSSL, x: [UInt8], y: [UInt8]) {
         guard x.count == 32, y.count == 32 else { return nil }
         // id-ecPublicKey with secp256r1 (RFC 5480, section 2.1.1)
         let name: [UInt8] =
@@ -37,7 +37,7 @@ public final class SignatureKey: Sendable {
     }
 
     /// Creates an Ed25519 public key from its 32 bytes.
-    public convenience init?(_ library: OpenSSL, ed25519 key: [UInt8]) {
+    package convenience init?(_ library: OpenSSL, ed25519 key: [UInt8]) {
         guard key.count == 32 else { return nil }
         self.init(library, .ed25519, DER.publicKey([6, 3, 0x2b, 0x65, 0x70], key))  // RFC 8410, section 3
     }
@@ -57,7 +57,7 @@ public final class SignatureKey: Sendable {
     deinit { library.EVP_PKEY_free(OpaquePointer(bitPattern: address)) }
 
     /// Returns whether `signature`, in the format used by tokens, is valid for `bytes`.
-    public func verify(_ signature: [UInt8], of bytes: [UInt8]) -> Bool {
+    package func verify(_ signature: [UInt8], of bytes: [UInt8]) -> Bool {
         switch algorithm {
         case .hmac:
             let right = library.mac(secret, bytes)

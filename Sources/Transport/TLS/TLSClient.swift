@@ -2,9 +2,9 @@ import Glibc
 
 /// The client side of a TLS connection. The caller reads the socket and passes the data to `receive`; output is written
 /// to the socket directly.
-public final class TLSClient {
+package final class TLSClient {
     /// The certificate authorities that the client trusts.
-    public enum Trust: Equatable, Sendable {
+    package enum Trust: Equatable, Sendable {
         /// The system's trust store, plus the certificates in an optional PEM file.
         case system(andFile: String?)
         /// Only the certificates in this PEM text.
@@ -18,7 +18,7 @@ public final class TLSClient {
     private let stream: TLSStream
 
     /// `host` is the DNS name or IP address that the server's certificate must match.
-    public init(_ library: OpenSSL, descriptor: Int32, host: String, trust: Trust) {
+    package init(_ library: OpenSSL, descriptor: Int32, host: String, trust: Trust) {
         self.library = library
         context = library.SSL_CTX_new(library.TLS_method())
         _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, moving write buffer
@@ -48,10 +48,10 @@ public final class TLSClient {
     deinit { library.SSL_CTX_free(context) }
 
     /// Buffers encrypted bytes that the caller has read from the socket.
-    public func receive(_ bytes: UnsafeRawBufferPointer) { _ = stream.wire.receive(bytes) }
+    package func receive(_ bytes: UnsafeRawBufferPointer) { _ = stream.wire.receive(bytes) }
 
     /// Continues the handshake, and returns whether it is complete. Throws if it has failed.
-    public func continueHandshake() throws(TLSError) -> Bool {
+    package func continueHandshake() throws(TLSError) -> Bool {
         switch stream.continueHandshake() {
         case .inProgress: return false
         case .done: return true
@@ -63,11 +63,11 @@ public final class TLSClient {
     }
 
     /// Encrypts and sends bytes. Returns the number accepted, or nil if the connection has failed.
-    public func write(_ bytes: UnsafeRawBufferPointer) -> Int? { stream.write(bytes) }
+    package func write(_ bytes: UnsafeRawBufferPointer) -> Int? { stream.write(bytes) }
 
     /// Decrypts the buffered input. Returns an empty array if more input is needed, and nil once the connection has
     /// ended or failed.
-    public func read() -> [UInt8]? {
+    package func read() -> [UInt8]? {
         var found: [UInt8] = []
         var buffer = [UInt8](repeating: 0, count: 16 << 10)
         while true {

@@ -2,7 +2,7 @@ import Synchronization
 
 /// A server's certificate and private key. Existing connections keep their identity when the server switches to a new
 /// one.
-public final class TLSIdentity: Sendable {
+package final class TLSIdentity: Sendable {
     private let library: OpenSSL
     private let address: UInt
     /// Alternative certificates for the same key, selected by the client's SNI host name (RFC 6066, section 3).
@@ -11,7 +11,7 @@ public final class TLSIdentity: Sendable {
     private let authorities = Mutex<[String]>([])
 
     /// Fingerprints of the authorities that were given to `accept(clientsOf:)`.
-    public var clientAuthorities: [String] { authorities.withLock { $0 } }
+    package var clientAuthorities: [String] { authorities.withLock { $0 } }
 
     var context: OpaquePointer? { OpaquePointer(bitPattern: address) }
 
@@ -43,7 +43,7 @@ public final class TLSIdentity: Sendable {
 
     /// Loads a certificate chain and its private key from PEM files. Throws if either is unreadable or they do not
     /// match.
-    public convenience init(_ library: OpenSSL, certificate: String, key: String) throws(TLSError) {
+    package convenience init(_ library: OpenSSL, certificate: String, key: String) throws(TLSError) {
         self.init(library)
         guard library.SSL_CTX_use_certificate_chain_file(context, certificate) == 1 else {
             throw TLSError(description: "\(certificate) has no certificate: \(library.takeError())")
@@ -68,7 +68,7 @@ public final class TLSIdentity: Sendable {
 
     /// Enables optional client certificates, issued by the CAs in this PEM text. A client without a certificate is
     /// still served, but one with an untrusted certificate is rejected.
-    public func accept(clientsOf authorities: [UInt8]) {
+    package func accept(clientsOf authorities: [UInt8]) {
         self.authorities.withLock { $0 += CertificateAuthority.fingerprints(library, of: authorities) }
         let memory = library.BIO_new(library.BIO_s_mem())
         defer {
@@ -96,6 +96,6 @@ public final class TLSIdentity: Sendable {
 }
 
 /// A failed handshake, or an unusable certificate or key file.
-public struct TLSError: Error, CustomStringConvertible {
-    public let description: String
+package struct TLSError: Error, CustomStringConvertible {
+    package let description: String
 }

@@ -1,11 +1,11 @@
 /// A client that has authenticated with a certificate.
-public struct TLSPeer: Equatable, Sendable {
+package struct TLSPeer: Equatable, Sendable {
     /// The certificate's common name.
-    public let subject: String
+    package let subject: String
     /// The certificate's expiry, in milliseconds since the Unix epoch.
-    public let untilMs: UInt64
+    package let untilMs: UInt64
     /// Fingerprints of the authorities that were trusted during the handshake. One of them has signed the certificate.
-    public let authorities: [String]
+    package let authorities: [String]
 }
 
 /// One end of a TLS connection. The owner reads the socket and passes the data to `wire`; output is written to the

@@ -40,6 +40,12 @@ public enum WebSocketFrame {
         out.withUnsafeMutableBytes { Masking.apply(mask, UnsafeMutableRawBufferPointer(rebasing: $0[start...])) }
     }
 
+    /// Appends an unfragmented, unmasked frame, as a server must send it.
+    public static func appendFromServer(_ opcode: Opcode, _ payload: RawSpan, into out: inout [UInt8]) {
+        FrameHeader(opcode.rawValue, payload.byteCount).withBytes { out.append(contentsOf: $0) }
+        payload.withUnsafeBytes { out.append(contentsOf: $0) }
+    }
+
     /// Returns the payload of a close frame, with `reason` truncated to 123 bytes.
     public static func closePayload(_ code: UInt16, _ reason: String) -> [UInt8] {
         // A control frame's payload has at most 125 bytes. Truncate at a character boundary to keep the reason valid

@@ -4,7 +4,7 @@
 /// server parses the request with ``HTTPParser`` and validates it with ``check(_:_:)``.
 public enum WebSocketHandshake {
     /// The result of validating a client's upgrade request.
-    enum Verdict: Equatable {
+    public enum Verdict: Equatable, Sendable {
         /// The request is valid. Respond with 101 and this value in `Sec-WebSocket-Accept`.
         case accept([UInt8])
         /// `Sec-WebSocket-Version` is not 13. Respond with 426.
@@ -15,7 +15,8 @@ public enum WebSocketHandshake {
         case notUpgrade
     }
 
-    static func check(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Verdict {
+    /// Validates a client's upgrade request. `bytes` is the buffer from which `head` was parsed.
+    public static func check(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Verdict {
         guard head.wantsWebSocket else { return .notUpgrade }
         guard bytes.equals(head.webSocketVersion.range, "13") else { return .wrongVersion }
         let key = head.webSocketKey.range

@@ -312,7 +312,7 @@ struct DatagramTests {
         world.turn { !recorder.datagrams.isEmpty }
         #expect(recorder.datagrams.map(\.text) == ["ok"])
         let error = #expect(throws: SocketError.self) {
-            try DatagramSocket(world.loop, on: socket.address, handler: recorder)
+            try DatagramSocket(world.loop, on: socket.address, option: "--gossip", handler: recorder)
         }
         #expect(error?.description.contains("choose another port with --gossip") == true)
     }
