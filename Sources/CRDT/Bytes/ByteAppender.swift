@@ -1,7 +1,9 @@
-/// Reserved memory at the end of an array of bytes. Appending to an array checks its owner and its capacity each time; appending
-/// here costs one comparison. Writing more than was reserved stops the process.
-public struct ByteAppender: ~Copyable {
-    /// Where the array begins.
+/// Appends to capacity that was reserved at the end of a byte array by `append(atMost:_:)`.
+///
+/// `Array.append` checks uniqueness and capacity on every call. This type checks only the reserved limit, which makes
+/// it faster for encoders that write many small pieces. Exceeding the limit traps.
+@usableFromInline package struct ByteAppender: ~Copyable {
+    /// The address of the array's first byte.
     @usableFromInline let base: UnsafeMutableRawPointer
     @usableFromInline let limit: Int
     @usableFromInline var end: Int
@@ -12,11 +14,11 @@ public struct ByteAppender: ~Copyable {
         self.limit = limit
     }
 
-    /// The length of the array, with what was appended here.
-    @inlinable public var count: Int { end }
+    /// The length of the array, including the bytes appended so far.
+    @inlinable package var count: Int { end }
 
-    /// Appends `count` bytes, which `fill` writes to the address it is given.
-    @inlinable @inline(__always) public mutating func append(
+    /// Appends `count` bytes. `fill` must write all of them to the address that it receives.
+    @inlinable @inline(__always) package mutating func append(
         exactly count: Int, _ fill: (UnsafeMutableRawPointer) -> Void
     ) {
         precondition(UInt(bitPattern: count) <= UInt(bitPattern: limit &- end), "more bytes than were reserved")
@@ -24,18 +26,17 @@ public struct ByteAppender: ~Copyable {
         end &+= count
     }
 
-    /// Appends one byte.
-    @inlinable @inline(__always) public mutating func append(_ byte: UInt8) { append(littleEndian: byte) }
+    @inlinable @inline(__always) package mutating func append(_ byte: UInt8) { append(littleEndian: byte) }
 
     /// Appends a fixed-width integer, little-endian.
-    @inlinable @inline(__always) public mutating func append<T: FixedWidthInteger & BitwiseCopyable>(
+    @inlinable @inline(__always) package mutating func append<T: FixedWidthInteger & BitwiseCopyable>(
         littleEndian value: T
     ) {
         append(exactly: MemoryLayout<T>.size) { $0.storeBytes(of: value.littleEndian, as: T.self) }
     }
 
     /// Appends a LEB128 integer: at most 10 bytes.
-    @inlinable @inline(__always) public mutating func append(varint value: UInt64) {
+    @inlinable @inline(__always) package mutating func append(varint value: UInt64) {
         var rest = value
         while rest >= 0x80 {
             append(UInt8(truncatingIfNeeded: rest) | 0x80)
@@ -44,16 +45,14 @@ public struct ByteAppender: ~Copyable {
         append(UInt8(truncatingIfNeeded: rest))
     }
 
-    /// Appends a copy of the bytes of a span.
-    @inlinable @inline(__always) public mutating func append(copying bytes: RawSpan) {
+    @inlinable @inline(__always) package mutating func append(copying bytes: RawSpan) {
         bytes.withUnsafeBytes { bytes in
             guard let start = bytes.baseAddress else { return }
             append(exactly: bytes.count) { $0.copyMemory(from: start, byteCount: bytes.count) }
         }
     }
 
-    /// Appends the constant's UTF-8 bytes.
-    @inlinable @inline(__always) public mutating func append(constant: StaticString) {
+    @inlinable @inline(__always) package mutating func append(constant: StaticString) {
         append(exactly: constant.utf8CodeUnitCount) {
             $0.copyMemory(from: constant.utf8Start, byteCount: constant.utf8CodeUnitCount)
         }
@@ -61,8 +60,8 @@ public struct ByteAppender: ~Copyable {
 }
 
 extension [UInt8] {
-    /// Reserves room for `limit` bytes, at least one, and appends what `fill` writes there.
-    @inlinable @inline(__always) public mutating func append(atMost limit: Int, _ fill: (inout ByteAppender) -> Void) {
+    /// Reserves `limit` bytes and lets `fill` append up to that many. `limit` must be at least 1.
+    @inlinable @inline(__always) package mutating func append(atMost limit: Int, _ fill: (inout ByteAppender) -> Void) {
         let start = count
         append(addingCapacity: limit) { out in
             out.withUnsafeMutableBufferPointer { free, used in

@@ -1,56 +1,57 @@
-/// Which entries of one log a queue group has settled, and how often each open entry was tried.
+/// A queue group's progress through one log: which entries are settled (need no further delivery), and how often each
+/// open entry has been tried.
 ///
-/// Each entry is in one of three states, in rising order: not reached, open after a number of tries, settled. The join
-/// takes the higher state of each entry, so it is a product of chains: an entry is settled if any replica has settled
-/// it (Shapiro et al., "Conflict-Free Replicated Data Types", SSS 2011, section 3).
+/// An entry moves through three states: unreached, open with an attempt count, and settled. Merging takes the higher
+/// state of each entry, so an entry is settled if any replica has settled it (Shapiro et al., "Conflict-Free Replicated
+/// Data Types", SSS 2011, section 3).
 ///
-/// Entries are reached from a first one on, so those that were not reached make a few ranges. All others are settled,
-/// except those in `open`. So the state is as small as the open work.
-public struct Settled: Mergeable, Hashable, Sendable {
-    /// An entry that was reached and is not settled.
-    public struct Open: Hashable, Sendable {
-        /// Its number in the log.
-        public let sequence: UInt64
-        /// The number of tries, as the caller counts them. It never falls.
-        public internal(set) var attempt: UInt32
+/// Consumers move through the log in order, so the unreached entries form a few ranges. Only those ranges and the open
+/// entries are stored, and everything else is implicitly settled. The size is thus proportional to the work in
+/// progress.
+package struct Settled: Mergeable, Hashable, Sendable {
+    /// An entry that has been reached but not settled.
+    package struct Open: Hashable, Sendable {
+        /// The entry's sequence number in the log.
+        package let sequence: UInt64
+        /// The attempt count supplied by the caller. It never decreases.
+        package internal(set) var attempt: UInt32
     }
 
-    /// The most open entries that can be read from bytes.
-    public static let maximumOpen = 16_384
+    /// The maximum number of open entries that decoding accepts.
+    package static let maximumOpen = 16_384
 
-    /// The entries that were not reached, in order. The last range has no end.
+    /// The sorted ranges of unreached entries. The last one extends to `UInt64.max`.
     private var unreached: [ClosedRange<UInt64>] = [1...(.max)]
-    /// The open entries, by number.
-    public private(set) var open: [Open] = []
+    /// The open entries, sorted by sequence number.
+    package private(set) var open: [Open] = []
 
-    /// No entry was reached.
-    public init() {}
+    package init() {}
 
-    /// The highest entry reached; 0 for none.
-    public var through: UInt64 { unreached[unreached.count - 1].lowerBound - 1 }
+    /// The highest sequence number reached, or 0.
+    package var through: UInt64 { unreached[unreached.count - 1].lowerBound - 1 }
 
-    /// The first entry from `first` on that was not reached.
-    public func next(from first: UInt64) -> UInt64 {
+    /// Returns the first unreached sequence number at or after `first`.
+    package func next(from first: UInt64) -> UInt64 {
         unreached.first { $0.upperBound >= first }.map { max(first, $0.lowerBound) } ?? first
     }
 
-    /// Whether an entry is settled.
-    public func isSettled(_ sequence: UInt64) -> Bool {
+    package func isSettled(_ sequence: UInt64) -> Bool {
         guard sequence > 0, next(from: sequence) > sequence else { return false }
         let at = index(of: sequence)
         return at == open.count || open[at].sequence != sequence
     }
 
-    /// The number of tries of an open entry; nil if it was not reached or is settled.
-    public func attempt(of sequence: UInt64) -> UInt32? {
+    /// Returns the attempt count of an open entry, or nil if it is unreached or settled.
+    package func attempt(of sequence: UInt64) -> UInt32? {
         let at = index(of: sequence)
         return at < open.count && open[at].sequence == sequence ? open[at].attempt : nil
     }
 
-    /// Notes a try of an entry. If it was not reached before, this settles the entries from `first` on that stand right
-    /// before it and were not reached either: the caller has passed them. Returns whether anything changed. A settled entry
-    /// stays settled.
-    @discardableResult public mutating func tried(_ sequence: UInt64, attempt: UInt32, from first: UInt64 = 1) -> Bool {
+    /// Records a delivery attempt, and returns whether anything changed. A settled entry stays settled.
+    ///
+    /// If the entry was unreached, the unreached entries directly before it, back to `first`, become settled, because
+    /// the caller has skipped them.
+    @discardableResult package mutating func tried(_ sequence: UInt64, attempt: UInt32, from first: UInt64 = 1) -> Bool {
         let at = index(of: sequence)
         if reach(sequence, from: first) {
             open.insert(Open(sequence: sequence, attempt: attempt), at: at)
@@ -61,17 +62,16 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return true
     }
 
-    /// Settles an entry that was reached. Returns whether anything changed.
-    @discardableResult public mutating func settle(_ sequence: UInt64) -> Bool {
+    /// Settles an open entry. Returns whether anything changed.
+    @discardableResult package mutating func settle(_ sequence: UInt64) -> Bool {
         let at = index(of: sequence)
         guard at < open.count, open[at].sequence == sequence else { return false }
         open.remove(at: at)
         return true
     }
 
-    /// Settles an entry that was not reached before, and those that it passes, as `tried` does. Returns whether anything
-    /// changed.
-    @discardableResult public mutating func pass(_ sequence: UInt64, from first: UInt64 = 1) -> Bool {
+    /// Settles an unreached entry and, like `tried`, the skipped entries before it. Returns whether anything changed.
+    @discardableResult package mutating func pass(_ sequence: UInt64, from first: UInt64 = 1) -> Bool {
         reach(sequence, from: first)
     }
 
@@ -85,8 +85,7 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return true
     }
 
-    /// Joins `other` into `self`. Returns whether anything changed.
-    @discardableResult public mutating func merge(_ other: borrowing Settled) -> Bool {
+    @discardableResult package mutating func merge(_ other: borrowing Settled) -> Bool {
         var merged: [Open] = []
         var (i, j) = (0, 0)
         while i < open.count || j < other.open.count {
@@ -111,9 +110,9 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return changed
     }
 
-    /// Settles entries that are open here and settled in `other`, without reaching further ones. Returns whether
-    /// anything changed.
-    @discardableResult public mutating func prune(_ other: borrowing Settled) -> Bool {
+    /// Settles the open entries that `other` has settled. Unlike `merge`, this leaves unreached entries alone. Returns
+    /// whether anything changed.
+    @discardableResult package mutating func prune(_ other: borrowing Settled) -> Bool {
         let before = open.count
         var kept: [Open] = []
         for entry in open where !other.isSettled(entry.sequence) { kept.append(entry) }
@@ -121,14 +120,14 @@ public struct Settled: Mergeable, Hashable, Sendable {
         return kept.count < before
     }
 
-    /// The same state, with no try of any open entry.
-    public var untried: Settled {
+    /// A copy with all attempt counts reset to zero.
+    package var untried: Settled {
         var copy = self
         for at in copy.open.indices { copy.open[at].attempt = 0 }
         return copy
     }
 
-    /// The index of an open entry, or where it would be inserted.
+    /// Returns the index of an open entry, or its insertion point, by binary search.
     private func index(of sequence: UInt64) -> Int {
         var (low, high) = (0, open.count)
         while low < high {
@@ -140,10 +139,10 @@ public struct Settled: Mergeable, Hashable, Sendable {
 }
 
 extension Settled {
-    /// Appends `through`; the number of ranges before it that were not reached, and for each the distance of its ends from
-    /// what stands before them; the number of open entries, and for each the distance from the one before it and its tries.
-    /// All are varints.
-    public func encode(into out: inout [UInt8]) {
+    /// Appends the state as varints: `through`; the number of unreached ranges below it, each as a gap and a length;
+    /// and the number of open entries, each as a gap and an attempt count. A gap is the distance from the previous
+    /// item.
+    package func encode(into out: inout [UInt8]) {
         out.append(varint: through)
         out.append(varint: UInt64(unreached.count - 1))
         var last: UInt64 = 0
@@ -161,8 +160,8 @@ extension Settled {
         }
     }
 
-    /// Reads what `encode` wrote. Throws if it is malformed or bytes are left.
-    public init(_ bytes: RawSpan) throws(DecodeError) {
+    /// Decodes the output of `encode`. Throws if it is malformed or followed by extra bytes.
+    package init(_ bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         let through = try cursor.varint(bytes)
         guard through < VersionVector.sequences.upperBound else { throw .badValue(field: "through") }
@@ -170,7 +169,7 @@ extension Settled {
         var last: UInt64 = 0
         for at in 0..<(try cursor.count(bytes, limit: Self.maximumOpen)) {
             let (distance, length) = (try cursor.varint(bytes), try cursor.varint(bytes))
-            // Between two ranges stands an entry that was reached.
+            // Consecutive ranges must be separated by at least one reached entry.
             guard distance > (at == 0 ? 0 : 1), distance < through - last, length < through - last - distance else {
                 throw .badValue(field: "entries that were not reached")
             }

@@ -1,27 +1,35 @@
 import CEpoll
 import Glibc
 
-/// A TCP socket that accepts a limited number of connections in each turn, and pauses while the process has no
-/// descriptors left.
-final class Listener: EventHandler, LoopObserver {
-    /// Connections in each turn, so that many new clients do not delay the others.
+/// A non-blocking TCP listening socket that is served by an ``EventLoop``.
+///
+/// It accepts at most 128 connections per turn, so that a burst of new clients cannot starve existing ones. When the
+/// process runs out of descriptors or memory, it pauses for 100 ms and leaves new connections in the kernel's backlog.
+public final class Listener: EventHandler, LoopObserver {
     private static let maximumBatch = 128
     private static let pauseMicroseconds: UInt64 = 100_000
 
     private let loop: EventLoop
     private let descriptor: FileDescriptor
     private let accepted: (consuming FileDescriptor, SocketAddress?) -> Void
-    /// Connections in each turn.
+    /// The maximum number of connections accepted per turn.
     private var batch = Listener.maximumBatch
-    /// Connections that the operating system refused.
-    private(set) var errors = 0
-    /// When the listener ends its pause; `.max` if it does not pause.
-    private(set) var deadline = UInt64.max
-    /// Where it listens, with the port that the system chose for port 0.
-    let address: SocketAddress
+    /// The number of failed accept(2) calls.
+    public private(set) var errors = 0
+    /// The end of the current pause, or `.max` if the listener is not paused.
+    package private(set) var deadline = UInt64.max
+    /// The bound address. If port 0 was requested, this has the port that the kernel assigned.
+    public let address: SocketAddress
 
-    init(
-        _ loop: EventLoop, on address: SocketAddress, option: String,
+    /// Listens on `address` and registers with `loop`, which retains the listener until ``close()``.
+    ///
+    /// `accepted` receives each new connection as a non-blocking socket. If the address comes from a command-line flag,
+    /// pass the flag as `option` to have error messages name it.
+    ///
+    /// - Throws: ``SocketError/cannotListen(address:code:option:)`` if the address cannot be bound, or
+    ///   ``SocketError/system(call:code:)``.
+    public init(
+        _ loop: EventLoop, on address: SocketAddress, option: String? = nil,
         accepted: @escaping (_ descriptor: consuming FileDescriptor, _ remote: SocketAddress?) -> Void
     ) throws(SocketError) {
         self.loop = loop
@@ -41,8 +49,8 @@ final class Listener: EventHandler, LoopObserver {
         loop.add(self)
     }
 
-    /// Listens on the socket of another listener, which has another thread. Each takes one connection in a turn, so that both get
-    /// some.
+    /// Shares the socket of a listener that runs on another thread. Both then accept one connection per turn, to spread
+    /// the load.
     init(
         _ loop: EventLoop, sharingWith other: Listener,
         accepted: @escaping (_ descriptor: consuming FileDescriptor, _ remote: SocketAddress?) -> Void
@@ -56,13 +64,14 @@ final class Listener: EventHandler, LoopObserver {
     }
 
     /// Stops listening. Accepted connections stay open.
-    func close() {
+    public func close() {
         loop.deregister(descriptor.raw)
         loop.remove(self)
         shutdown(descriptor.raw, Int32(SHUT_RDWR))
     }
 
-    func ready(_ token: UInt32, _ readiness: Readiness) {
+    /// Accepts pending connections. The event loop calls this.
+    public func ready(_ token: UInt32, _ readiness: Readiness) {
         for _ in 0..<batch {
             let (remote, raw) = SocketAddress.filled { cepoll_accept(descriptor.raw, $0, $1, nonBlocking) }
             if raw >= 0 {
@@ -72,19 +81,19 @@ final class Listener: EventHandler, LoopObserver {
             switch errno {
             case EAGAIN: return
             case EMFILE, ENFILE, ENOBUFS, ENOMEM:
-                // The connection stays in the queue. Without a pause, epoll would report it again at once.
+                // The connection stays in the backlog, so without a pause epoll would report it again immediately.
                 errors += 1
                 loop.watch(descriptor.raw, for: [])
                 deadline = loop.now + Self.pauseMicroseconds
                 return
             default:
-                // The client has closed the connection meanwhile, for example (accept(2)).
+                // For example, the client reset the connection while it was in the backlog. See accept(2).
                 errors += 1
             }
         }
     }
 
-    func endTurn(now: UInt64) {
+    package func endTurn(now: UInt64) {
         guard now >= deadline else { return }
         deadline = .max
         loop.watch(descriptor.raw, for: .read)
