@@ -49,8 +49,7 @@ def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
         sockets = [stack.enter_context(connect(f"ws://{LOOPBACK}:{port}/ws", proxy=None)) for _ in range(subscribers)]
         for subscriber in sockets:
             subscriber.send(json.dumps({"type": "subscribe", "filter": {"topic": "jobs.>"}, "ref": 1}))
-            while json.loads(subscriber.recv(60))["type"] != "subscribed":
-                pass
+            assert json.loads(subscriber.recv(60))["type"] == "subscribed"
         for start in range(0, len(bodies), 16):
             several = bodies[start:start + 16]
             connection.sendall(b"".join(
