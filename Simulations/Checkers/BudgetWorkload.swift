@@ -25,10 +25,10 @@ final class BudgetWorkload: Workload {
     private static let limit = 1_000
 
     private unowned let cluster: Cluster
-    private var random: Dice
+    private var random: SeededRandom
     private var budgets: [Budget] = []
 
-    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+    init(_ cluster: Cluster, _ random: SeededRandom) { (self.cluster, self.random) = (cluster, random) }
 
     func step() {
         guard let node = cluster.anyNode(&random) else { return }

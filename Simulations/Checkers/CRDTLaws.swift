@@ -12,9 +12,9 @@ struct CRDTLaws {
 
     private static let fields = 3
     private static let replicas: [ReplicaID] = [ReplicaID(1), ReplicaID(2), ReplicaID(3)]
-    private var dice: Dice
+    private var rng: SeededRandom
 
-    init(seed: UInt64) { dice = Dice(seed: (seed, 0x6c_6177_73, 0, 0)) }
+    init(seed: UInt64) { rng = SeededRandom(seed: (seed, 0x6c_6177_73, 0, 0)) }
 
     /// Checks this number of random histories for each CRDT.
     mutating func check(histories: Int) throws(Violation) {
@@ -26,7 +26,7 @@ struct CRDTLaws {
         }
     }
 
-    private mutating func roll(_ bound: Int) -> Int { Int(dice.below(UInt64(bound))) }
+    private mutating func roll(_ bound: Int) -> Int { Int(rng.below(UInt64(bound))) }
 
     // MARK: Documents
 
@@ -48,7 +48,7 @@ struct CRDTLaws {
         let expected = Self.reading(writes.sorted { $0.stamp < $1.stamp })
         var documents: [DocumentMap] = []
         for _ in 0..<3 {
-            writes.shuffle(using: &dice)
+            writes.shuffle(using: &rng)
             var document = DocumentMap()
             var other = DocumentMap()
             for (stamp, write) in writes {
@@ -153,7 +153,7 @@ struct CRDTLaws {
         // Insert some operations twice, and add an extra one that is removed again below.
         let stranger = HybridTimestamp(milliseconds: UInt64(roll(240_000)), replica: ReplicaID(4))
         var received = history + history.prefix(roll(3)) + [(stranger, .reward(gain: 0.7))]
-        received.shuffle(using: &dice)
+        received.shuffle(using: &rng)
         var (one, other) = (Signal(), Signal())
         for (stamp, operation) in received {
             if roll(2) == 0 { one.insert(operation, at: stamp) } else { other.insert(operation, at: stamp) }

@@ -19,12 +19,12 @@ final class ProgressWorkload: Workload {
     private static let coordinatorLimitMs: UInt64 = 90_000
 
     private unowned let cluster: Cluster
-    private var random: Dice
+    private var random: SeededRandom
     /// For each healthy node: its `life`, and the time of its last acknowledged write or of its return to health.
     private var progress: [Int: (life: Int, at: UInt64)] = [:]
     private var lastRefusal: [Int: JSON] = [:]
 
-    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+    init(_ cluster: Cluster, _ random: SeededRandom) { (self.cluster, self.random) = (cluster, random) }
 
     func step() {
         for node in cluster.nodes {

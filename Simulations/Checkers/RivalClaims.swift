@@ -12,12 +12,12 @@ final class RivalClaims {
     private static let leaseMs: UInt64 = 6_000
 
     private unowned let cluster: Cluster
-    private var random: Dice
+    private var random: SeededRandom
     private var isPosted = false
     /// The end of each acknowledged lease, in milliseconds since the Unix epoch.
     private var leases: [(agent: String, untilMs: UInt64)] = []
 
-    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+    init(_ cluster: Cluster, _ random: SeededRandom) { (self.cluster, self.random) = (cluster, random) }
 
     /// Whether a fault may have destroyed a stored claim, split the voters, or moved a clock.
     private var isExcused: Bool {

@@ -13,7 +13,7 @@ final class StrictWorkload: Workload {
     private static let slotMs = 100
 
     private unowned let cluster: Cluster
-    private var random: Dice
+    private var random: SeededRandom
     private let rivals: RivalClaims
     private var setup: Acknowledgement?
     private var cut: (cuts: [Cut], since: UInt64) = ([], 0)
@@ -27,10 +27,10 @@ final class StrictWorkload: Workload {
     /// The nodes that may still deliver a turn which a majority had stored before this cut.
     private var mayOweTurn: Set<Int> = []
 
-    init(_ cluster: Cluster, _ random: Dice) {
+    init(_ cluster: Cluster, _ random: SeededRandom) {
         (self.cluster, self.random) = (cluster, random)
         var own = random
-        rivals = RivalClaims(cluster, Dice(seed: own.next()))
+        rivals = RivalClaims(cluster, SeededRandom(seed: own.next()))
     }
 
     func settle() throws(Violation) { try rivals.settle() }

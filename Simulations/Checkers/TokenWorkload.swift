@@ -36,10 +36,10 @@ final class TokenWorkload: Workload {
     private static let probe = Request.get("/api/access/check", query: ["grant": grant])
 
     private unowned let cluster: Cluster
-    private var random: Dice
+    private var random: SeededRandom
     private var tokens: [Token] = []
 
-    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+    init(_ cluster: Cluster, _ random: SeededRandom) { (self.cluster, self.random) = (cluster, random) }
 
     func step() {
         guard let node = cluster.anyNode(&random) else { return }

@@ -28,10 +28,10 @@ final class VoteWorkload: Workload {
     private static let longestMs: UInt64 = 12_000
 
     private unowned let cluster: Cluster
-    private var random: Dice
+    private var random: SeededRandom
     private var votes: [Vote] = []
 
-    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+    init(_ cluster: Cluster, _ random: SeededRandom) { (self.cluster, self.random) = (cluster, random) }
 
     func step() {
         guard let node = cluster.anyNode(&random) else { return }

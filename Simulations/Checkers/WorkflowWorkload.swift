@@ -14,7 +14,7 @@ import Workflows
 /// even if other nodes have timed it out.
 final class WorkflowWorkload: Workload {
     private unowned let cluster: Cluster
-    private var random: Dice
+    private var random: SeededRandom
     private let workflow: SumWorkflow
     private var started = 0
     private var acknowledged: [(id: String, source: Acknowledgement)] = []
@@ -29,7 +29,7 @@ final class WorkflowWorkload: Workload {
     private var backdated: Set<String> = []
     private var approved: [(id: String, source: Acknowledgement)] = []
 
-    init(_ cluster: Cluster, _ random: Dice) {
+    init(_ cluster: Cluster, _ random: SeededRandom) {
         (self.cluster, self.random) = (cluster, random)
         workflow = SumWorkflow(&self.random)
     }
@@ -168,7 +168,7 @@ struct SumWorkflow {
     /// The dependencies of each step.
     private let steps: [[Int]]
 
-    init(_ random: inout Dice) {
+    init(_ random: inout SeededRandom) {
         steps = (0..<3 + Int(random.below(4))).map { number in (0..<number).filter { _ in random.oneIn(3) } }
     }
 

@@ -46,9 +46,9 @@ final class CostPeer {
     static func world(_ instant: Instant) -> UInt64 { instant.microseconds - min(instant.microseconds, 1_000_000) }
 
     /// Starts a process with a new id and no state.
-    func start(_ settings: Settings, wallMs: UInt64, now: UInt64, dice: inout Dice) {
+    func start(_ settings: Settings, wallMs: UInt64, now: UInt64, rng: inout SeededRandom) {
         life += 1
-        replica = ReplicaID(dice.next() | 1)
+        replica = ReplicaID(rng.next() | 1)
         absorbed = 0
         wakeAt = nil
         scheduledAt = nil
@@ -56,7 +56,7 @@ final class CostPeer {
         let me = Member(
             replica: replica, name: "peer-" + String(repeating: "0", count: max(0, 3 - number.utf8.count)) + number,
             gossip: address, http: "10.0.\((index + 1) >> 8).\((index + 1) & 255):5000",
-            incarnation: Incarnation(epoch: 1), nonce: dice.next())
+            incarnation: Incarnation(epoch: 1), nonce: rng.next())
         var replication = Replication.Settings()
         replication.retention.bytes = settings.logBytes
         isRunning = true
@@ -64,7 +64,7 @@ final class CostPeer {
             Gossip.Cluster.Settings(
                 me: me, name: "hypha", seeds: (0..<settings.seeds).filter { $0 != index }.map(Self.address),
                 profile: settings.profile, replication: replication),
-            wallMs: wallMs, now: Self.instant(now), dice: Dice(seed: dice.next()))
+            wallMs: wallMs, now: Self.instant(now), rng: SeededRandom(seed: rng.next()))
     }
 
     /// Adds this peer to a directory.

@@ -39,9 +39,9 @@ final class CostWorld {
     var ends: ContiguousArray<CostLinkEnd> = []
     /// For each machine: the time at which its network card has sent all queued bytes.
     var cardFreeAt: [UInt64]
-    private var dice: Dice
+    private var rng: SeededRandom
     private var lossLimit: UInt64
-    private var starts: Dice
+    private var starts: SeededRandom
     private let startMs: UInt64
     private var indices: [ReplicaID: Int] = [:]
     /// A matrix of member states. Row i is the view of peer i of each machine's latest process; 255 means unknown.
@@ -66,8 +66,8 @@ final class CostWorld {
         side = [UInt8](repeating: 0, count: size)
         cardFreeAt = [UInt64](repeating: 0, count: size)
         beliefs = [UInt8](repeating: Self.unknown, count: hasBeliefs ? size * size : 0)
-        dice = Dice(seed: (seed, 0x636f_7374, 1, 0))
-        starts = Dice(seed: (seed, 0x636f_7374, 2, 0))
+        rng = SeededRandom(seed: (seed, 0x636f_7374, 1, 0))
+        starts = SeededRandom(seed: (seed, 0x636f_7374, 2, 0))
         startMs = 1_767_225_600_000 + starts.below(600_000)
     }
 
@@ -193,12 +193,12 @@ final class CostWorld {
     }
 
     /// A random one-way latency, in microseconds.
-    func delay() -> UInt64 { network.latencyUs + dice.below(network.jitterUs + 1) }
+    func delay() -> UInt64 { network.latencyUs + rng.below(network.jitterUs + 1) }
 
     /// Decides at random whether a packet is lost.
-    func isLost() -> Bool { lossLimit > 0 && dice.next() >> 11 < lossLimit }
+    func isLost() -> Bool { lossLimit > 0 && rng.next() >> 11 < lossLimit }
 
-    func roll(below bound: UInt64) -> UInt64 { dice.below(bound) }
+    func roll(below bound: UInt64) -> UInt64 { rng.below(bound) }
 
     // MARK: Machines
 
@@ -206,7 +206,7 @@ final class CostWorld {
     func start(_ index: Int) {
         let peer = peers[index]
         precondition(!peer.isRunning, "peer \(index) runs already")
-        peer.start(settings, wallMs: startMs + now / 1_000, now: now, dice: &starts)
+        peer.start(settings, wallMs: startMs + now / 1_000, now: now, rng: &starts)
         indices[peer.replica] = index
         defer { feed(peer, .tick, []) }
         guard hasBeliefs else { return }
@@ -219,7 +219,7 @@ final class CostWorld {
     func startAcquainted() {
         var directory = MemberDirectory()
         for peer in peers {
-            peer.start(settings, wallMs: startMs + now / 1_000, now: now, dice: &starts)
+            peer.start(settings, wallMs: startMs + now / 1_000, now: now, rng: &starts)
             peer.list(in: &directory)
         }
         for peer in peers {

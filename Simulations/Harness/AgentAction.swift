@@ -221,13 +221,13 @@ struct Collaboration: Sendable {
     }
     /// The number of chat and mailbox messages at the end of the run; nil if nodes may hold different ones.
     var messageCount: Int?
-    private var dice: Dice
+    private var rng: SeededRandom
     private var posted = 0
     /// A separate generator for credits and paid tasks, so that they do not change the other actions of a seed.
-    private var market: Dice
+    private var market: SeededRandom
     private var paidTasks = 0
 
-    init(dice: Dice, market: Dice) { (self.dice, self.market) = (dice, market) }
+    init(rng: SeededRandom, market: SeededRandom) { (self.rng, self.market) = (rng, market) }
 
     /// Chooses a grant, a transfer or an action on a paid task; often returns nil.
     mutating func nextMarketAction() -> AgentAction.Kind? {
@@ -273,7 +273,7 @@ struct Collaboration: Sendable {
         return acts[place]
     }
 
-    mutating func roll(_ bound: Int) -> Int { Int(dice.below(UInt64(bound))) }
+    mutating func roll(_ bound: Int) -> Int { Int(rng.below(UInt64(bound))) }
 
     /// The setup actions, which create the agents, the chats and the context object.
     static let setup: [AgentAction.Kind] =
@@ -321,7 +321,7 @@ struct Collaboration: Sendable {
 
     private mutating func agent() -> Int { roll(Collaboration.agents.count) }
 
-    private mutating func newID() -> String { EventKey(&dice).text }
+    private mutating func newID() -> String { EventKey(&rng).text }
 
     private mutating func task() -> String { "task-\(1 + roll(max(1, posted)))" }
 

@@ -40,7 +40,7 @@ final class Client {
     }
 
     let number: Int
-    var dice: Dice
+    var rng: SeededRandom
     let interests: [Interest]
     /// The limit for pending broadcasts, in bytes; nil for a client that reads without delay.
     let budget: Int?
@@ -92,15 +92,15 @@ final class Client {
     /// Set for the final checks, so that a slow client catches up immediately.
     var readsWithoutDelay = false
 
-    init(number: Int, dice: Dice, interests: [Interest], budget: Int?, wantsAll: Bool) {
+    init(number: Int, rng: SeededRandom, interests: [Interest], budget: Int?, wantsAll: Bool) {
         self.number = number
-        self.dice = dice
+        self.rng = rng
         self.interests = interests
         self.budget = budget
         self.wantsAll = wantsAll
     }
 
-    func roll(_ bound: Int) -> Int { Int(dice.below(UInt64(bound))) }
+    func roll(_ bound: Int) -> Int { Int(rng.below(UInt64(bound))) }
 
     func wants(_ traits: Traits) -> Bool { interests.contains { $0.wants(traits) } }
 

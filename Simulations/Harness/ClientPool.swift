@@ -89,7 +89,7 @@ struct Memory: Sendable {
 
 /// A simulated agent. It posts events, moves between nodes, and retries requests that get no response.
 struct Agent {
-    var dice: Dice
+    var rng: SeededRandom
     /// The node to which it currently sends requests.
     var home: Int
     /// Up to four of its acknowledged writes.
@@ -142,15 +142,15 @@ struct ClientPool {
     /// The ids of the first eight graph nodes that agents have created.
     var graphNodes: [String] = []
     var isActive = false
-    private var dice: Dice
+    private var rng: SeededRandom
 
-    init(_ options: Options, dice: Dice) {
+    init(_ options: Options, rng: SeededRandom) {
         self.options = options
-        self.dice = dice
+        self.rng = rng
         for _ in 0..<options.agents {
             agents.append(
                 Agent(
-                    dice: Dice(seed: self.dice.next()), home: Int(self.dice.below(UInt64(options.size)))))
+                    rng: SeededRandom(seed: self.rng.next()), home: Int(self.rng.below(UInt64(options.size)))))
         }
     }
 
@@ -167,7 +167,7 @@ struct ClientPool {
     }
 
     /// A random latency between an agent and a node, in microseconds.
-    mutating func delay() -> UInt64 { 60 + dice.below(500) }
+    mutating func delay() -> UInt64 { 60 + rng.below(500) }
     /// Chooses a subscription for a subscriber without a cursor: no filter, one scope, or one of `filterSets`.
     mutating func randomSubscription() -> (filter: String?, interests: [Interest]?) {
         guard roll(2) == 0 else { return (ClientPool.filters[roll(ClientPool.filters.count)], nil) }
@@ -185,12 +185,12 @@ struct ClientPool {
             }
         let budget = roll(3) == 0 ? 1_500 + roll(12_000) : nil
         return Client(
-            number: clients.count, dice: Dice(seed: dice.next()), interests: randomSubscription, budget: budget,
+            number: clients.count, rng: SeededRandom(seed: rng.next()), interests: randomSubscription, budget: budget,
             wantsAll: roll(3) == 0)
     }
-    mutating func roll(_ bound: Int) -> Int { Int(dice.below(UInt64(bound))) }
+    mutating func roll(_ bound: Int) -> Int { Int(rng.below(UInt64(bound))) }
     /// A random delay before an agent retries at another node, in microseconds.
-    mutating func timeoutLimit() -> UInt64 { 50_000 + dice.below(200_000) }
+    mutating func timeoutLimit() -> UInt64 { 50_000 + rng.below(200_000) }
 
     /// Chooses a graph write. All agents work on the same few graph nodes, so that their writes conflict. Creations use
     /// generated ids, ids chosen by the agent, and ids that have existed before.
@@ -211,7 +211,7 @@ struct ClientPool {
     }
 
     private mutating func newNode(by agent: Int) -> GraphWrite.Kind {
-        .node(id: agents[agent].roll(2) == 0 ? nil : EventKey(&agents[agent].dice).text)
+        .node(id: agents[agent].roll(2) == 0 ? nil : EventKey(&agents[agent].rng).text)
     }
 
     /// Chooses one of an agent's acknowledged writes, preferably one from a node other than `node`.
@@ -228,8 +228,8 @@ struct ClientPool {
 }
 
 extension Agent {
-    mutating func happens(_ rate: Double) -> Bool { Double(dice.next() >> 11) * 0x1p-53 < rate }
-    mutating func roll(_ bound: Int) -> Int { Int(dice.below(UInt64(bound))) }
+    mutating func happens(_ rate: Double) -> Bool { Double(rng.next() >> 11) * 0x1p-53 < rate }
+    mutating func roll(_ bound: Int) -> Int { Int(rng.below(UInt64(bound))) }
 
     mutating func remember(_ memory: Memory) {
         if memories.count < 4 { memories.append(memory) } else { memories[roll(4)] = memory }
@@ -238,7 +238,7 @@ extension Agent {
     /// Generates a SEMP event of any type, possibly with parents, or in one of five cases a bus event.
     mutating func compose(number: Int, recent: [Int], ledger: Ledger, filler: Int, twin: Bool) -> PostedEvent {
         if roll(5) == 0 { return busEvent(number: number, filler: filler, twin: twin) }
-        let key = EventKey(&dice)
+        let key = EventKey(&rng)
         let scope = ClientPool.scopes[roll(ClientPool.scopes.count)]
         var parents: [Int] = []
         if !recent.isEmpty {
@@ -264,7 +264,7 @@ extension Agent {
 
     /// Generates a bus event, which has no parents and affects no signal.
     private mutating func busEvent(number: Int, filler: Int, twin: Bool) -> PostedEvent {
-        let key = EventKey(&dice)
+        let key = EventKey(&rng)
         let topic = ClientPool.topics[roll(ClientPool.topics.count)]
         let type = roll(2) == 0 ? "started" : "done"
         let correlation = roll(3) == 0 ? ",\"correlation_id\":\"c\(roll(20))\"" : ""

@@ -28,7 +28,7 @@ extension Cluster {
     }
 
     private func thinkTime(of agent: Int) -> UInt64 {
-        options.postIntervalMs * 500 + clientPool.agents[agent].dice.below(options.postIntervalMs * 1_000 + 1)
+        options.postIntervalMs * 500 + clientPool.agents[agent].rng.below(options.postIntervalMs * 1_000 + 1)
     }
 
     // MARK: Agents

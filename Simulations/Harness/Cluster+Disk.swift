@@ -176,7 +176,7 @@ extension Cluster {
 
     /// Starts a durable node from its disk. Records a violation and returns false if the node refuses without good
     /// reason.
-    func open(_ node: Node, _ settings: NodeSettings, _ dice: Dice) -> Bool {
+    func open(_ node: Node, _ settings: NodeSettings, _ rng: SeededRandom) -> Bool {
         let wall = UInt64(Int64(startMs) + node.elapsedMs(at: now) + node.skewMs)
         var opening = Engine.Opening(freshReplica: node.replica)
         opening.renewsReplica = node.diskDamage.isRestored
@@ -185,7 +185,7 @@ extension Cluster {
         while true {
             do throws(StoreError) {
                 node.core = try NodeCore.open(
-                    settings, &node.disk!, opening, wallMilliseconds: wall, now: node.clock(at: now), dice: dice,
+                    settings, &node.disk!, opening, wallMilliseconds: wall, now: node.clock(at: now), rng: rng,
                     progress: { _, _ in })
                 node.replica = node.core!.engine.replica
                 return true

@@ -12,14 +12,14 @@ extension Cluster {
     /// The key that the operator initially gives to every machine; nil if the run has no encryption.
     func firstKey() -> ClusterKey? {
         guard options.isSealed else { return nil }
-        var dice = Dice(seed: (seed, 0x6b_6579, 0, 0))
-        return ClusterKey(random: (0..<36).map { _ in UInt8(truncatingIfNeeded: dice.next()) }, createdMs: 0)
+        var rng = SeededRandom(seed: (seed, 0x6b_6579, 0, 0))
+        return ClusterKey(random: (0..<36).map { _ in UInt8(truncatingIfNeeded: rng.next()) }, createdMs: 0)
     }
 
     /// The keys with which a node starts: those on its disk, or otherwise the initial key.
     func secrets(of node: Node) -> Gossip.Cluster.Secrets? {
         guard let key = firstKey() else { return nil }
-        let cipher = ToyCipher(Dice(seed: (seed, 0x73_616c74, UInt64(node.index), UInt64(node.life))))
+        let cipher = ToyCipher(SeededRandom(seed: (seed, 0x73_616c74, UInt64(node.index), UInt64(node.life))))
         var known = node.disk == nil ? nil : node.secrets
         // Once the first key is dropped, the operator gives a new machine the current ones.
         known = known ?? nodes.lazy.compactMap(\.secrets).first { $0.ring[key.id]?.isDropped == true }
@@ -111,11 +111,11 @@ extension Cluster {
 /// A fast stand-in for the datagram cipher. It detects a wrong key or a corrupted datagram, but provides no security.
 /// It needs no locking, because a run has only one thread.
 final class ToyCipher: DatagramCipher, @unchecked Sendable {
-    private var dice: Dice
+    private var rng: SeededRandom
 
-    init(_ dice: Dice) { self.dice = dice }
+    init(_ rng: SeededRandom) { self.rng = rng }
 
-    func random(_ count: Int) -> [UInt8] { (0..<count).map { _ in UInt8(truncatingIfNeeded: dice.next()) } }
+    func random(_ count: Int) -> [UInt8] { (0..<count).map { _ in UInt8(truncatingIfNeeded: rng.next()) } }
 
     func senderKey(_ secret: [UInt8], salt: DatagramSalt) -> any SenderKey {
         Key(seed: XXH64.hash(secret.span.bytes, seed: salt.first ^ UInt64(salt.last)))

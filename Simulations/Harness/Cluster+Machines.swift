@@ -40,15 +40,15 @@ extension Cluster {
         node.begin(as: ReplicaID(starts.next() | 1))
         if node.disk == nil { node.history += 1 }
         if node.skewMs.magnitude > Replication.Settings().maxSkewMs { statistics.add(.wrongStarts) }
-        let dice = Dice(seed: (starts.next(), starts.next(), starts.next(), starts.next()))
+        let rng = SeededRandom(seed: (starts.next(), starts.next(), starts.next(), starts.next()))
         let settings = settings(of: node)
         recorder?.note(.started(index, wrongMs: node.skewMs), at: now)
         var recovered: [(place: Int, observed: ObservedEvent)]?
         if node.disk == nil {
             let wall = UInt64(Int64(startMs) + node.elapsedMs(at: now) + node.skewMs)
-            node.core = NodeCore(settings, wallMilliseconds: wall, now: node.clock(at: now), dice: dice)
+            node.core = NodeCore(settings, wallMilliseconds: wall, now: node.clock(at: now), rng: rng)
         } else {
-            guard open(node, settings, dice) else { return }
+            guard open(node, settings, rng) else { return }
         }
         trace.line(at: now, "n\(index) starts as \(node.replica)")
         noteLateJoins()

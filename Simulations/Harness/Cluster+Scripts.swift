@@ -48,7 +48,7 @@ extension Cluster {
 
     private func addScriptedSession(at index: Int, firstID: UInt64) -> (Worker, SessionID) {
         let (node, id) = (nodes[index], SessionID(firstID + UInt64(sessions.count) + 1))
-        let worker = Worker(number: sessions.count, kind: .scripted, dice: Dice(seed: 0))
+        let worker = Worker(number: sessions.count, kind: .scripted, rng: SeededRandom(seed: 0))
         let session = Session(id: id, node: index, life: node.life, filter: nil, worker: worker, openedAfter: 0)
         sessions.append(session)
         node.sessions.append(session)
@@ -87,7 +87,7 @@ extension Cluster {
     /// Publishes an event and returns its id. The request arrives within the next milliseconds.
     @discardableResult
     func publishJob(at node: Int, topic: String = "tasks.build") -> String {
-        let key = EventKey(&workerPool.dice)
+        let key = EventKey(&workerPool.rng)
         publish(key, topic, "started", at: node)
         return key.text
     }
@@ -134,7 +134,7 @@ extension Cluster {
     func sendMail(
         at node: Int, id: String? = nil, from sender: Int = 0, to receiver: Int? = 1, priority: Int? = nil
     ) throws(Violation) -> String {
-        let id = id ?? EventKey(&workerPool.dice).text
+        let id = id ?? EventKey(&workerPool.rng).text
         try act(.send(from: sender, to: receiver, id: id, priority: priority), at: node)
         return id
     }
@@ -210,8 +210,8 @@ extension Worker {
 
 extension Options {
     /// Nodes without a workload of their own.
-    static func scripted(size: Int, hasDisks: Bool = false, _ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
+    static func scripted(size: Int, hasDisks: Bool = false, _ rng: inout SeededRandom) -> Options {
+        var options = Options.twoSides(&rng)
         (options.size, options.disks, options.statesSize) = (size, hasDisks ? allDisks(size) : 0, false)
         return options
     }

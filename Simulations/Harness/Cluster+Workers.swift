@@ -99,9 +99,9 @@ extension Cluster {
         noteFinishedJobs()
         // Occasionally publish more jobs than the consumers can hold at once.
         for _ in 0..<(workerPool.roll(20) == 0 ? 3 * WorkerPool.maxInFlight : 0) {
-            publish(EventKey(&workerPool.dice), "tasks.build", "started", at: workerPool.roll(nodes.count))
+            publish(EventKey(&workerPool.rng), "tasks.build", "started", at: workerPool.roll(nodes.count))
         }
-        let key = EventKey(&workerPool.dice)
+        let key = EventKey(&workerPool.rng)
         let home = workerPool.roll(nodes.count)
         if workerPool.roll(2) == 0 {
             publish(key, "tasks.build", "started", at: home)
@@ -190,7 +190,7 @@ extension Cluster {
         if worker.roll(2) == 0, let session = worker.session {
             // Publish a progress event, which must not count as the final response.
             publish(
-                EventKey(&worker.dice), "action-results", "started", about: ledger[place].key, by: "digger",
+                EventKey(&worker.rng), "action-results", "started", about: ledger[place].key, by: "digger",
                 at: session.node)
         }
         finishLater(worker, place, afterUs: isLong ? 900_000 : 1_000 + worker.roll(200_000), nacks: false)
@@ -208,7 +208,7 @@ extension Cluster {
         let key = ledger[place].key
         if worker.kind == .soorma {
             let response = publish(
-                EventKey(&worker.dice), "action-results", "done", about: key, by: "digger", at: session.node)
+                EventKey(&worker.rng), "action-results", "done", about: key, by: "digger", at: session.node)
             workerPool.responses[response] = place
             return
         }

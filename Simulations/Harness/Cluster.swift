@@ -59,9 +59,9 @@ final class Cluster {
     /// The nodes' timeout for acknowledgements from replicas.
     static let ackTimeoutMs: UInt64 = 700
     /// The generator for scenarios that choose faults at random.
-    var faults: Dice
+    var faults: SeededRandom
     /// The generator for the ids and seeds of starting nodes.
-    var starts: Dice
+    var starts: SeededRandom
     /// Whether all faults have ended.
     var isCalm = false
     /// The start of the fault-free phase (see `runFaultFreePhase`).
@@ -84,10 +84,10 @@ final class Cluster {
     var running: [Node] { nodes.filter(\.isRunning) }
 
     init(seed: UInt64, options: Options, detail: Trace.Detail = .none) {
-        func dice(_ stream: UInt64) -> Dice { Dice(seed: (seed, 0x68_7970_6861, stream, 0)) }
+        func rng(_ stream: UInt64) -> SeededRandom { SeededRandom(seed: (seed, 0x68_7970_6861, stream, 0)) }
         self.seed = seed
         self.options = options
-        var clocks = dice(1)
+        var clocks = rng(1)
         nodes = (0..<options.size).map { index in
             func spread(_ limit: UInt64) -> Int64 { Int64(clocks.below(2 * limit + 1)) - Int64(limit) }
             let wrongMs = index == options.size - 1 ? options.brokenClockMs : 0
@@ -96,14 +96,14 @@ final class Cluster {
                 clockBase: 1_000_000 + clocks.below(1 << 40))
         }
         startMs = 1_767_225_600_000 + clocks.below(600_000)
-        network = Network(options, dice: dice(2))
-        clientPool = ClientPool(options, dice: dice(3))
-        collaboration = Collaboration(dice: dice(7), market: dice(17))
-        workerPool = WorkerPool(dice: dice(8))
-        faults = dice(4)
-        starts = dice(5)
-        var disks = dice(6)
-        for node in nodes where options.hasDisk(node.index) { node.disk = Disk(dice: Dice(seed: disks.next())) }
+        network = Network(options, rng: rng(2))
+        clientPool = ClientPool(options, rng: rng(3))
+        collaboration = Collaboration(rng: rng(7), market: rng(17))
+        workerPool = WorkerPool(rng: rng(8))
+        faults = rng(4)
+        starts = rng(5)
+        var disks = rng(6)
+        for node in nodes where options.hasDisk(node.index) { node.disk = Disk(rng: SeededRandom(seed: disks.next())) }
         trace.detail = detail
     }
 

@@ -58,12 +58,12 @@ struct Disk: Sendable {
     let reserveBytes: Int
     /// The minimum duration of a sync, in microseconds.
     private let usualUs: UInt64
-    private var dice: Dice
+    private var rng: SeededRandom
 
-    init(dice: Dice) {
-        self.dice = dice
-        usualUs = ([50, 50, 200, 1_000, 4_000] as [UInt64])[Int(self.dice.below(5))]
-        reserveBytes = [32 << 10, 128 << 10, 512 << 10][Int(self.dice.below(3))]
+    init(rng: SeededRandom) {
+        self.rng = rng
+        usualUs = ([50, 50, 200, 1_000, 4_000] as [UInt64])[Int(self.rng.below(5))]
+        reserveBytes = [32 << 10, 128 << 10, 512 << 10][Int(self.rng.below(3))]
     }
 
     /// The used space, including preallocated zeros.
@@ -78,7 +78,7 @@ struct Disk: Sendable {
     mutating func take(_ job: DiskJob) { jobs.append(job) }
 
     /// The remaining duration of the node's loop iteration, in microseconds; nil if it ends with the current input.
-    mutating func turnUs() -> UInt64? { dice.below(3) == 0 ? dice.below(400) : nil }
+    mutating func turnUs() -> UInt64? { rng.below(3) == 0 ? rng.below(400) : nil }
 
     /// The number of queued commits and segments.
     var commitsWaiting: Int {
@@ -105,7 +105,7 @@ struct Disk: Sendable {
             case .probeSpace:
                 isBusy = true
                 turn += 1
-                return 20 + dice.below(100)
+                return 20 + rng.below(100)
             case .commit, .segment, .finishSnapshot:
                 isBusy = true
                 turn += 1
@@ -117,9 +117,9 @@ struct Disk: Sendable {
     }
 
     private mutating func syncUs(at now: UInt64) -> UInt64 {
-        if now < slowUntil { return 50_000 + dice.below(450_000) }
-        let usual = usualUs + dice.below(usualUs + 1)
-        return dice.below(16) == 0 ? usual * (2 + dice.below(8)) : usual
+        if now < slowUntil { return 50_000 + rng.below(450_000) }
+        let usual = usualUs + rng.below(usualUs + 1)
+        return rng.below(16) == 0 ? usual * (2 + rng.below(8)) : usual
     }
 
     /// Completes the running job and returns its result.
@@ -157,7 +157,7 @@ struct Disk: Sendable {
         precondition(held[.segment(number)] == nil, "segment \(number) already exists")
         guard bytes.count <= freeBytes else { return .full }
         // The preallocated zeros of a closed segment may or may not be truncated.
-        if let old = current, let end = held[old]?.bytes.count, dice.below(2) == 0 { held[old]!.length = end }
+        if let old = current, let end = held[old]?.bytes.count, rng.below(2) == 0 { held[old]!.length = end }
         let file = DataFile.segment(number)
         held[file] = File(bytes: bytes, length: bytes.count)
         current = file
@@ -220,7 +220,7 @@ struct Disk: Sendable {
 
     /// Simulates the death of the process: the running job is partly written, and the other jobs are discarded.
     mutating func kill() {
-        if isBusy, let job = jobs.first { spill(job, upTo: Int(dice.below(1 << 30))) }
+        if isBusy, let job = jobs.first { spill(job, upTo: Int(rng.below(1 << 30))) }
         jobs = []
         isBusy = false
         draft = nil
@@ -233,11 +233,11 @@ struct Disk: Sendable {
         isBusy = false
         draft = nil
         // Choose first whether none, some or all unsynced data survives, so that the extremes occur often.
-        let odds = dice.below(3)
-        func survives(_ dice: inout Dice) -> Bool { odds == 2 || odds == 1 && dice.below(2) == 0 }
+        let odds = rng.below(3)
+        func survives(_ rng: inout SeededRandom) -> Bool { odds == 2 || odds == 1 && rng.below(2) == 0 }
         for name in held.keys.sorted() {
             guard let file = held[name] else { continue }
-            if !file.isNamed, !survives(&dice) {
+            if !file.isNamed, !survives(&rng) {
                 held[name] = nil
                 continue
             }
@@ -247,21 +247,21 @@ struct Disk: Sendable {
             var from = file.synced
             while from < file.bytes.count {
                 let end = min((from / Disk.sectorBytes + 1) * Disk.sectorBytes, file.bytes.count)
-                if survives(&dice) {
+                if survives(&rng) {
                     bytes += [UInt8](repeating: 0, count: from - bytes.count) + file.bytes[from..<end]
                 }
                 from = end
             }
             // The new file size may have been persisted without the data.
-            if bytes.count < file.bytes.count, dice.below(2) == 0 {
+            if bytes.count < file.bytes.count, rng.below(2) == 0 {
                 bytes += [UInt8](repeating: 0, count: file.bytes.count - bytes.count)
             }
-            held[name]!.length = max(bytes.count, dice.below(2) == 0 ? file.length : 0)
+            held[name]!.length = max(bytes.count, rng.below(2) == 0 ? file.length : 0)
             held[name]!.bytes = bytes
             held[name]!.synced = bytes.count
         }
         // File systems persist removals in order, so only the latest ones can be undone.
-        let gone = odds == 1 ? Int(dice.below(UInt64(removed.count + 1))) : odds == 2 ? removed.count : 0
+        let gone = odds == 1 ? Int(rng.below(UInt64(removed.count + 1))) : odds == 2 ? removed.count : 0
         for (name, file) in removed[gone...] { held[name] = file }
         removed = []
         current = nil
@@ -281,7 +281,7 @@ struct Disk: Sendable {
             current = .segment(number)
         case .finishSnapshot(let number):
             // A snapshot is renamed only after it is synced, so it exists completely or not at all.
-            guard let draft, draft.number == number, !draft.isCut, dice.below(2) == 0 else { return }
+            guard let draft, draft.number == number, !draft.isCut, rng.below(2) == 0 else { return }
             let bytes = draft.bytes
             held[.snapshot(number)] = File(bytes: bytes, synced: bytes.count, length: bytes.count)
         case .probeSpace, .snapshot, .dropSnapshot, .remove: break
@@ -306,11 +306,11 @@ struct Disk: Sendable {
         let total = names.reduce(0) { $0 + held[$1]!.length }
         guard total > 0 else { return false }
         for _ in 0..<count {
-            var at = Int(dice.below(UInt64(total)))
+            var at = Int(rng.below(UInt64(total)))
             for name in names {
                 let length = held[name]!.length
                 guard at >= length else {
-                    flip(name, at: at, bit: UInt8(dice.below(8)))
+                    flip(name, at: at, bit: UInt8(rng.below(8)))
                     break
                 }
                 at -= length
@@ -330,7 +330,7 @@ struct Disk: Sendable {
     mutating func loseFile() -> DataFile? {
         let names = held.keys.sorted()
         guard !names.isEmpty else { return nil }
-        let name = names[Int(dice.below(UInt64(names.count)))]
+        let name = names[Int(rng.below(UInt64(names.count)))]
         held[name] = nil
         return name
     }
@@ -342,7 +342,7 @@ struct Disk: Sendable {
     /// Returns a crash-consistent copy: the state that a power failure at this moment would leave.
     mutating func image() -> Disk {
         var copy = self
-        copy.dice = Dice(seed: dice.next())
+        copy.rng = SeededRandom(seed: rng.next())
         (copy.capacity, copy.slowUntil, copy.stuckUntil, copy.isFailing) = (nil, 0, 0, false)
         copy.losePower()
         return copy

@@ -7,9 +7,9 @@ struct EventKey: Hashable, Sendable {
     let low: UInt64
 
     /// Generates a random UUID (RFC 9562, version 4).
-    init(_ dice: inout Dice) {
-        high = dice.next() & ~0xf000 | 0x4000
-        low = dice.next() & ~(3 << 62) | 2 << 62
+    init(_ rng: inout SeededRandom) {
+        high = rng.next() & ~0xf000 | 0x4000
+        low = rng.next() & ~(3 << 62) | 2 << 62
     }
 
     /// Parses the 36 characters at `range`; returns nil if they are not a lower-case UUID.

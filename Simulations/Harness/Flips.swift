@@ -52,7 +52,7 @@ struct Flips {
             opening.acceptsLoss = acceptsLoss
             core = try NodeCore.open(
                 settings, &disk, opening, wallMilliseconds: Flips.wallMs, now: Flips.moment,
-                dice: Dice(seed: (1, 2, 3, 4)), progress: { _, _ in })
+                rng: SeededRandom(seed: (1, 2, 3, 4)), progress: { _, _ in })
             // The first iteration creates the segment, and the second commits the records of the start.
             for input in [.tick, .turnEnded, .turnEnded] as [NodeCore.Input] { _ = give(input) }
         }
@@ -120,24 +120,24 @@ struct Flips {
 
     /// Simulates a short run, and returns the settings and the disk of each node.
     private static func directories(_ seed: UInt64) -> [(NodeSettings, Disk)] {
-        var dice = Dice(seed: (seed, 0x66_6c69_7073, 0, 0))
+        var rng = SeededRandom(seed: (seed, 0x66_6c69_7073, 0, 0))
         var options = Options()
-        options.size = 1 + Int(dice.below(3))
+        options.size = 1 + Int(rng.below(3))
         options.agents = 3
         options.postIntervalMs = 150
-        options.filler = dice.below(3) == 0 ? 2_000 : 0
+        options.filler = rng.below(3) == 0 ? 2_000 : 0
         options.roamers = 0
         options.clients = 0
         options.profile = .fast
         options.disks = (1 << UInt64(options.size)) - 1
-        options.segmentBytes = dice.below(2) == 0 ? 8 << 10 : 1 << 20
+        options.segmentBytes = rng.below(2) == 0 ? 8 << 10 : 1 << 20
         let world = Cluster(seed: seed, options: options)
         do throws(Violation) {
             world.startAll()
             world.startClientPool()
-            for _ in 0..<1 + dice.below(4) {
-                try world.run(milliseconds: 2_000 + dice.below(6_000))
-                let node = Int(dice.below(UInt64(options.size)))
+            for _ in 0..<1 + rng.below(4) {
+                try world.run(milliseconds: 2_000 + rng.below(6_000))
+                let node = Int(rng.below(UInt64(options.size)))
                 world.crash(node)
                 try world.run(milliseconds: 200)
                 world.startAll()
@@ -159,7 +159,7 @@ struct Flips {
     private func flip(
         _ settings: NodeSettings, _ whole: Disk, seed: UInt64, count: Int
     ) throws(Violation) -> [Outcome] {
-        var dice = Dice(seed: (seed, 0x62_6974, settings.advertise.low, 0))
+        var rng = SeededRandom(seed: (seed, 0x62_6974, settings.advertise.low, 0))
         var disk = whole
         guard case .success(var lone) = Self.start(settings, &disk) else {
             throw Violation("a node starts from an intact directory", "a node of the run with seed \(seed)")
@@ -173,9 +173,9 @@ struct Flips {
         let files = try? disk.files()
         for _ in 0..<count {
             var broken = whole
-            let file = (files ?? [])[Int(dice.below(UInt64(files?.count ?? 1)))]
+            let file = (files ?? [])[Int(rng.below(UInt64(files?.count ?? 1)))]
             let size = (try? broken.size(of: file)) ?? 1
-            let (at, bit) = (Int(dice.below(max(1, size))), UInt8(dice.below(8)))
+            let (at, bit) = (Int(rng.below(max(1, size))), UInt8(rng.below(8)))
             broken.flip(file, at: at, bit: bit)
             outcomes.append(try outcome(settings, broken, before, "bit \(bit) of byte \(at) of \(size) in \(file)"))
         }

@@ -53,13 +53,13 @@ struct Network {
     /// The slowdown factor of each directed pair of machines; empty if no link was slowed.
     private var slowTimes: [UInt64] = []
 
-    private var dice: Dice
+    private var rng: SeededRandom
     /// A fixed latency factor for each directed pair, in 64ths, which makes latencies asymmetric.
     private var slowness: [UInt64]
     private let size: Int
     private var blockedFrom: [UInt64]
 
-    init(_ options: Options, dice: Dice) {
+    init(_ options: Options, rng: SeededRandom) {
         latencyUs = options.latencyUs
         jitterUs = options.jitterUs
         lossRate = options.lossRate
@@ -67,10 +67,10 @@ struct Network {
         reorderRate = options.reorderRate
         bytesPerMs = options.bytesPerMs
         size = options.size
-        self.dice = dice
+        self.rng = rng
         slowness = []
         blockedFrom = [UInt64](repeating: 0, count: options.size)
-        for _ in 0..<options.size * options.size { slowness.append(64 + self.dice.below(64)) }
+        for _ in 0..<options.size * options.size { slowness.append(64 + self.rng.below(64)) }
     }
 
     var cuts: [Cut] = [] {
@@ -104,14 +104,14 @@ struct Network {
     func bytesPerMs(_ a: Int, _ b: Int) -> UInt64 { max(min(bytesPerMs, 100), bytesPerMs / slowdown(a, b)) }
 
     mutating func happens(_ rate: Double) -> Bool {
-        rate > 0 && Double(dice.next() >> 11) * 0x1p-53 < rate
+        rate > 0 && Double(rng.next() >> 11) * 0x1p-53 < rate
     }
 
     /// A random one-way latency from `a` to `b`, in microseconds.
     mutating func delay(_ a: Int, _ b: Int) -> UInt64 {
-        if a == b { return 10 + dice.below(20) }
-        var jitter = dice.below(max(jitterUs, burst?.jitterUs ?? 0) + 1)
-        if dice.below(16) == 0 { jitter *= 1 + dice.below(8) }
+        if a == b { return 10 + rng.below(20) }
+        var jitter = rng.below(max(jitterUs, burst?.jitterUs ?? 0) + 1)
+        if rng.below(16) == 0 { jitter *= 1 + rng.below(8) }
         return latencyUs * slowness[a * size + b] / 64 * slowdown(a, b) + jitter
     }
 
@@ -128,10 +128,10 @@ struct Network {
 
     /// The extra delay of a reordered datagram, in microseconds; nil if it is not reordered.
     mutating func detour() -> UInt64? {
-        happens(reorderRate) ? 2_000 + dice.below(40_000) : nil
+        happens(reorderRate) ? 2_000 + rng.below(40_000) : nil
     }
 
-    mutating func roll(below bound: UInt64) -> UInt64 { dice.below(bound) }
+    mutating func roll(below bound: UInt64) -> UInt64 { rng.below(bound) }
 }
 
 /// A TCP connection between two machines. Each end has its own view of whether the connection is open.

@@ -27,8 +27,8 @@ struct Outcome: Sendable {
     ) -> Outcome {
         var instance = scenario.init()
         instance.prepare(seed: seed, keep: keep)
-        var dice = Dice(seed: (seed, 0x6f_7074_696f_6e73, 0, 0))
-        let options = instance.options(&dice)
+        var rng = SeededRandom(seed: (seed, 0x6f_7074_696f_6e73, 0, 0))
+        let options = instance.options(&rng)
         let cluster = Cluster(seed: seed, options: options, detail: detail)
         cluster.recorder = recorder
         var violation: Violation?

@@ -74,30 +74,30 @@ struct Plan: Equatable, Sendable {
 extension Plan {
     /// Generates the plan for a seed.
     init(seed: UInt64) {
-        var dice = Dice(seed: (seed, 0x77_6561_7468_6572, 0, 0))
-        options = Plan.options(&dice)
+        var rng = SeededRandom(seed: (seed, 0x77_6561_7468_6572, 0, 0))
+        options = Plan.options(&rng)
         // Each of these features has its own generator, so that it does not change the other faults of a seed.
-        var social = Dice(seed: (seed, 0x73_6f63_6961_6c, 0, 0))
+        var social = SeededRandom(seed: (seed, 0x73_6f63_6961_6c, 0, 0))
         options.usesServices = social.below(2) == 0
-        var keys = Dice(seed: (seed, 0x6b_6579_73, 0, 0))
+        var keys = SeededRandom(seed: (seed, 0x6b_6579_73, 0, 0))
         options.isSealed = keys.below(2) == 0
-        var mesh = Dice(seed: (seed, 0x6d_6573_68, 0, 0))
+        var mesh = SeededRandom(seed: (seed, 0x6d_6573_68, 0, 0))
         if mesh.below(3) == 0 { options.meshLimit = 1 + mesh.below(4) }
-        var load = Dice(seed: (seed, 0x6c_6f61_64, 0, 0))
+        var load = SeededRandom(seed: (seed, 0x6c_6f61_64, 0, 0))
         options.workloads = Set(WorkloadKind.allCases.filter { _ in load.oneIn(2) })
         options.statesSize = !options.workloads.contains(.strict) || load.oneIn(2)
-        quietMs = 100 + dice.below(4_000)
-        let strikes = 4 + Int(dice.below(14))
+        quietMs = 100 + rng.below(4_000)
+        let strikes = 4 + Int(rng.below(14))
         var at: UInt64 = 0
-        if options.size > 1, dice.below(4) == 0 {
-            faults.append(TimedFault(atMs: dice.below(20_000), fault: .join(options.size - 1)))
+        if options.size > 1, rng.below(4) == 0 {
+            faults.append(TimedFault(atMs: rng.below(20_000), fault: .join(options.size - 1)))
         }
         for _ in 0..<strikes {
-            for fault in Plan.faults(options, &dice) {
+            for fault in Plan.faults(options, &rng) {
                 faults.append(TimedFault(atMs: at, fault: fault))
                 at += 5
             }
-            at += 50 + dice.below(dice.below(2) == 0 ? 2_000 : 12_000)
+            at += 50 + rng.below(rng.below(2) == 0 ? 2_000 : 12_000)
         }
         durationMs = at
         for _ in 0..<(options.isSealed ? keys.below(5) : 0) {
@@ -110,12 +110,12 @@ extension Plan {
         faults = faults.enumerated().sorted { ($0.element.atMs, $0.offset) < ($1.element.atMs, $1.offset) }
             .map(\.element)
         faults.removeAll { $0.atMs > durationMs }
-        settleMs = 100 + dice.below(5_000)
+        settleMs = 100 + rng.below(5_000)
         // Nodes may assume that the compaction and tombstone windows are longer than any clock error.
         if hasWrongClocks {
             options.operationsMs = max(options.operationsMs, 2 * UInt64(Plan.maxClockErrorMs))
             options.tombstonesMs = max(options.tombstonesMs, 2 * UInt64(Plan.maxClockErrorMs))
-        } else if options.skewMs < 100, dice.below(2) == 0 {
+        } else if options.skewMs < 100, rng.below(2) == 0 {
             // Make the windows barely longer than a message delay, to expose data that is collected too early.
             if options.operationsMs < 60_000 { options.operationsMs /= 16 }
             if options.tombstonesMs < 60_000 { options.tombstonesMs /= 16 }
@@ -124,7 +124,7 @@ extension Plan {
 
     /// For two of three plans that partition or stop a node: a time jump of an hour to a year shortly after that fault.
     private func jump(seed: UInt64) -> TimedFault? {
-        var dice = Dice(seed: (seed, 0x6a75_6d70, 0, 0))
+        var rng = SeededRandom(seed: (seed, 0x6a75_6d70, 0, 0))
         let starts = faults.compactMap { timed -> (atMs: UInt64, lastsMs: UInt64)? in
             switch timed.fault {
             case .partition: (timed.atMs, 3_000)
@@ -132,26 +132,26 @@ extension Plan {
             default: nil
             }
         }
-        guard options.size > 1, !starts.isEmpty, dice.below(3) > 0 else { return nil }
-        let start = starts[Int(dice.below(UInt64(starts.count)))]
+        guard options.size > 1, !starts.isEmpty, rng.below(3) > 0 else { return nil }
+        let start = starts[Int(rng.below(UInt64(starts.count)))]
         let lengths: [UInt64] = [3_600_000, 4 * 86_400_000, 40 * 86_400_000, Plan.longestJumpMs]
-        let ms = lengths[Int(dice.below(4))]
-        return TimedFault(atMs: start.atMs + 1 + dice.below(start.lastsMs), fault: .jump(ms: ms))
+        let ms = lengths[Int(rng.below(4))]
+        return TimedFault(atMs: start.atMs + 1 + rng.below(start.lastsMs), fault: .jump(ms: ms))
     }
 
     /// In one of eight plans, a machine restarts with a clock that is days ahead or behind.
     private func farClock(seed: UInt64) -> [TimedFault] {
-        var dice = Dice(seed: (seed, 0x63_6c6f_636b, 0, 0))
-        guard options.size > 1, dice.below(8) == 0 else { return [] }
-        let (node, atMs) = (Int(dice.below(UInt64(options.size))), dice.below(durationMs))
-        let step = Fault.step(node, byMs: dice.below(2) == 0 ? Plan.farClockErrorMs : -Plan.farClockErrorMs)
-        return [step, Plan.crash(node, &dice)].map { TimedFault(atMs: atMs, fault: $0) }
+        var rng = SeededRandom(seed: (seed, 0x63_6c6f_636b, 0, 0))
+        guard options.size > 1, rng.below(8) == 0 else { return [] }
+        let (node, atMs) = (Int(rng.below(UInt64(options.size))), rng.below(durationMs))
+        let step = Fault.step(node, byMs: rng.below(2) == 0 ? Plan.farClockErrorMs : -Plan.farClockErrorMs)
+        return [step, Plan.crash(node, &rng)].map { TimedFault(atMs: atMs, fault: $0) }
     }
 
-    private static func options(_ dice: inout Dice) -> Options {
-        func one<T>(of choices: [T]) -> T { choices[Int(dice.below(UInt64(choices.count)))] }
+    private static func options(_ rng: inout SeededRandom) -> Options {
+        func one<T>(of choices: [T]) -> T { choices[Int(rng.below(UInt64(choices.count)))] }
         var options = Options()
-        options.size = 1 + Int(dice.below(7))
+        options.size = 1 + Int(rng.below(7))
         options.profile = one(of: [.lan, .fast])
         options.latencyUs = one(of: [20, 150, 1_000])
         options.jitterUs = one(of: [50, 500, 3_000])
@@ -161,96 +161,98 @@ extension Plan {
         options.bytesPerMs = one(of: [200, 2_000, 12_500])
         options.skewMs = one(of: [0, 50, 900])
         options.driftPpm = one(of: [0, 50, 200])
-        options.agents = 1 + Int(dice.below(10))
+        options.agents = 1 + Int(rng.below(10))
         options.postIntervalMs = one(of: [100, 300, 1_000])
         options.duplicateIDRate = one(of: [0, 0.05, 0.3])
         options.conflictRate = one(of: [0, 0.2])
         options.filler = one(of: [0, 0, 200, 4_000])
         // Post large bodies less often, to limit the time and memory of a sweep.
         if options.filler > 1_000 { options.postIntervalMs = max(options.postIntervalMs, 300) }
-        options.knowsAll = dice.below(2) == 0
+        options.knowsAll = rng.below(2) == 0
         options.keptEntries = one(of: [0, 0, 0, 60, 250])
         options.operationsMs = one(of: [600_000, 8_000, 15_000])
         options.tombstonesMs = one(of: [86_400_000, 2_000, 8_000, 20_000])
         options.forgetMs = one(of: [300_000, 4_000, 20_000])
-        switch dice.below(3) {
+        switch rng.below(3) {
         case 0: options.disks = 0
         case 1: options.disks = Options.allDisks(options.size)
-        default: options.disks = dice.next() & Options.allDisks(options.size)
+        default: options.disks = rng.next() & Options.allDisks(options.size)
         }
         options.segmentBytes = one(of: [4 << 10, 32 << 10, 1 << 20])
         options.clients = one(of: [1, 2, 4])
-        if dice.below(8) == 0 {
-            let wrongMs = 2_500 + Int64(dice.below(UInt64(maxClockErrorMs) - 3_500))
-            options.brokenClockMs = dice.below(2) == 0 ? wrongMs : -wrongMs
+        if rng.below(8) == 0 {
+            let wrongMs = 2_500 + Int64(rng.below(UInt64(maxClockErrorMs) - 3_500))
+            options.brokenClockMs = rng.below(2) == 0 ? wrongMs : -wrongMs
         }
         return options
     }
 
     /// Chooses the next fault. Returns none if it does not fit the cluster, and two for a clock step with a restart.
-    private static func faults(_ options: Options, _ dice: inout Dice) -> [Fault] {
+    private static func faults(_ options: Options, _ rng: inout SeededRandom) -> [Fault] {
         let size = options.size
-        func any() -> Int { Int(dice.below(UInt64(size))) }
+        func any() -> Int { Int(rng.below(UInt64(size))) }
         func pair() -> (Int, Int)? {
             let (a, b) = (any(), any())
             return a == b ? nil : (a, b)
         }
-        switch dice.below(options.disks == 0 ? 26 : 38) {
+        switch rng.below(options.disks == 0 ? 26 : 38) {
         case 0...3: return [.heal]
         case 4...8:
-            let side = (0..<size).filter { _ in dice.below(2) == 0 }
+            let side = (0..<size).filter { _ in rng.below(2) == 0 }
             return side.isEmpty || side.count == size ? [] : [.partition(side)]
         case 9, 10: return pair().map { [.oneWay(from: $0, to: $1)] } ?? []
         case 11, 12:
             guard size > 2 else { return [] }
             let bridge = any()
             let rest = (0..<size).filter { $0 != bridge }
-            return [.bridge(over: bridge, side: Array(rest[..<(1 + Int(dice.below(UInt64(rest.count - 1))))]))]
-        case 13...16: return [crash(any(), &dice)]
-        case 17, 18: return [.leave(any(), awayMs: 500 + dice.below(15_000))]
-        case 19, 20: return [.pause(any(), ms: 50 + dice.below(8_000))]
+            return [.bridge(over: bridge, side: Array(rest[..<(1 + Int(rng.below(UInt64(rest.count - 1))))]))]
+        case 13...16: return [crash(any(), &rng)]
+        case 17, 18: return [.leave(any(), awayMs: 500 + rng.below(15_000))]
+        case 19, 20: return [.pause(any(), ms: 50 + rng.below(8_000))]
         case 21, 22:
             let node = any()
-            let byMs = 100 + Int64(dice.below(UInt64(maxClockErrorMs)))
-            let step = Fault.step(node, byMs: dice.below(2) == 0 ? byMs : -byMs)
-            return dice.below(2) == 0 ? [step] : [step, crash(node, &dice)]
+            let byMs = 100 + Int64(rng.below(UInt64(maxClockErrorMs)))
+            let step = Fault.step(node, byMs: rng.below(2) == 0 ? byMs : -byMs)
+            return rng.below(2) == 0 ? [step] : [step, crash(node, &rng)]
         case 23:
-            if let (of, on) = pair(), dice.below(2) == 0 { return [.clone(of: of, on: on)] }
-            return [.drift(any(), ppm: Int64(dice.below(401)) - 200)]
+            if let (of, on) = pair(), rng.below(2) == 0 { return [.clone(of: of, on: on)] }
+            return [.drift(any(), ppm: Int64(rng.below(401)) - 200)]
         case 24:
             let burst = Burst(
-                lossRate: Double(dice.below(41)) / 100, duplicateRate: Double(dice.below(31)) / 100,
-                jitterUs: dice.below(30_000))
-            return [.burst(burst, ms: 200 + dice.below(6_000))]
+                lossRate: Double(rng.below(41)) / 100, duplicateRate: Double(rng.below(31)) / 100,
+                jitterUs: rng.below(30_000))
+            return [.burst(burst, ms: 200 + rng.below(6_000))]
         case 25:
-            return pair().map { [.slowLink($0, $1, times: 2 + dice.below(30), ms: 500 + dice.below(10_000))] } ?? []
+            return pair().map { [.slowLink($0, $1, times: 2 + rng.below(30), ms: 500 + rng.below(10_000))] } ?? []
         case 26...29:
             // Often cut the power of all machines, so that only data on disks survives.
-            let some = (0..<size).filter { _ in dice.below(2) == 0 }
-            let nodes = dice.below(2) == 0 || some.isEmpty ? Array(0..<size) : some
-            return [.power(nodes, downMs: downMs(&dice))]
+            let some = (0..<size).filter { _ in rng.below(2) == 0 }
+            let nodes = rng.below(2) == 0 || some.isEmpty ? Array(0..<size) : some
+            return [.power(nodes, downMs: downMs(&rng))]
         default:
             let durable = (0..<size).filter(options.hasDisk)
-            return [.disk(durable[Int(dice.below(UInt64(durable.count)))], diskFault(&dice))]
+            return [.disk(durable[Int(rng.below(UInt64(durable.count)))], diskFault(&rng))]
         }
     }
 
-    private static func diskFault(_ dice: inout Dice) -> DiskFault {
-        switch dice.below(12) {
-        case 0: .slow(ms: 500 + dice.below(8_000))
-        case 1, 2: .stuck(ms: 200 + dice.below(dice.below(2) == 0 ? 2_000 : 9_000))
-        case 3, 4: .full(leftBytes: dice.below(2) == 0 ? 0 : dice.below(60_000), ms: 500 + dice.below(15_000))
-        case 5: .failure(downMs: downMs(&dice))
-        case 6, 7: .rot(bits: dice.below(2) == 0 ? 1 : 1 + dice.below(40), downMs: downMs(&dice))
-        case 8: .lostFile(downMs: downMs(&dice))
-        case 9: .wipe(downMs: downMs(&dice))
-        default: .stale(afterMs: 200 + dice.below(12_000), downMs: downMs(&dice), isReported: dice.below(2) == 0)
+    private static func diskFault(_ rng: inout SeededRandom) -> DiskFault {
+        switch rng.below(12) {
+        case 0: .slow(ms: 500 + rng.below(8_000))
+        case 1, 2: .stuck(ms: 200 + rng.below(rng.below(2) == 0 ? 2_000 : 9_000))
+        case 3, 4: .full(leftBytes: rng.below(2) == 0 ? 0 : rng.below(60_000), ms: 500 + rng.below(15_000))
+        case 5: .failure(downMs: downMs(&rng))
+        case 6, 7: .rot(bits: rng.below(2) == 0 ? 1 : 1 + rng.below(40), downMs: downMs(&rng))
+        case 8: .lostFile(downMs: downMs(&rng))
+        case 9: .wipe(downMs: downMs(&rng))
+        default: .stale(afterMs: 200 + rng.below(12_000), downMs: downMs(&rng), isReported: rng.below(2) == 0)
         }
     }
 
-    private static func downMs(_ dice: inout Dice) -> UInt64 { 100 + dice.below(dice.below(2) == 0 ? 2_000 : 20_000) }
+    private static func downMs(_ rng: inout SeededRandom) -> UInt64 {
+        100 + rng.below(rng.below(2) == 0 ? 2_000 : 20_000)
+    }
 
-    private static func crash(_ node: Int, _ dice: inout Dice) -> Fault {
-        .crash(node, downMs: downMs(&dice))
+    private static func crash(_ node: Int, _ rng: inout SeededRandom) -> Fault {
+        .crash(node, downMs: downMs(&rng))
     }
 }

@@ -19,7 +19,7 @@ final class Worker {
 
     let number: Int
     let kind: Kind
-    var dice: Dice
+    var rng: SeededRandom
     var session: Session?
     /// The number of connections so far, which identifies the current one.
     private(set) var connections = 0
@@ -32,13 +32,13 @@ final class Worker {
     /// The frames that a scripted worker has received and its scenario has not yet read.
     var frames: [JSON] = []
 
-    init(number: Int, kind: Kind, dice: Dice) {
+    init(number: Int, kind: Kind, rng: SeededRandom) {
         self.number = number
         self.kind = kind
-        self.dice = dice
+        self.rng = rng
     }
 
-    func roll(_ bound: Int) -> Int { Int(dice.below(UInt64(bound))) }
+    func roll(_ bound: Int) -> Int { Int(rng.below(UInt64(bound))) }
 
     func connected(_ session: Session, at now: UInt64) {
         self.session = session
@@ -91,7 +91,7 @@ struct WorkerPool {
     static let deadlineMs: UInt64 = 1_000
 
     private(set) var workers: [Worker]
-    var dice: Dice
+    var rng: SeededRandom
     /// The confirmed subscriptions of workers. Jobs that are published after one of them must be finished.
     var foundings: [(kind: Worker.Kind, by: Acknowledgement)] = []
     /// The time of the last jump that outlasted the hour for which a Soorma agent's group is kept without a client.
@@ -107,12 +107,12 @@ struct WorkerPool {
     /// The last time at which faults may have separated nodes, in microseconds, and the number of such faults by then.
     var separation: (at: UInt64?, faults: Int) = (nil, 0)
 
-    init(dice: Dice) {
-        var dice = dice
+    init(rng: SeededRandom) {
+        var rng = rng
         workers = [.group, .soorma, .group, .soorma].enumerated()
-            .map { Worker(number: $0, kind: $1, dice: Dice(seed: dice.next())) }
-        self.dice = dice
+            .map { Worker(number: $0, kind: $1, rng: SeededRandom(seed: rng.next())) }
+        self.rng = rng
     }
 
-    mutating func roll(_ bound: Int) -> Int { Int(dice.below(UInt64(bound))) }
+    mutating func roll(_ bound: Int) -> Int { Int(rng.below(UInt64(bound))) }
 }

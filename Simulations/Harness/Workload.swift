@@ -27,7 +27,7 @@ enum WorkloadKind: String, CaseIterable, Sendable {
     case tokens, budgets, votes, strict, workflows, progress
 
     fileprivate func make(_ cluster: Cluster) -> any Workload {
-        let random = Dice(seed: (cluster.seed, XXH64.hash(Array(rawValue.utf8).span.bytes), 0, 0))
+        let random = SeededRandom(seed: (cluster.seed, XXH64.hash(Array(rawValue.utf8).span.bytes), 0, 0))
         return switch self {
         case .tokens: TokenWorkload(cluster, random)
         case .budgets: BudgetWorkload(cluster, random)
@@ -114,7 +114,7 @@ extension Cluster {
     }
 
     /// A random node that accepts requests, if there is one.
-    func anyNode(_ random: inout Dice) -> Node? { random.pick(nodes.filter(\.takesClients)) }
+    func anyNode(_ random: inout SeededRandom) -> Node? { random.pick(nodes.filter(\.takesClients)) }
 
     /// Registers an agent at a node. The agent has no skills, so it gets no work of other clients.
     func introduce(_ agent: String, at node: Node) {
@@ -125,7 +125,7 @@ extension Cluster {
     var hasSkippedAWeek: Bool { jumped.ms >= 7 * 86_400_000 }
 }
 
-extension Dice {
+extension SeededRandom {
     mutating func pick<Element>(_ elements: some Collection<Element>) -> Element? {
         elements.isEmpty ? nil : elements.dropFirst(Int(below(UInt64(elements.count)))).first
     }

@@ -10,8 +10,8 @@ struct JoinAtTheCut: Scenario {
     static let name = "join-at-the-cut"
     static let invariant = "Nodes that join a minority of a large cluster right after the cut do not vote."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 13, hasDisks: true, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 13, hasDisks: true, &rng)
         options.meshLimit = 4
         return options
     }
@@ -44,9 +44,9 @@ struct CopiesAtTheCut: Scenario {
     static let name = "copies-at-the-cut"
     static let invariant = "Copies at pending nodes do not make a minority acknowledge `ack=majority`."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 7, hasDisks: true, &dice)
-        options.meshLimit = dice.oneIn(2) ? 128 : 2
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 7, hasDisks: true, &rng)
+        options.meshLimit = rng.oneIn(2) ? 128 : 2
         return options
     }
 
@@ -75,10 +75,10 @@ struct ManyAdmissions: Scenario {
     static let name = "many-admissions"
     static let invariant = "New nodes of a large cluster vote within seconds, without a link to each voter."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 60, hasDisks: dice.oneIn(2), &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 60, hasDisks: rng.oneIn(2), &rng)
         (options.meshLimit, options.knowsAll, options.subscribersPerNode, options.usesServices) = (8, false, 0, false)
-        options.isSealed = dice.oneIn(2)
+        options.isSealed = rng.oneIn(2)
         return options
     }
 

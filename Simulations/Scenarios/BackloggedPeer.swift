@@ -10,8 +10,8 @@ struct BackloggedPeer: Scenario {
     static let name = "backlogged-peer"
     static let invariant = "A node that lags behind its peer reports no log as lost."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, &rng)
         (options.profile, options.bytesPerMs, options.forgetMs, options.knowsAll) = (.fast, 200, 4_000, false)
         return options
     }

@@ -9,7 +9,7 @@ struct BitRot: Scenario {
     static let invariant =
         "A node with damaged files recovers the lost data from its peers."
 
-    func options(_ dice: inout Dice) -> Options { .durable(3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .durable(3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
@@ -39,8 +39,8 @@ struct BitRotAlone: Scenario {
         "A single node with damaged files starts only with --accept-loss, and then serves the remaining "
         + "data."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.durable(1, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.durable(1, &rng)
         options.segmentBytes = 1 << 20
         return options
     }

@@ -9,7 +9,7 @@ struct BridgePartition: Scenario {
     static let invariant =
         "A node that reaches both sides of a partition relays all events, and no node is declared dead."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 3
         return options

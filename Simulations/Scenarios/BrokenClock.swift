@@ -5,12 +5,12 @@ struct BrokenClock: Scenario {
     static let name = "broken-clock"
     static let invariant = "A node with a wrong clock adopts the time of its peers, and no event is lost."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 5
         options.skewMs = 100
-        let wrongMs = Int64(3_000 + dice.below(86_400_000))
-        options.brokenClockMs = dice.below(2) == 0 ? wrongMs : -wrongMs
+        let wrongMs = Int64(3_000 + rng.below(86_400_000))
+        options.brokenClockMs = rng.below(2) == 0 ? wrongMs : -wrongMs
         return options
     }
 

@@ -6,7 +6,7 @@ struct ClockSkew: Scenario {
     static let invariant =
         "Clock differences within --max-skew cause no repairs, and signals equal those of a single broker."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 5
         options.skewMs = 950

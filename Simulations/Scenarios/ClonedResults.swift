@@ -8,7 +8,7 @@ struct ClonedResults: Scenario {
     static let name = "cloned-results"
     static let invariant = "A disk image does not overwrite the results that its original has accepted."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         let workflow = SumWorkflow(&cluster.faults)

@@ -11,7 +11,7 @@ struct RestartedCoordinator: Scenario {
     static let name = "restarted-coordinator"
     static let invariant = "Restarted nodes forward requests to each other without waiting for a timeout."
 
-    func options(_ dice: inout Dice) -> Options { .threeWithDisks(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .threeWithDisks(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
@@ -41,7 +41,7 @@ struct StuckCoordinator: Scenario {
     static let name = "stuck-coordinator"
     static let invariant = "Healthy nodes take over the tasks, turns and mailboxes of a node whose disk is stuck."
 
-    func options(_ dice: inout Dice) -> Options { .threeWithDisks(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .threeWithDisks(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
@@ -57,8 +57,8 @@ struct CutOffCoordinator: Scenario {
     static let name = "cut-off-coordinator"
     static let invariant = "A minority stops granting strict requests before the majority takes over."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.twoSides(&rng)
         (options.size, options.statesSize) = (7, false)
         return options
     }
@@ -92,10 +92,10 @@ struct StrictAtTheCut: Scenario {
     static let invariant =
         "A strict task, turn or step goes to one agent, wherever a partition falls between its messages."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
-        options.size = 3 + 2 * Int(dice.below(2))
-        options.disks = dice.oneIn(2) ? Options.allDisks(options.size) : 0
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.twoSides(&rng)
+        options.size = 3 + 2 * Int(rng.below(2))
+        options.disks = rng.oneIn(2) ? Options.allDisks(options.size) : 0
         return options
     }
 
@@ -173,8 +173,8 @@ struct StrictAtTheCut: Scenario {
 }
 
 extension Options {
-    fileprivate static func threeWithDisks(_ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
+    fileprivate static func threeWithDisks(_ rng: inout SeededRandom) -> Options {
+        var options = Options.twoSides(&rng)
         options.size = 3
         options.disks = allDisks(3)
         return options

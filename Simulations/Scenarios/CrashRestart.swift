@@ -5,11 +5,11 @@ struct CrashRestart: Scenario {
     static let name = "crash-restart"
     static let invariant = "No event that a survivor acknowledged is lost, and the restarted node catches up."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 3
-        options.postIntervalMs = 200 + dice.below(400)
-        options.knowsAll = dice.below(2) == 0
+        options.postIntervalMs = 200 + rng.below(400)
+        options.knowsAll = rng.below(2) == 0
         return options
     }
 

@@ -10,7 +10,7 @@ struct CreditShares: Scenario {
     static let name = "credit-shares"
     static let invariant = "A repeated request moves credits once, and each share passes to exactly one other node."
 
-    func options(_ dice: inout Dice) -> Options { .credits(size: 4, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .credits(size: 4, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
@@ -48,8 +48,8 @@ struct ShareOfALeaver: Scenario {
     static let name = "share-of-a-leaver"
     static let invariant = "No node inherits a share that its owner has given away."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, &rng)
         (options.bytesPerMs, options.forgetMs) = (100, 4_000)
         return options
     }
@@ -79,7 +79,7 @@ struct ClonedShare: Scenario {
     static let name = "cloned-share"
     static let invariant = "A disk image can overdraw an account, but it creates no credits and loses no transfer."
 
-    func options(_ dice: inout Dice) -> Options { .credits(size: 3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .credits(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
@@ -102,7 +102,7 @@ struct ClonedReward: Scenario {
     static let name = "cloned-reward"
     static let invariant = "A reward that is paid twice creates no credits."
 
-    func options(_ dice: inout Dice) -> Options { .credits(size: 2, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .credits(size: 2, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         let task = Collaboration.paid + "0"
@@ -146,8 +146,8 @@ extension Cluster {
 }
 
 extension Options {
-    fileprivate static func credits(size: Int, _ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
+    fileprivate static func credits(size: Int, _ rng: inout SeededRandom) -> Options {
+        var options = Options.twoSides(&rng)
         options.size = size
         options.disks = allDisks(size)
         return options

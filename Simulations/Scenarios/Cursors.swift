@@ -7,8 +7,8 @@ struct ForgottenHolder: Scenario {
     static let name = "forgotten-holder"
     static let invariant = "A node waits for a forgotten member before it reports a log as lost."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.longAbsence(size: 2, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.longAbsence(size: 2, &rng)
         options.knowsAll = false
         return options
     }
@@ -33,7 +33,7 @@ struct StaleReports: Scenario {
     static let name = "stale-reports"
     static let invariant = "A log is reported as lost only after the peers have confirmed that they lack it."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func cursorOfNewLog() throws(Violation) -> String {
@@ -67,8 +67,8 @@ struct PartialSurvey: Scenario {
     static let name = "partial-survey"
     static let invariant = "A cursor names a retired log until every member of the roster has read the retirement."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 4, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 4, &rng)
         (options.meshLimit, options.keptEntries, options.disks) = (2, 60, 1)
         return options
     }
@@ -100,7 +100,7 @@ struct CursorAfterRestore: Scenario {
     static let name = "cursor-after-restore"
     static let invariant = "A client that is ahead of a restored node gets the new events of that node."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 1, hasDisks: true, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 1, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()

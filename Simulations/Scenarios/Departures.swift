@@ -11,8 +11,8 @@ struct ReplacedWriter: Scenario {
     static let name = "replaced-writer"
     static let invariant = "Nodes do not compact past the entries of a replaced member that a peer still holds."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, hasDisks: true, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &rng)
         (options.operationsMs, options.bytesPerMs) = (1_000, 200)
         return options
     }
@@ -40,8 +40,8 @@ struct LateDisk: Scenario {
     static let name = "late-disk"
     static let invariant = "New nodes do not compact while they still look for an existing cluster."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, &rng)
         (options.disks, options.knowsAll, options.operationsMs, options.skewMs) = (1 << 2, true, 200, 0)
         return options
     }
@@ -63,8 +63,8 @@ struct RetiredWhileAway: Scenario {
     static let name = "retired-while-away"
     static let invariant = "A node that is catching up reports no write as lost that its peer holds in a retired log."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, &rng)
         (options.forgetMs, options.bytesPerMs) = (20_000, 200)
         return options
     }
@@ -95,8 +95,8 @@ struct DistantReturn: Scenario {
     static let name = "distant-return"
     static let invariant = "A node in a large cluster reports no write as lost that a returning member holds."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 7, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 7, &rng)
         (options.forgetMs, options.bytesPerMs, options.keptEntries, options.meshLimit) = (20_000, 40, 60, 1)
         return options
     }
@@ -128,8 +128,8 @@ struct DistantCopy: Scenario {
     static let name = "distant-copy"
     static let invariant = "A damaged node in a large cluster queries every member before it gives up an entry."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 4, hasDisks: true, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 4, hasDisks: true, &rng)
         (options.segmentBytes, options.meshLimit) = (1 << 20, 1)
         return options
     }

@@ -7,7 +7,7 @@ struct EvictedNode: Scenario {
     static let name = "evicted-node"
     static let invariant = "An evicted node has no current key and does not disturb the remaining nodes."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 4
         options.isSealed = true
@@ -55,8 +55,8 @@ struct KeyAmongNeighbours: Scenario {
     static let name = "key-among-neighbours"
     static let invariant = "A large cluster drops an old key although no node is linked to all members."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 12, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 12, &rng)
         (options.meshLimit, options.isSealed, options.forgetMs, options.knowsAll) = (4, true, 20_000, false)
         return options
     }

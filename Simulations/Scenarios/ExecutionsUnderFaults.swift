@@ -12,8 +12,8 @@ struct ExecutionsUnderFaults: Scenario {
     static let invariant =
         "Every execution completes with the correct results despite crashes and partitions."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.durable(3 + Int(dice.below(2)), &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.durable(3 + Int(rng.below(2)), &rng)
         options.agents = 1
         options.roamers = 0
         options.clients = 0

@@ -10,7 +10,7 @@ struct FieldOnBothSides: Scenario {
     static let invariant =
         "The later write to a field wins, writes to different fields merge, and the conflict is reported."
 
-    func options(_ dice: inout Dice) -> Options { .twoSides(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .twoSides(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()

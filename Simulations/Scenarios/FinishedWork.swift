@@ -14,8 +14,8 @@ struct FinishedWhileOff: Scenario {
     static let name = "finished-while-off"
     static let invariant = "Finished work is forgotten only when no member can start it again."
 
-    func options(_ dice: inout Dice) -> Options {
-        dice.oneIn(2) ? .longAbsence(size: 3, &dice) : .scripted(size: 3, hasDisks: true, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        rng.oneIn(2) ? .longAbsence(size: 3, &rng) : .scripted(size: 3, hasDisks: true, &rng)
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
@@ -69,8 +69,8 @@ struct FinishedAtTheLimit: Scenario {
         "Finished work is kept for an absent member only up to a memory limit, and the oldest is dropped "
         + "first."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, hasDisks: true, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &rng)
         options.documentsBytes = 8 << 20
         return options
     }
@@ -98,7 +98,7 @@ struct ReusedTaskID: Scenario {
     static let name = "reused-task-id"
     static let invariant = "A node that was away does not delete a new task because an old one had its id."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
@@ -124,7 +124,7 @@ struct DeletedSchedule: Scenario {
     static let name = "deleted-schedule"
     static let invariant = "A run that was due after its schedule's deletion is cancelled, unless its work has begun."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
@@ -150,7 +150,7 @@ struct OverlappingRuns: Scenario {
     static let name = "overlapping-runs"
     static let invariant = "With `overlap: skip`, a schedule starts no run until its last one has ended."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 2, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 2, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func expectRuns(_ count: Int) throws(Violation) {

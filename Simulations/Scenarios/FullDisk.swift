@@ -13,7 +13,7 @@ struct FullDisk: Scenario {
         "A node with a full disk reports it, serves no stale reads, loses nothing, and recovers "
         + "automatically."
 
-    func options(_ dice: inout Dice) -> Options { .durable(3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .durable(3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()

@@ -9,11 +9,11 @@ struct FutureStamps: Scenario {
     /// `--max-skew`, plus a margin for the skew of the correct clocks.
     private static let allowedMs: UInt64 = 2_000 + 200
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 4
         options.skewMs = 50
-        options.brokenClockMs = Int64(10_000 + dice.below(20_000))
+        options.brokenClockMs = Int64(10_000 + rng.below(20_000))
         return options
     }
 

@@ -6,7 +6,7 @@ struct GracefulLeave: Scenario {
     static let name = "graceful-leave"
     static let invariant = "A leaving node exits within 5 s, is never suspected, and loses no acknowledged write."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 4
         options.postIntervalMs = 150

@@ -9,15 +9,15 @@ struct HoppingClients: Scenario {
         "A client that resumes at another node gets no duplicates, and misses no event without a reported "
         + "gap."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 4
         options.clients = 12
         options.agents = 8
-        options.postIntervalMs = 150 + dice.below(200)
+        options.postIntervalMs = 150 + rng.below(200)
         options.duplicateIDRate = 0.1
-        options.keptEntries = dice.below(3) == 0 ? 100 : 0
-        options.disks = dice.below(2) == 0 ? Options.allDisks(4) : 0
+        options.keptEntries = rng.below(3) == 0 ? 100 : 0
+        options.disks = rng.below(2) == 0 ? Options.allDisks(4) : 0
         return options
     }
 
@@ -53,14 +53,15 @@ struct ResumeAtNewcomer: Scenario {
     static let name = "resume-at-newcomer"
     static let invariant = "A node that has not read a retirement yet does not redeliver the events of the retired log."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, &rng)
         (options.disks, options.bytesPerMs) = (Options.allDisks(1), 200)
         return options
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        let client = Client(number: 0, dice: Dice(seed: 0), interests: [.events, .bus], budget: nil, wantsAll: true)
+        let client = Client(
+            number: 0, rng: SeededRandom(seed: 0), interests: [.events, .bus], budget: nil, wantsAll: true)
         cluster.clientPool.clients = [client]
         func connect(at node: Int) throws(Violation) {
             client.suggestedNodes = [node]

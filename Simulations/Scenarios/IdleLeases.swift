@@ -26,8 +26,8 @@ struct RenewedLeases: Scenario {
     static let name = "renewed-leases"
     static let invariant = "A side that has missed a renewal, a claim or a cancellation does not undo it by its timers."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.twoSides(&rng)
         options.size = 3
         return options
     }
@@ -80,7 +80,7 @@ struct LapsedStrictLease: Scenario {
     static let name = "lapsed-strict-lease"
     static let invariant = "A strict lease that has run out ends as soon as its coordinator has a majority."
 
-    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { RenewedLeases().options(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func expect(_ status: String, _ guarantee: String) throws(Violation) {
@@ -107,7 +107,7 @@ struct RenewedAndClaimed: Scenario {
     static let name = "renewed-and-claimed"
     static let invariant = "A renewal that loses to a claim of the other side is reported as a conflict."
 
-    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { RenewedLeases().options(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
@@ -128,7 +128,7 @@ struct PassedTurn: Scenario {
     static let name = "passed-turn"
     static let invariant = "The end of a turn on one side does not end the next turn, which the other side has granted."
 
-    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { RenewedLeases().options(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
@@ -159,7 +159,7 @@ struct StrandedProposal: Scenario {
     static let name = "stranded-proposal"
     static let invariant = "A proposal that no majority had stored does not replace a later grant of an earlier term."
 
-    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { RenewedLeases().options(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
@@ -217,7 +217,7 @@ struct IdleAuction: Scenario {
     static let name = "idle-auction"
     static let invariant = "An award yields to a claim on the other side, and every claim yields to a cancellation."
 
-    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { RenewedLeases().options(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func bid(_ task: String, by agent: Int, price: Int) throws(Violation) {

@@ -13,7 +13,7 @@ protocol IdleSide: Scenario {
 }
 
 extension IdleSide {
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()

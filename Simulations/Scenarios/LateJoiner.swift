@@ -5,14 +5,14 @@ struct LateJoiner: Scenario {
     static let name = "late-joiner"
     static let invariant = "A node that joins late receives the whole history in causal order."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 4
         options.agents = 12
         options.postIntervalMs = 250
         // The history exceeds the send buffer of a link, so it must be transferred in several parts.
         options.filler = 12_000
-        options.bytesPerMs = 1_000 + dice.below(4_000)
+        options.bytesPerMs = 1_000 + rng.below(4_000)
         return options
     }
 

@@ -5,7 +5,7 @@ struct LeaveWithBacklog: Scenario {
     static let name = "leave-with-backlog"
     static let invariant = "A leaving node waits until its peers have read the writes that it acknowledged."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 3
         options.agents = 12

@@ -5,7 +5,7 @@ struct LonePeer: Scenario {
     static let name = "lone-peer"
     static let invariant = "A single node accepts all writes, and a node that joins later receives all of them."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 2
         options.agents = 4

@@ -11,7 +11,7 @@ struct LongAbsence: Scenario {
     static let name = "long-absence"
     static let invariant = "After a year apart, no write of either side is lost, and no deleted key comes back."
 
-    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .longAbsence(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func write(_ key: String, _ value: Int?, at node: Int) throws(Violation) {
@@ -56,7 +56,7 @@ struct LoneMajority: Scenario {
     static let name = "lone-majority"
     static let invariant = "Neither a long absence nor new nodes create a second majority."
 
-    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 5, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .longAbsence(size: 5, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         for node in 0..<3 { cluster.start(node) }
@@ -96,7 +96,7 @@ struct WaitingShare: Scenario {
         "A share of credits stays with an absent node until an operator removes it. It then refuses "
         + "writes."
 
-    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .longAbsence(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func operate(_ request: Request, _ body: String = "", at node: Int) throws(Violation) {
@@ -153,8 +153,8 @@ extension Cluster {
 
 extension Options {
     /// Durable nodes with short logs, and no workload of their own.
-    static func longAbsence(size: Int, _ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
+    static func longAbsence(size: Int, _ rng: inout SeededRandom) -> Options {
+        var options = Options.twoSides(&rng)
         options.size = size
         options.disks = allDisks(size)
         options.keptEntries = 60

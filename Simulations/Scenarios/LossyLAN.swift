@@ -5,10 +5,10 @@ struct LossyLAN: Scenario {
     static let name = "lossy-lan"
     static let invariant = "Packet loss, duplication and reordering violate no invariant and cause no false death."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 5
-        options.lossRate = 0.02 + Double(dice.below(6)) / 100
+        options.lossRate = 0.02 + Double(rng.below(6)) / 100
         options.duplicateRate = 0.05
         options.reorderRate = 0.1
         options.jitterUs = 5_000

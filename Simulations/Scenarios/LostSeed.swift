@@ -6,9 +6,9 @@ struct LostSeed: Scenario {
     static let invariant =
         "A partition heals without a seed, because nodes keep contacting the members that they consider dead."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
-        options.size = 4 + Int(dice.below(2))
+        options.size = 4 + Int(rng.below(2))
         options.knowsAll = false
         return options
     }

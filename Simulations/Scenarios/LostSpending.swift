@@ -11,7 +11,7 @@ struct LostSpending: Scenario {
     static let invariant =
         "No node spends the share of a replaced node, so a budget holds although reservations were lost."
 
-    func options(_ dice: inout Dice) -> Options { .twoSides(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .twoSides(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         var spent = 0

@@ -5,7 +5,7 @@ struct MailboxOrder: Scenario {
     static let name = "mailbox-order"
     static let invariant = "Messages are taken once, by priority and then by age. A full mailbox drops the oldest."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
@@ -33,7 +33,7 @@ struct MailboxReceivers: Scenario {
     static let name = "mailbox-receivers"
     static let invariant = "Receivers at different nodes get each message exactly once."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         // The first node opens the mailbox while it is alone, so it is the coordinator.
@@ -77,7 +77,7 @@ struct MailboxHandover: Scenario {
     static let name = "mailbox-handover"
     static let invariant = "After a partition, taken messages stay taken, and the others are taken once."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.start(0)
@@ -118,7 +118,7 @@ struct MailBelowFloor: Scenario {
     static let name = "mail-below-floor"
     static let invariant = "A message from before a merge is taken once."
 
-    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .longAbsence(size: 2, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.nodes[0].keptEntries = 1_000

@@ -6,7 +6,7 @@ struct ManyPeers: Scenario {
     static let invariant =
         "Twenty-four nodes form a cluster, agree on which nodes died, and converge after a partition."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 24
         options.agents = 4

@@ -100,7 +100,7 @@ struct Restarts: Scenario {
     static let invariant =
         "Five in-memory nodes restart 20 times each, and their state does not grow with the restarts."
 
-    func options(_ dice: inout Dice) -> Options { .treadmill(isShort: true) }
+    func options(_ rng: inout SeededRandom) -> Options { .treadmill(isShort: true) }
     func run(_ cluster: Cluster) throws(Violation) { try RestartLoop(rounds: 20).run(cluster) }
 }
 
@@ -110,7 +110,7 @@ struct HastyRestarts: Scenario {
     static let name = "hasty-restarts"
     static let invariant = "A joining node catches up even if its peers run for only seconds each."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.treadmill(isShort: true)
         options.keptEntries = 100
         options.memoryMs = 60_000
@@ -129,7 +129,7 @@ struct ManyRestarts: Scenario {
         "Five in-memory nodes restart 500 times each, and their state does not grow with the restarts."
     static let isLong = true
 
-    func options(_ dice: inout Dice) -> Options { .treadmill(isShort: true) }
+    func options(_ rng: inout SeededRandom) -> Options { .treadmill(isShort: true) }
     func run(_ cluster: Cluster) throws(Violation) { try RestartLoop(rounds: 500).run(cluster) }
 }
 
@@ -140,7 +140,7 @@ struct ManyRestartsByDefault: Scenario {
         "Five peers with default settings, each restarted 500 times, keep their vectors and tables small."
     static let isLong = true
 
-    func options(_ dice: inout Dice) -> Options { .treadmill(isShort: false) }
+    func options(_ rng: inout SeededRandom) -> Options { .treadmill(isShort: false) }
     func run(_ cluster: Cluster) throws(Violation) { try RestartLoop(rounds: 500).run(cluster) }
 }
 
@@ -150,8 +150,8 @@ struct CrashLoop: Scenario {
     static let invariant = "After 10,000 restarts, version vectors and cursors are as short as after 30."
     static let isLong = true
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.durable(3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.durable(3, &rng)
         (options.profile, options.keptEntries, options.memoryMs) = (.fast, 40, 5_000)
         (options.subscribersPerNode, options.segmentBytes) = (0, 32 << 10)
         return options

@@ -14,8 +14,8 @@ struct BatchCatchUp: Scenario {
     static let name = "batch-catch-up"
     static let invariant = "A node that is catching up shows each batch completely or not at all."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 2, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 2, &rng)
         options.bytesPerMs = 2_000
         return options
     }
@@ -48,8 +48,8 @@ struct MergedDocuments: Scenario {
     static let name = "merged-documents"
     static let invariant = "A merge keeps the creations and deletions of both sides, and its result survives a restart."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.longAbsence(size: 2, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.longAbsence(size: 2, &rng)
         options.segmentBytes = 1 << 20
         return options
     }
@@ -107,7 +107,7 @@ struct MergedRemoval: Scenario {
     static let name = "merged-removal"
     static let invariant = "A removal hides the earlier writes of the other side as soon as a node has merged it."
 
-    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .longAbsence(size: 2, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         let id = EventKey(&cluster.faults).text
@@ -139,8 +139,8 @@ struct RelayedDeletion: Scenario {
     static let name = "relayed-deletion"
     static let invariant = "A deletion stays although the deleting node has never read the entry that wrote the key."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.longAbsence(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.longAbsence(size: 3, &rng)
         options.segmentBytes = 4 << 10
         return options
     }
@@ -181,8 +181,8 @@ struct MergedSignals: Scenario {
     static let name = "merged-signals"
     static let invariant = "A merge keeps the rewards of both sides, also those that were compacted into a checkpoint."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.longAbsence(size: 2, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.longAbsence(size: 2, &rng)
         (options.operationsMs, options.segmentBytes) = (15_000, 4 << 10)
         return options
     }
@@ -223,7 +223,7 @@ struct MergedHistory: Scenario {
     static let invariant =
         "A merge brings the events that the peer holds, and the ids of those that it has just dropped."
 
-    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .longAbsence(size: 2, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.start(0)
@@ -247,8 +247,8 @@ struct MergedDates: Scenario {
     static let name = "merged-dates"
     static let invariant = "A write after a stamp from the future has the right date, also at a node that merges it."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.longAbsence(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.longAbsence(size: 3, &rng)
         options.brokenClockMs = 3 * 86_400_000
         return options
     }
@@ -280,8 +280,8 @@ struct MergedCopies: Scenario {
     static let name = "merged-copies"
     static let invariant = "A reward that two nodes accepted counts once, also after its id is forgotten."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.longAbsence(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.longAbsence(size: 3, &rng)
         options.memoryMs = 1_000
         return options
     }

@@ -6,7 +6,7 @@ struct OneWayCut: Scenario {
     static let invariant =
         "A one-way partition of one node does not affect the others, and membership recovers within 10 s."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 5
         return options

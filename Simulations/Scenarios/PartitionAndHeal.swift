@@ -5,7 +5,7 @@ struct PartitionAndHeal: Scenario {
     static let name = "partition-and-heal"
     static let invariant = "Both sides declare the other dead and stay available, and they converge after the heal."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 5
         // These windows are much shorter than the partition, but nodes must not collect data that the other side needs.

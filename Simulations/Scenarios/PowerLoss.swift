@@ -6,7 +6,7 @@ struct PowerLoss: Scenario {
     static let invariant =
         "Repeated power failures of all nodes lose no acknowledged write and duplicate no event."
 
-    func options(_ dice: inout Dice) -> Options { .durable(3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .durable(3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
@@ -30,13 +30,13 @@ struct PowerLoss: Scenario {
 
 extension Options {
     /// `size` durable nodes, with four agents each that write several times a second.
-    static func durable(_ size: Int, _ dice: inout Dice) -> Options {
+    static func durable(_ size: Int, _ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = size
         options.disks = allDisks(size)
         options.agents = 4 * size
-        options.postIntervalMs = 100 + dice.below(200)
-        options.segmentBytes = [8 << 10, 64 << 10, 1 << 20][Int(dice.below(3))]
+        options.postIntervalMs = 100 + rng.below(200)
+        options.segmentBytes = [8 << 10, 64 << 10, 1 << 20][Int(rng.below(3))]
         return options
     }
 }

@@ -10,7 +10,7 @@ struct GroupBacklog: Scenario {
     static let name = "group-backlog"
     static let invariant = "Every event that was published without a consumer is delivered once when one connects."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 2, hasDisks: true, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 2, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
@@ -45,7 +45,7 @@ struct GroupRetries: Scenario {
     static let invariant =
         "An event returns with a higher attempt when it is due, and only to a consumer with capacity."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
@@ -98,7 +98,7 @@ struct GroupTakeover: Scenario {
     static let invariant =
         "One survivor delivers the events of a dead node, and consumers get events after a partition."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 4, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 4, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
@@ -135,7 +135,7 @@ struct GroupCatchUp: Scenario {
     static let name = "group-catch-up"
     static let invariant = "A coordinator that reads several logs at once delivers the events of all of them."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
@@ -163,8 +163,8 @@ struct ConsumerInOldEpoch: Scenario {
     static let name = "consumer-in-old-epoch"
     static let invariant = "Peers know the consumers of a node that has moved to a later epoch."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, hasDisks: true, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &rng)
         options.meshLimit = 1
         return options
     }
@@ -191,8 +191,8 @@ struct SoormaCopies: Scenario {
     static let name = "soorma-copies"
     static let invariant = "A request that two nodes accepted goes to another client if the first one disconnects."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, &rng)
         // The copy that is delivered first then has the lower stamp.
         options.skewMs = 0
         return options
@@ -222,7 +222,7 @@ struct ConsumerInSameEpoch: Scenario {
     static let name = "consumer-in-same-epoch"
     static let invariant = "Peers know the consumers of a node that repeats an epoch."
 
-    func options(_ dice: inout Dice) -> Options { ConsumerInOldEpoch().options(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { ConsumerInOldEpoch().options(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()

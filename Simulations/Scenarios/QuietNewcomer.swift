@@ -6,7 +6,7 @@ struct QuietNewcomer: Scenario {
     static let invariant =
         "A node that joins an idle cluster needs one repair, and receives each entry once, in causal order."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 4
         options.agents = 10

@@ -18,7 +18,7 @@ struct RandomPartialMesh: Scenario {
 
     var plan: Plan? { randomRun.plan }
 
-    func options(_ dice: inout Dice) -> Options { randomRun.options(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { randomRun.options(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) { try randomRun.run(cluster) }
 }

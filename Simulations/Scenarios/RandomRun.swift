@@ -12,7 +12,7 @@ struct RandomRun: Scenario {
 
     var plan: Plan? { schedule }
 
-    func options(_ dice: inout Dice) -> Options { schedule.options }
+    func options(_ rng: inout SeededRandom) -> Options { schedule.options }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.play(schedule)

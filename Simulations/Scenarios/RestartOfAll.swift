@@ -6,7 +6,7 @@ struct RestartOfAll: Scenario {
     static let invariant =
         "After a graceful shutdown of the whole cluster, every node restarts with its id and all data."
 
-    func options(_ dice: inout Dice) -> Options { .durable(4, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .durable(4, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()

@@ -9,8 +9,8 @@ struct LostWrite: Scenario {
     static let invariant =
         "A write that one disk has lost is repaired from another, and is not mistaken for a deletion."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, hasDisks: true, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &rng)
         options.segmentBytes = 1 << 20
         return options
     }
@@ -37,8 +37,8 @@ struct DamagedHistory: Scenario {
     static let name = "damaged-history"
     static let invariant = "A node that has recovered from damage does not find that damage again at its next start."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.longAbsence(size: 2, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.longAbsence(size: 2, &rng)
         options.segmentBytes = 128 << 10
         return options
     }
@@ -71,7 +71,7 @@ struct OldBackup: Scenario {
     static let name = "old-backup"
     static let invariant = "An old backup does not redeliver jobs or messages that were finished after it was made."
 
-    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .longAbsence(size: 2, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         func finish(_ job: String, _ message: String) throws(Violation) {
@@ -113,8 +113,8 @@ struct HoleInRetiredLog: Scenario {
     static let name = "hole-in-retired-log"
     static let invariant = "A node gets the state of a peer that has the lost entries of a retired log."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 2, hasDisks: true, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 2, hasDisks: true, &rng)
         options.segmentBytes = 1 << 20
         return options
     }

@@ -11,7 +11,7 @@ struct RetiredAndChatting: Scenario {
     static let invariant =
         "A retired agent stays retired. Its later messages are kept, tagged, and visible only to admins."
 
-    func options(_ dice: inout Dice) -> Options { .twoSides(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .twoSides(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()

@@ -9,8 +9,8 @@ struct RevokedDuringAbsence: Scenario {
     static let name = "revoked-during-absence"
     static let invariant = "A revocation that arrives only in a merged state takes effect."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.twoSides(&rng)
         (options.disks, options.keptEntries) = (Options.allDisks(options.size), 60)
         return options
     }
@@ -42,8 +42,8 @@ struct RevokedWhileOff: Scenario {
     static let name = "revoked-while-off"
     static let invariant = "A node that returns to its peers never accepts a token that was revoked during its absence."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.longAbsence(size: 2, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.longAbsence(size: 2, &rng)
         options.bytesPerMs = 2
         return options
     }

@@ -9,7 +9,7 @@ struct RevokedOnOneSide: Scenario {
     static let name = "revoked-on-one-side"
     static let invariant = "A revoked token is refused on the revoking side at once, and everywhere after the heal."
 
-    func options(_ dice: inout Dice) -> Options { .twoSides(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .twoSides(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()

@@ -9,7 +9,7 @@ struct RoleOfRemoved: Scenario {
     static let name = "role-of-removed"
     static let invariant = "A removal from a chat wins over a concurrent change of role, and the conflict is reported."
 
-    func options(_ dice: inout Dice) -> Options { .twoSides(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .twoSides(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()

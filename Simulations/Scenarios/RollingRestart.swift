@@ -5,9 +5,9 @@ struct RollingRestart: Scenario {
     static let name = "rolling-restart"
     static let invariant = "All nodes can be replaced one by one, and no event that a survivor acknowledged is lost."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
-        options.size = 3 + Int(dice.below(3))
+        options.size = 3 + Int(rng.below(3))
         return options
     }
 

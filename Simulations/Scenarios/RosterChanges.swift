@@ -9,8 +9,8 @@ struct RosterChanges: Scenario {
     static let name = "roster-changes"
     static let invariant = "A majority counts the nodes with a disk until they are replaced or removed."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 5, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 5, &rng)
         options.disks = Options.allDisks(3)
         return options
     }
@@ -63,7 +63,7 @@ struct FullCoordinator: Scenario {
     static let name = "full-coordinator"
     static let invariant = "Healthy nodes deliver the messages and jobs of a node whose disk is full."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.start(0)
@@ -94,8 +94,8 @@ struct RosterOfStrangers: Scenario {
     static let name = "roster-of-strangers"
     static let invariant = "When two large clusters meet, all nodes learn of the members that are away."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 5, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 5, &rng)
         (options.disks, options.meshLimit, options.knowsAll) = (0b11000, 2, false)
         return options
     }

@@ -7,7 +7,7 @@ struct SameIDAtTwoPeers: Scenario {
     static let invariant =
         "An id is delivered, listed and applied once, and all nodes choose the copy with the lowest stamp."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 3
         options.duplicateIDRate = 0.5

@@ -15,7 +15,7 @@ protocol Scenario: SendableMetatype {
     /// The generated fault schedule, which can be shrunk; nil for a scripted scenario.
     var plan: Plan? { get }
     /// Chooses the options of the cluster.
-    func options(_ dice: inout Dice) -> Options
+    func options(_ rng: inout SeededRandom) -> Options
     /// Runs the scenario. The harness checks the safety invariants, such as `DeliveryInvariants`, throughout.
     func run(_ cluster: Cluster) throws(Violation)
 }

@@ -10,7 +10,7 @@ struct SetBack: Scenario {
     static let invariant =
         "A node that restarts with an old or empty disk catches up with its peers."
 
-    func options(_ dice: inout Dice) -> Options { .durable(3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .durable(3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()

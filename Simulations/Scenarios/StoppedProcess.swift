@@ -6,7 +6,7 @@ struct StoppedProcess: Scenario {
     static let invariant =
         "A node that was paused declares no peer dead, keeps its clock, and is seen as alive within 10 s."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 4
         return options

@@ -8,7 +8,7 @@ struct StuckDisk: Scenario {
     static let name = "stuck-disk"
     static let invariant = "A node with a stuck disk stays alive, responds to /health, and acknowledges nothing."
 
-    func options(_ dice: inout Dice) -> Options { .durable(3, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .durable(3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()

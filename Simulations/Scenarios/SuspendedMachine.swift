@@ -9,7 +9,7 @@ struct SuspendedMachine: Scenario {
         + "order."
     private static let sleptMs: UInt64 = 8 * 3_600_000
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 3
         return options

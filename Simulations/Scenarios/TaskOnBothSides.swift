@@ -10,7 +10,7 @@ struct TaskOnBothSides: Scenario {
     static let invariant =
         "Of two claims, a completed one wins, or else the higher token. The conflict is reported."
 
-    func options(_ dice: inout Dice) -> Options { .twoSides(&dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .twoSides(&rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()

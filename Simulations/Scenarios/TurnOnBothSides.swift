@@ -11,10 +11,10 @@ struct TurnOnBothSides: Scenario {
         "Of two turns, the higher token wins and the conflict is reported. Only a majority grants strict "
         + "turns."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.twoSides(&rng)
         // An odd cluster size guarantees that one side is a majority.
-        options.size = 3 + 2 * Int(dice.below(2))
+        options.size = 3 + 2 * Int(rng.below(2))
         return options
     }
 
@@ -65,7 +65,7 @@ struct ClonedGrants: Scenario {
     static let name = "cloned-grants"
     static let invariant = "A disk image does not set back the fencing tokens that its original has issued."
 
-    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         // The image replaces node 2, which may be the chat's coordinator. Requests time out until it is declared dead.

@@ -6,10 +6,10 @@ struct TwoPeers: Scenario {
     static let invariant =
         "Two partitioned nodes declare each other dead, keep accepting writes, and converge after the heal."
 
-    func options(_ dice: inout Dice) -> Options {
+    func options(_ rng: inout SeededRandom) -> Options {
         var options = Options()
         options.size = 2
-        options.knowsAll = dice.below(2) == 0
+        options.knowsAll = rng.below(2) == 0
         return options
     }
 

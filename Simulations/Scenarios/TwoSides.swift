@@ -92,13 +92,13 @@ extension Cluster {
 
 /// Options for partition scenarios: three to five nodes, and no roaming or resuming clients.
 extension Options {
-    static func twoSides(_ dice: inout Dice) -> Options {
+    static func twoSides(_ rng: inout SeededRandom) -> Options {
         var options = Options()
-        options.size = 3 + Int(dice.below(3))
+        options.size = 3 + Int(rng.below(3))
         options.agents = 1
         options.roamers = 0
         options.clients = 0
-        options.skewMs = dice.below(400)
+        options.skewMs = rng.below(400)
         options.usesServices = true
         return options
     }

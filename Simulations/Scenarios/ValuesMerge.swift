@@ -5,7 +5,7 @@ struct ValuesMerge: Scenario {
     static let name = "values-merge"
     static let invariant = "Documents, counters, signals and version vectors converge in any order of writes."
 
-    func options(_ dice: inout Dice) -> Options { Options() }
+    func options(_ rng: inout SeededRandom) -> Options { Options() }
 
     func run(_ cluster: Cluster) throws(Violation) {
         var laws = CRDTLaws(seed: cluster.seed)

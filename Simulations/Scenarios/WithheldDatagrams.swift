@@ -6,8 +6,8 @@ struct WithheldDatagrams: Scenario {
     static let name = "withheld-datagrams"
     static let invariant = "A sealed datagram that is delivered minutes late does not bring back a former member."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.scripted(size: 3, &dice)
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.scripted(size: 3, &rng)
         options.isSealed = true
         return options
     }

@@ -17,7 +17,7 @@ struct Pair: ~Copyable {
                 name: "n\(number)", replica: ReplicaID(0xa1 + UInt64(number)), advertise: Pair.address(number),
                 profile: .fast)
             core = NodeCore(
-                settings, wallMilliseconds: 1_800_000_000_000, now: now, dice: Dice(seed: UInt64(number) + 1))
+                settings, wallMilliseconds: 1_800_000_000_000, now: now, rng: SeededRandom(seed: UInt64(number) + 1))
         }
     }
 

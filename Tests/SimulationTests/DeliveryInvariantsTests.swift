@@ -13,9 +13,9 @@ private struct Fixture {
     let other = Session(id: SessionID(2), node: 1, life: 1, filter: nil, openedAfter: 0)
 
     init() {
-        var dice = Dice(seed: 7)
+        var rng = SeededRandom(seed: 7)
         for scope in ["ui.form", "ui.form", "api.auth"] {
-            _ = ledger.add(PostedEvent(key: EventKey(&dice), scope: scope, parents: [], body: [], otherBody: nil))
+            _ = ledger.add(PostedEvent(key: EventKey(&rng), scope: scope, parents: [], body: [], otherBody: nil))
         }
         deliveries.origins[1] = origin
     }

@@ -9,7 +9,7 @@ import Testing
 private final class DiskDriver {
     var disk: Disk
 
-    init(seed: UInt64) { disk = Disk(dice: Dice(seed: seed)) }
+    init(seed: UInt64) { disk = Disk(rng: SeededRandom(seed: seed)) }
     init(like other: DiskDriver) { disk = other.disk }
 
     /// Completes all queued jobs and returns their results.

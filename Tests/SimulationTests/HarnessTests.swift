@@ -9,10 +9,10 @@ struct HarnessTests {
     @Test("Events run in the order of their time, and in insertion order for equal times")
     func eventQueue() {
         var eventQueue = EventQueue()
-        var dice = Dice(seed: 11)
+        var rng = SeededRandom(seed: 11)
         var expected: [(time: UInt64, number: Int)] = []
         for number in 0..<500 {
-            let time = dice.below(50)
+            let time = rng.below(50)
             eventQueue.add(.agent(number), at: time)
             expected.append((time, number))
         }
@@ -42,7 +42,7 @@ struct HarnessTests {
     func cuts() {
         var options = Options()
         options.size = 4
-        var network = Network(options, dice: Dice(seed: 1))
+        var network = Network(options, rng: SeededRandom(seed: 1))
         network.cuts = Cut.between([0], [1, 2]) + Cut.oneWay(from: [3], to: [0, 3])
         let reached = (0..<4).map { a in (0..<4).filter { !network.isCut(a, $0) } }
         #expect(reached == [[0, 3], [1, 2, 3], [1, 2, 3], [1, 2, 3]])
@@ -52,9 +52,9 @@ struct HarnessTests {
 
     @Test("Ids are written and read as UUIDs of version 4")
     func keys() {
-        var dice = Dice(seed: 3)
+        var rng = SeededRandom(seed: 3)
         for _ in 0..<100 {
-            let key = EventKey(&dice)
+            let key = EventKey(&rng)
             #expect(UUID(uuidString: key.text)?.uuidString.lowercased() == key.text)
             #expect(Array(key.text.utf8)[14] == UInt8(ascii: "4"))
             #expect(EventKey(text: key.text) == key)

@@ -200,7 +200,7 @@ enum Rules {
         }
 
     private static let time = "time is a parameter: take `now: Instant`, or milliseconds from the caller"
-    private static let chance = "chance is a parameter: draw from a seeded `Dice`"
+    private static let chance = "chance is a parameter: draw from a seeded `SeededRandom`"
     private static let world = "the core asks with an effect and is told with an input; the shell has sockets and files"
 
     /// Identifiers that are forbidden in a pure directory, each with its replacement.

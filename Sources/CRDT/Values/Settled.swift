@@ -51,7 +51,8 @@ package struct Settled: Mergeable, Hashable, Sendable {
     ///
     /// If the entry was unreached, the unreached entries directly before it, back to `first`, become settled, because
     /// the caller has skipped them.
-    @discardableResult package mutating func tried(_ sequence: UInt64, attempt: UInt32, from first: UInt64 = 1) -> Bool {
+    @discardableResult package mutating func tried(_ sequence: UInt64, attempt: UInt32, from first: UInt64 = 1) -> Bool
+    {
         let at = index(of: sequence)
         if reach(sequence, from: first) {
             open.insert(Open(sequence: sequence, attempt: attempt), at: at)

@@ -35,7 +35,7 @@ public struct GossipNode<State: GossipState> {
     public var state: State
 
     private var swim: SWIM
-    private var dice: Dice
+    private var rng: SeededRandom
     private var nextRound: Instant
 
     /// Creates a node that knows only itself. Its first tick contacts the seeds.
@@ -47,8 +47,8 @@ public struct GossipNode<State: GossipState> {
     ///   - now: The current monotonic time.
     public init(_ configuration: SWIM.Configuration, state: State, randomSeed: UInt64, now: Instant) {
         self.state = state
-        dice = Dice(seed: randomSeed)
-        swim = SWIM(configuration, randomSeed: dice.next(), now: now)
+        rng = SeededRandom(seed: randomSeed)
+        swim = SWIM(configuration, randomSeed: rng.next(), now: now)
         nextRound = now
     }
 
@@ -64,7 +64,7 @@ public struct GossipNode<State: GossipState> {
         guard now >= nextRound, swim.nextTick != nil else { return effects }
         nextRound = now.advanced(milliseconds: swim.membership.profile.gossipIntervalMs)
         let records = swim.membership.records
-        for index in records.draw(1, &dice, where: { records.beliefs[$0].isPresent }) {
+        for index in records.draw(1, &rng, where: { records.beliefs[$0].isPresent }) {
             var digest: [UInt8] = []
             digest.append(littleEndian: state.digest)
             effects.append(.send(datagram(.digest, digest), to: records[index].member.gossip))
@@ -87,7 +87,7 @@ public struct GossipNode<State: GossipState> {
         case .digest:
             guard let digest = try? cursor.u64(datagram), digest != state.digest else { return [] }
             var fragments = state.fragments(maxBytes: Datagram.sizeLimit - Self.headerBytes)
-            fragments.shuffle(using: &dice)
+            fragments.shuffle(using: &rng)
             return fragments.prefix(Self.fragmentsPerResponse).map { .send(self.datagram(.fragment, $0), to: sender) }
         case .fragment:
             try? state.merge(fragment: datagram.extracting(cursor.offset..<cursor.end))

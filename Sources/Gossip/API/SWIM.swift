@@ -82,7 +82,7 @@ public struct SWIM: Sendable {
             incarnation: Incarnation(epoch: 1))
         membership = Membership(
             me: me, seeds: configuration.seeds, cluster: configuration.cluster, profile: configuration.profile,
-            dice: Dice(seed: randomSeed), now: now)
+            rng: SeededRandom(seed: randomSeed), now: now)
         nextTick = now
     }
 

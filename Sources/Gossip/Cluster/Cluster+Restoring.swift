@@ -100,14 +100,14 @@ extension Cluster {
 
     /// Rejoins under a new identity. Drops all links, and all members except `settings.remembered`. Returns the links
     /// that the caller must close.
-    package mutating func assume(_ settings: Settings, now: Instant, dice: Dice) -> [LinkID] {
+    package mutating func assume(_ settings: Settings, now: Instant, rng: SeededRandom) -> [LinkID] {
         let links = mesh.linkIDs
         for link in replication.links.map(\.id) {
             var effects: [Replication.Effect] = []
             replication.linkDown(link, into: &effects)
         }
         let old = membership.me.replica
-        (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, dice: dice)
+        (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, rng: rng)
         replication.setRelaying(false)
         replication.node = settings.me.replica
         replication.log.expiresByAge = false

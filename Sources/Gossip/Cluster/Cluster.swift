@@ -190,8 +190,8 @@ package struct Cluster: Sendable {
     private var skewLogThrottle = LogThrottle<ReplicaID>()
 
     /// Creates a starting node, which knows only its seeds and the remembered members.
-    package init(_ settings: Settings, wallMs: UInt64, now: Instant, dice: Dice) {
-        (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, dice: dice)
+    package init(_ settings: Settings, wallMs: UInt64, now: Instant, rng: SeededRandom) {
+        (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, rng: rng)
         replication = Replication(
             log: ReplicatedLog(me: settings.me.replica, retention: settings.replication.retention),
             settings: settings.replication, profile: settings.profile, now: now)
@@ -208,17 +208,17 @@ package struct Cluster: Sendable {
         membershipWake = now
     }
 
-    static func membershipAndMesh(of settings: Settings, now: Instant, dice: Dice) -> (Membership, Mesh) {
-        var dice = dice
-        let (first, second, cookie) = (Dice(seed: dice.next()), Dice(seed: dice.next()), dice.next() | 1)
+    static func membershipAndMesh(of settings: Settings, now: Instant, rng: SeededRandom) -> (Membership, Mesh) {
+        var rng = rng
+        let (first, second, cookie) = (SeededRandom(seed: rng.next()), SeededRandom(seed: rng.next()), rng.next() | 1)
         var membership = Membership(
             me: settings.me, seeds: settings.seeds, remembered: settings.remembered, cluster: settings.name,
-            cookie: cookie, profile: settings.profile, limits: settings.limits, dice: first, now: now)
+            cookie: cookie, profile: settings.profile, limits: settings.limits, rng: first, now: now)
         if settings.secrets != nil { membership.datagramBytes -= DatagramSeal.overhead }
         membership.searchesNetwork = settings.searchesNetwork
         let mesh = Mesh(
             me: settings.me.replica, protocols: settings.me.protocols, cluster: settings.name,
-            profile: settings.profile, dice: second)
+            profile: settings.profile, rng: second)
         return (membership, mesh)
     }
 

@@ -63,7 +63,7 @@ extension Cluster {
             (rollCall.nextRound, rollCall.nextLinks) = (nil, nil)
             return borrowLinks(to: [], now: now, into: &effects, &out)
         }
-        missing.shuffle(using: &membership.dice)
+        missing.shuffle(using: &membership.rng)
         rollCall.nextRound = now.advanced(milliseconds: profile.gossipIntervalMs)
         let isStuck = confirmations == 0 && rollCall.nextLinks.map { now >= $0 } ?? false
         if isStuck { borrowLinks(to: Array(missing.suffix(RollCall.links)), now: now, into: &effects, &out) }

@@ -142,19 +142,19 @@ struct MemberTable: RandomAccessCollection, Sendable {
     }
 
     /// Returns the indices of up to `wanted` distinct random members that satisfy `fits`.
-    func draw(_ wanted: Int, _ dice: inout Dice, where fits: (Int) -> Bool) -> [Int] {
+    func draw(_ wanted: Int, _ rng: inout SeededRandom, where fits: (Int) -> Bool) -> [Int] {
         var drawn: [Int] = []
         // In a large table, rejection sampling is faster than a scan, unless few members match.
         if count > Self.guesses * wanted {
             for _ in 0..<Self.guesses * wanted {
-                let at = Int(dice.below(UInt64(count)))
+                let at = Int(rng.below(UInt64(count)))
                 if fits(at), !drawn.contains(at) { drawn.append(at) }
                 if drawn.count == wanted { return drawn }
             }
         }
         var left = indices.filter { fits($0) && !drawn.contains($0) }
         while drawn.count < wanted, !left.isEmpty {
-            left.swapAt(Int(dice.below(UInt64(left.count))), left.count - 1)
+            left.swapAt(Int(rng.below(UInt64(left.count))), left.count - 1)
             drawn.append(left.removeLast())
         }
         return drawn

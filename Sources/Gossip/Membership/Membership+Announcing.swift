@@ -27,7 +27,7 @@ extension Membership {
         }
         var order = Set(unanswered + dead).filter { $0 != me.gossip && !isPresent(at: $0) }.sorted()
         if order.count > limits.announces {
-            order.shuffle(using: &dice)
+            order.shuffle(using: &rng)
             order.removeLast(order.count - limits.announces)
         }
         for address in order { announce(to: address, wantsTable: true, now: now, into: &effects) }
@@ -47,7 +47,7 @@ extension Membership {
             }
         announceRounds = min(announceRounds + 1, 2)
         // Add a jitter of ±25 %, so that the rounds of different nodes do not synchronise.
-        nextAnnounce = now.advanced(milliseconds: pauseMs * 3 / 4 + dice.below(pauseMs / 2 + 1))
+        nextAnnounce = now.advanced(milliseconds: pauseMs * 3 / 4 + rng.below(pauseMs / 2 + 1))
     }
 
     /// Returns the members that satisfy `fits`, or a random sample of `count` of them if the table is larger than that.
@@ -55,7 +55,7 @@ extension Membership {
         let table = records
         let found =
             table.count > count
-            ? table.draw(count, &dice) { fits(table.beliefs[$0]) } : table.indices.filter { fits(table.beliefs[$0]) }
+            ? table.draw(count, &rng) { fits(table.beliefs[$0]) } : table.indices.filter { fits(table.beliefs[$0]) }
         return found.map { table[$0] }
     }
 
@@ -109,7 +109,7 @@ extension Membership {
             rumors += sample(limits.welcomeDatagrams * datagramBytes / Rumor.minimumSize) { $0.state != .left }.filter {
                 !included.contains($0.member.replica)
             }
-            .shuffled(using: &dice).map { rumor($0, now: now) }
+            .shuffled(using: &rng).map { rumor($0, now: now) }
         }
         var scratch: [UInt8] = []
         var datagrams = 0
@@ -193,9 +193,9 @@ extension Membership {
     mutating func gossip(now: Instant, into effects: inout Effects) {
         guard now >= nextGossip, !rumors.isEmpty else { return }
         nextGossip = now.advanced(milliseconds: profile.gossipIntervalMs)
-        var generator = dice
+        var generator = rng
         let receivers = records.draw(profile.gossipFanout, &generator) { receivesGossip($0, now: now) }
-        dice = generator
+        rng = generator
         for at in receivers where !rumors.isEmpty {
             send(.gossip, to: records[at].member.gossip, now: now, into: &effects)
         }
@@ -226,7 +226,7 @@ extension Membership {
 
     mutating func sendLeaveMessages(now: Instant, into effects: inout Effects) {
         guard case .leaving(let rounds) = phase, now >= nextGossip else { return }
-        let peers = records.draw(Self.leaveFanout, &dice) { [records] in records.beliefs[$0].isPresent }.map {
+        let peers = records.draw(Self.leaveFanout, &rng) { [records] in records.beliefs[$0].isPresent }.map {
             records[$0].member
         }
         for peer in peers { send(.gossip, to: peer.gossip, first: myRumor, now: now, into: &effects) }

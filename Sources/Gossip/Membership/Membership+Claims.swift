@@ -165,7 +165,7 @@ extension Membership {
         let member = records[at].member
         if member.state != .suspect { suspicions.remove(replica) }
         if member.isPresent {
-            if !wasPresent { ring.insert(replica, &dice) }
+            if !wasPresent { ring.insert(replica, &rng) }
         } else {
             ring.remove(replica)
             if probe?.target == replica { probe = nil }

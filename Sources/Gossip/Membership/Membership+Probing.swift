@@ -54,9 +54,9 @@ struct ProbeRing: Sendable {
     init(_ order: [ReplicaID] = []) { self.order = order }
 
     /// Inserts a member at a random index, so that members that join together are not probed together.
-    mutating func insert(_ replica: ReplicaID, _ dice: inout Dice) {
+    mutating func insert(_ replica: ReplicaID, _ rng: inout SeededRandom) {
         guard !order.contains(replica) else { return }
-        let index = Int(dice.below(UInt64(order.count + 1)))
+        let index = Int(rng.below(UInt64(order.count + 1)))
         order.insert(replica, at: index)
         if index < at { at += 1 }
     }
@@ -67,10 +67,10 @@ struct ProbeRing: Sendable {
         if index < at { at -= 1 }
     }
 
-    mutating func next(_ dice: inout Dice) -> ReplicaID? {
+    mutating func next(_ rng: inout SeededRandom) -> ReplicaID? {
         guard !order.isEmpty else { return nil }
         if at >= order.count {
-            order.shuffle(using: &dice)
+            order.shuffle(using: &rng)
             at = 0
         }
         defer { at += 1 }
@@ -100,7 +100,7 @@ extension Membership {
         guard probe == nil, now >= nextProbe else { return }
         let multiplier = localHealth.multiplier
         nextProbe = now.advanced(milliseconds: profile.probeIntervalMs * multiplier)
-        guard let target = ring.next(&dice), let record = index(of: target).map({ records[$0] }) else {
+        guard let target = ring.next(&rng), let record = index(of: target).map({ records[$0] }) else {
             localHealth.improve()
             return
         }
@@ -125,7 +125,7 @@ extension Membership {
     private mutating func startIndirectProbes(_ current: inout Probe, now: Instant, into effects: inout Effects) {
         guard let at = index(of: current.target) else { return current.indirectProbesAt = nil }
         let target = records[at].member
-        let helpers = records.draw(profile.indirectProbes, &dice) { [records] in
+        let helpers = records.draw(profile.indirectProbes, &rng) { [records] in
             $0 != at && records.beliefs[$0].state == .alive
         }.map { records[$0].member }
         // A late tick must not shorten the time for the indirect probes.

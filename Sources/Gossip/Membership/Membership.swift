@@ -217,7 +217,7 @@ package struct Membership: Sendable {
     /// The value sent in place of a cookie when the receiver's cookie is unknown. If the datagram loops back, this node
     /// recognises it by this value. It is a hash of the cookie, so the cookie itself is not sent.
     var echo: UInt64 { XXH64.avalanche(cookie) ^ cookie }
-    var dice: Dice
+    var rng: SeededRandom
     var records: MemberTable
     /// Roster members whose records have expired from `records`. There are at most `Limits.gone`.
     var absent: [ReplicaID: Member] = [:]
@@ -276,22 +276,22 @@ package struct Membership: Sendable {
     /// remembered members, which count as dead until they respond.
     package init(
         me: Member, seeds: [Address], remembered: [Member] = [], cluster: String, cookie: UInt64 = 0, profile: Profile,
-        limits: Limits = Limits(), dice: Dice,
+        limits: Limits = Limits(), rng: SeededRandom,
         now: Instant
     ) {
-        self.dice = dice
+        self.rng = rng
         self.cookie = cookie
         self.me = me
         self.me.state = .alive
         self.me.since = now
-        if me.nonce == 0 { self.me.nonce = self.dice.next() | 1 }
+        if me.nonce == 0 { self.me.nonce = self.rng.next() | 1 }
         records = MemberTable(me: me)
         self.profile = profile
         self.limits = limits
         self.seeds = Self.seeds(at: seeds, limits)
         clusterHash = XXH64.hash(Array(cluster.utf8).span.bytes)
-        pingCount = self.dice.next()
-        nextProbe = now.advanced(milliseconds: self.dice.below(profile.probeIntervalMs + 1))
+        pingCount = self.rng.next()
+        nextProbe = now.advanced(milliseconds: self.rng.below(profile.probeIntervalMs + 1))
         nextGossip = now
         nextAnnounce = now
         nextQuery = now
@@ -478,14 +478,14 @@ extension Membership {
     /// Replaces the member table with the members of `directory`, all alive. For simulations of large clusters.
     mutating func assume(_ directory: MemberDirectory, now: Instant) {
         records = MemberTable(me: me, among: directory, now: now)
-        ring = ProbeRing(presentPeers.shuffled(using: &dice))
+        ring = ProbeRing(presentPeers.shuffled(using: &rng))
     }
 
     /// Returns a random present member that is not in `taken`; nil if there is none.
     mutating func randomPresentMember(besides taken: Set<ReplicaID>) -> Member? {
         guard !records.isEmpty else { return nil }
         // Nearly all members are present, so the scan usually ends after a few steps.
-        let start = Int(dice.below(UInt64(records.count)))
+        let start = Int(rng.below(UInt64(records.count)))
         for step in records.indices {
             let member = records[(start + step) % records.count].member
             if member.isPresent, !taken.contains(member.replica) { return member }

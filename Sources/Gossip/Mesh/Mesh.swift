@@ -117,7 +117,7 @@ package struct Mesh: Sendable {
     let protocols: Versions
     private let cluster: String
     let profile: Profile
-    private var dice: Dice
+    private var rng: SeededRandom
     var links: [Link] = [] { didSet { due = nil } }
     var targets: [Target] = [] { didSet { due = nil } }
     /// Whether every present member should have a link. If not, only those that were chosen.
@@ -144,13 +144,13 @@ package struct Mesh: Sendable {
     private static let maximumVisits = 256
 
     package init(
-        me: ReplicaID, protocols: Versions = Frame.protocols, cluster: String, profile: Profile, dice: Dice
+        me: ReplicaID, protocols: Versions = Frame.protocols, cluster: String, profile: Profile, rng: SeededRandom
     ) {
         self.me = me
         self.protocols = protocols
         self.cluster = cluster
         self.profile = profile
-        self.dice = dice
+        self.rng = rng
     }
 
     /// The peers with an open link, by id.
@@ -411,7 +411,7 @@ package struct Mesh: Sendable {
         effects.append(.hangUp(id))
     }
 
-    private mutating func jitter() -> UInt64 { dice.below(max(1, profile.dialIntervalMs / 4)) }
+    private mutating func jitter() -> UInt64 { rng.below(max(1, profile.dialIntervalMs / 4)) }
 }
 
 extension Mesh {

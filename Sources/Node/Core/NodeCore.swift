@@ -41,24 +41,24 @@ package struct NodeCore: ~Copyable, Sendable {
         self.engine = engine
     }
 
-    /// Starts an in-memory node. `dice` must be seeded with 256 random bits, because event ids come from it.
+    /// Starts an in-memory node. `rng` must be seeded with 256 random bits, because event ids come from it.
     package init(
-        _ settings: NodeSettings, wallMilliseconds: UInt64, now: Instant, dice: Dice, router: Router = .standard
+        _ settings: NodeSettings, wallMilliseconds: UInt64, now: Instant, rng: SeededRandom, router: Router = .standard
     ) {
         self.init(
-            Engine(settings, router.declarations, wallMilliseconds: wallMilliseconds, now: now, dice: dice), router)
+            Engine(settings, router.declarations, wallMilliseconds: wallMilliseconds, now: now, rng: rng), router)
     }
 
     /// Opens a durable node from its data directory (`Engine.open`).
     package static func open(
         _ settings: NodeSettings, _ directory: inout some DataDirectory, _ opening: Engine.Opening,
-        wallMilliseconds: UInt64, now: @autoclosure () -> Instant, dice: Dice,
+        wallMilliseconds: UInt64, now: @autoclosure () -> Instant, rng: SeededRandom,
         progress: (_ done: UInt64, _ of: UInt64) -> Void
     ) throws(StoreError) -> NodeCore {
         NodeCore(
             try Engine.open(
                 settings, Router.standard.declarations, &directory, opening, wallMilliseconds: wallMilliseconds,
-                now: now(), dice: dice, progress: progress), .standard)
+                now: now(), rng: rng, progress: progress), .standard)
     }
 
     /// Traps if an invariant is violated. The simulator calls it after every input.

@@ -19,7 +19,7 @@ package struct Engine: ~Copyable, Sendable {
     var awakeSince: Instant
     /// The node's name as canonical JSON text, written into each event as its origin.
     let origin: [UInt8]
-    package var dice: Dice
+    package var rng: SeededRandom
     /// The members, the links and the replicated log.
     package var cluster: Cluster
     package internal(set) var index = EventIndex()
@@ -84,11 +84,12 @@ package struct Engine: ~Copyable, Sendable {
     /// into its hundreds of fields in each function that borrows it, and compiling takes a minute longer.
     private let staysInPlace: (any Sendable)? = nil
 
-    /// Creates the engine of a starting node. `dice` generates event ids, so it must be seeded with 256 random bits.
+    /// Creates the engine of a starting node. `rng` generates event ids, so it must be seeded with 256 random bits.
     package init(
-        _ settings: NodeSettings, _ declarations: Declarations, wallMilliseconds: UInt64, now: Instant, dice: Dice
+        _ settings: NodeSettings, _ declarations: Declarations, wallMilliseconds: UInt64, now: Instant,
+        rng: SeededRandom
     ) {
-        var dice = dice
+        var rng = rng
         self.settings = settings
         self.declarations = declarations
         startedAt = now
@@ -97,8 +98,8 @@ package struct Engine: ~Copyable, Sendable {
         signals = SignalMap(lambda: settings.decay)
         presence = Presence(me: settings.replica, profile: settings.profile)
         cluster = Cluster(
-            settings, nonce: dice.next(), wallMs: wallMilliseconds, now: now, dice: Dice(seed: dice.next()))
-        self.dice = dice
+            settings, nonce: rng.next(), wallMs: wallMilliseconds, now: now, rng: SeededRandom(seed: rng.next()))
+        self.rng = rng
         staleness.until = settledAt
     }
 
@@ -112,7 +113,7 @@ package struct Engine: ~Copyable, Sendable {
     func nowMs(_ reaction: borrowing Reaction) -> UInt64 { cluster.nowMs(reaction.now) }
     /// The names of the quarantined documents, in order.
     var quarantinedNames: [String] { quarantined.map { String(decoding: $0, as: UTF8.self) }.sorted() }
-    mutating func newID() -> UUID { UUID(random: dice.next(), dice.next()) }
+    mutating func newID() -> UUID { UUID(random: rng.next(), rng.next()) }
 
     /// Stops the process if the state is inconsistent. The invariants hold between inputs; the simulator checks them
     /// after each one.

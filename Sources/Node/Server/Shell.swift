@@ -222,16 +222,16 @@ final class Shell {
     func start(_ settings: NodeSettings, _ store: DurableStore?, realm: String = "", number: UInt32 = 0) throws
         -> Instance
     {
-        let dice = Dice(seed: (Entropy.next(), Entropy.next(), Entropy.next(), Entropy.next()))
+        let rng = SeededRandom(seed: (Entropy.next(), Entropy.next(), Entropy.next(), Entropy.next()))
         let wall = WallClock.milliseconds()
         var settings = settings
         openMarker(&settings, directory: store?.path)
         let core =
             if let store {
                 try store.open(
-                    settings, acceptsLoss: acceptsLoss, wallMilliseconds: wall, dice: dice, waker: loop.waker)
+                    settings, acceptsLoss: acceptsLoss, wallMilliseconds: wall, rng: rng, waker: loop.waker)
             } else {
-                NodeCore(settings, wallMilliseconds: wall, now: Instant(microseconds: loop.now), dice: dice)
+                NodeCore(settings, wallMilliseconds: wall, now: Instant(microseconds: loop.now), rng: rng)
             }
         return Instance(tenant: settings.tenant ?? "", realm: realm, number: number, store: store, core)
     }

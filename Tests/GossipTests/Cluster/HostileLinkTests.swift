@@ -82,7 +82,7 @@ struct HostileLinkTests {
                 me: me, name: "test", seeds: [], profile: .lan,
                 replication: .init(retention: .init(bytes: 4 << 20)))
             return Cluster(
-                settings, wallMs: 1_740_000_000_000, now: Instant(milliseconds: 1_000_000), dice: Dice(seed: 1))
+                settings, wallMs: 1_740_000_000_000, now: Instant(milliseconds: 1_000_000), rng: SeededRandom(seed: 1))
         }
 
         init(hello: [UInt8]) {
@@ -182,24 +182,24 @@ struct HostileLinkTests {
 
     @Test("cannot crash the node with mutated frames", arguments: 1...4 as ClosedRange<UInt64>)
     func mutations(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         let samples = Self.samples()
         var victim = Self.victim(samples)
         let values: [UInt8] = [0, 1, 0x7f, 0x80, 0xff]
         for round in 0..<7_500 {
             if round % 500 == 0 { victim.startAnew() }
-            var frame = samples[Int(dice.below(UInt64(samples.count)))]
-            for _ in 0...dice.below(4) {
-                let at = Int(dice.below(UInt64(frame.count)))
-                switch dice.below(6) {
-                case 0: frame[at] = UInt8(truncatingIfNeeded: dice.next())
-                case 1: frame[at] = values[Int(dice.below(5))]
-                case 2: frame.insert(values[Int(dice.below(5))], at: at)
+            var frame = samples[Int(rng.below(UInt64(samples.count)))]
+            for _ in 0...rng.below(4) {
+                let at = Int(rng.below(UInt64(frame.count)))
+                switch rng.below(6) {
+                case 0: frame[at] = UInt8(truncatingIfNeeded: rng.next())
+                case 1: frame[at] = values[Int(rng.below(5))]
+                case 2: frame.insert(values[Int(rng.below(5))], at: at)
                 case 3: if frame.count > 8 { frame.remove(at: at) }
                 case 4:
                     // A run of 0xff bytes makes a varint that is close to its maximum.
                     for i in at..<min(at + 9, frame.count) { frame[i] = 0xff }
-                default: frame += samples[Int(dice.below(UInt64(samples.count)))].suffix(Int(dice.below(40)))
+                default: frame += samples[Int(rng.below(UInt64(samples.count)))].suffix(Int(rng.below(40)))
                 }
             }
             let sealed = Self.resealed(frame)

@@ -93,7 +93,7 @@ struct RestartTests {
         "converges and becomes idle after random writes, partitions, short logs and wrong clocks",
         arguments: 1...8 as ClosedRange<UInt64>)
     func randomRun(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         var settings = Replication.Settings(
             retention: .init(entries: seed % 3 == 0 ? .max : 16), operationsMs: 1_000, tombstonesMs: 2_000)
         settings.retention.memoryMs = 1_000
@@ -104,16 +104,16 @@ struct RestartTests {
         var world = LinkWorld(0, profile: .fast)
         (world.hasNetwork, world.meshLimit) = (true, 4)
         for id in 1...UInt64(size) {
-            let aheadMs = seed % 5 == 0 ? dice.below(3) * 86_400_000 : 0
+            let aheadMs = seed % 5 == 0 ? rng.below(3) * 86_400_000 : 0
             world.add(ReplicaID(id), aheadMs: aheadMs, isDurable: true, replication: settings, limits: limits)
         }
         var written: Set<String> = []
         for step in 0..<200 {
-            let i = Int(dice.below(UInt64(size)))
-            switch dice.below(12) {
+            let i = Int(rng.below(UInt64(size)))
+            switch rng.below(12) {
             case 0: world.restartFromDisk(i)
-            case 1: world.partition(Set((0..<size).filter { _ in dice.below(2) == 0 }))
-            case 2...5: world.run(milliseconds: dice.below(900))
+            case 1: world.partition(Set((0..<size).filter { _ in rng.below(2) == 0 }))
+            case 2...5: world.run(milliseconds: rng.below(900))
             default:
                 written.insert("step \(step)")
                 world.write(i, "step \(step)")

@@ -122,7 +122,7 @@ struct AbsentMemberTests {
         one.swim.encodeRemembered(into: &stored)
         var settings = Cluster.Settings(me: peer(100), name: "test", seeds: [], profile: .lan)
         settings.remembered = try Membership.remembered(stored.span.bytes)
-        let restarted = Cluster(settings, wallMs: LinkWorld.startMs, now: one.now, dice: Dice(seed: 1))
+        let restarted = Cluster(settings, wallMs: LinkWorld.startMs, now: one.now, rng: SeededRandom(seed: 1))
         #expect(ids(restarted.roster.members) == [1, 100])
     }
 

@@ -7,27 +7,27 @@ import Testing
 struct ChunkedQueueTests {
     @Test("behaves like an array, with indices that never change", arguments: 1...4 as ClosedRange<UInt64>)
     func againstArray(seed: UInt64) {
-        var dice = Dice(seed: seed)
-        let start = Int(dice.below(100))
+        var rng = SeededRandom(seed: seed)
+        let start = Int(rng.below(100))
         var queue = ChunkedQueue<UInt64>(start: start)
         var model: [UInt64] = []
         var first = start
         for _ in 0..<200 {
-            for _ in 0..<dice.below(300) {
-                let element = dice.next()
+            for _ in 0..<rng.below(300) {
+                let element = rng.next()
                 #expect(queue.append(element) == first + model.count)
                 model.append(element)
             }
-            if dice.below(3) == 0 {
+            if rng.below(3) == 0 {
                 // The new floor can also be before the start or past the end.
-                let floor = first - 5 + Int(dice.below(UInt64(model.count + 10)))
+                let floor = first - 5 + Int(rng.below(UInt64(model.count + 10)))
                 queue.drop(before: floor)
                 let gone = min(max(0, floor - first), model.count)
                 model.removeFirst(gone)
                 first += gone
             }
             if !model.isEmpty {
-                let at = Int(dice.below(UInt64(model.count)))
+                let at = Int(rng.below(UInt64(model.count)))
                 queue[first + at] += 1
                 model[at] += 1
             }
@@ -116,14 +116,14 @@ struct ReorderBufferTests {
         "tracks how far its entries are contiguous, through insertions and removals",
         arguments: 1...4 as ClosedRange<UInt64>)
     func contiguous(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         var buffer = ReorderBuffer(limitBytes: limitBytes)
         var waiting: Set<UInt64> = []
         var head: UInt64 = 0
         for _ in 0..<2_000 {
-            switch dice.below(8) {
+            switch rng.below(8) {
             case 0..<5:
-                let sequence = head + 1 + dice.below(12)
+                let sequence = head + 1 + rng.below(12)
                 buffer.keep(slot: 3, sequence: sequence, entry: bytes([1]).span.bytes)
                 waiting.insert(sequence)
             case 5, 6:
@@ -132,7 +132,7 @@ struct ReorderBufferTests {
                 buffer.remove(slot: 3, sequence: head)
                 waiting.remove(head)
             default:
-                head += dice.below(6)
+                head += rng.below(6)
                 buffer.remove(slot: 3, through: head)
                 waiting = waiting.filter { $0 > head }
             }

@@ -110,13 +110,13 @@ struct ReplicatedLogTests {
                 return sum &+ XXH64.avalanche(entry.replica.rawValue ^ XXH64.avalanche(entry.sequence ^ hash))
             }
         }
-        var dice = Dice(seed: 5)
+        var rng = SeededRandom(seed: 5)
         var log = ReplicatedLog(me: ada, retention: .init(bytes: 1 << 20))
         #expect(log.digest == 0)
         var others = (2...5).map { ReplicatedLog(me: ReplicaID($0), retention: .init(bytes: 1 << 20)) }
         for i in 0..<300 {
-            let other = Int(dice.below(4))
-            switch dice.below(10) {
+            let other = Int(rng.below(4))
+            switch rng.below(10) {
             case 0..<4: _ = log.write("mine")
             case 4..<9:
                 let position = others[other].write("\(i)")
@@ -126,7 +126,7 @@ struct ReplicatedLogTests {
                 if log.head(of: slot) == UInt64(position) { _ = log.adopt(position, from: others[other]) }
             default:
                 let slot = log.slot(of: others[other].me)
-                log.skip(slot: slot, to: log.head(of: slot) + dice.below(4), hash: dice.next())
+                log.skip(slot: slot, to: log.head(of: slot) + rng.below(4), hash: rng.next())
             }
             #expect(log.digest == expected(log))
         }

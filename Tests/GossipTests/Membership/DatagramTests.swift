@@ -178,7 +178,7 @@ struct DatagramTests {
 
     @Test("Mutations of real datagrams cause no crash")
     func fuzz() {
-        var dice = Dice(seed: 20_261_121)
+        var rng = SeededRandom(seed: 20_261_121)
         var seeds = messages.map { encode($0, rumors) } + messages.map { encode($0) }
         var limits = Membership.Limits()
         limits.members = 40
@@ -200,26 +200,26 @@ struct DatagramTests {
                 sender.incarnation.counter = UInt32(round) + 1
                 one.learn(sender)
             }
-            var bytes = seeds[Int(dice.below(UInt64(seeds.count)))]
-            for _ in 0...dice.below(3) {
-                let at = Int(dice.below(UInt64(max(1, bytes.count))))
-                switch dice.below(6) {
-                case 0 where !bytes.isEmpty: bytes[at] = UInt8(truncatingIfNeeded: dice.next())
-                case 1 where !bytes.isEmpty: bytes[at] ^= 1 << UInt8(dice.below(8))
-                case 2: bytes.removeLast(min(bytes.count, Int(dice.below(40))))
-                case 3: bytes.insert(UInt8(truncatingIfNeeded: dice.next()), at: min(at, bytes.count))
+            var bytes = seeds[Int(rng.below(UInt64(seeds.count)))]
+            for _ in 0...rng.below(3) {
+                let at = Int(rng.below(UInt64(max(1, bytes.count))))
+                switch rng.below(6) {
+                case 0 where !bytes.isEmpty: bytes[at] = UInt8(truncatingIfNeeded: rng.next())
+                case 1 where !bytes.isEmpty: bytes[at] ^= 1 << UInt8(rng.below(8))
+                case 2: bytes.removeLast(min(bytes.count, Int(rng.below(40))))
+                case 3: bytes.insert(UInt8(truncatingIfNeeded: rng.next()), at: min(at, bytes.count))
                 case 4 where !bytes.isEmpty: bytes[at] = 0xff
-                default: bytes += seeds[Int(dice.below(UInt64(seeds.count)))].suffix(Int(dice.below(80)))
+                default: bytes += seeds[Int(rng.below(UInt64(seeds.count)))].suffix(Int(rng.below(80)))
                 }
             }
             if round % 8 != 0 { bytes = resealed(bytes) }
             if round % 16 == 1 {
-                one.give(.table, Array(bytes.dropFirst(Int(dice.below(60)))))
+                one.give(.table, Array(bytes.dropFirst(Int(rng.below(60)))))
             } else {
-                one.give(.datagram(from: peer(dice.below(20)).gossip), bytes)
+                one.give(.datagram(from: peer(rng.below(20)).gossip), bytes)
             }
             if round % 50 == 0 {
-                one.now = one.now.advanced(milliseconds: dice.below(400))
+                one.now = one.now.advanced(milliseconds: rng.below(400))
                 one.give(.tick)
             }
             for effect in one.effects.list {

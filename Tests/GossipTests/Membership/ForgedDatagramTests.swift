@@ -17,14 +17,14 @@ struct ForgedDatagramTests {
         world.write(0, "before")
         let offsets = world.clusters.map(\.clock.offsetMs)
         var absences = Absences()
-        var forger = Forger(dice: Dice(seed: seed))
+        var forger = Forger(rng: SeededRandom(seed: seed))
         for i in 0..<400 {
-            for _ in 0..<forger.dice.below(4) {
+            for _ in 0..<forger.rng.below(4) {
                 world.run(milliseconds: 50)
                 absences.observe(world)
             }
             let datagram = forger.datagram(about: world.clusters.map(\.membership.me))
-            world.give(.datagram(from: datagram.from), datagram.bytes, to: Int(forger.dice.below(5)))
+            world.give(.datagram(from: datagram.from), datagram.bytes, to: Int(forger.rng.below(5)))
             if i % 50 == 0 { world.write(i % 5, "during \(i)") }
         }
         for _ in 0..<1_200 {
@@ -43,7 +43,7 @@ struct ForgedDatagramTests {
         let (ada, stranger) = (peer(2), MembershipWorld.address(90))
         let now = Instant(milliseconds: 1_000)
         var node = Membership(
-            me: peer(1), seeds: [], cluster: "test", cookie: 7, profile: .lan, dice: Dice(seed: 1), now: now)
+            me: peer(1), seeds: [], cluster: "test", cookie: 7, profile: .lan, rng: SeededRandom(seed: 1), now: now)
         var effects = Membership.Effects()
         node.handle(.linked(ada, cookie: 99), RawSpan(), summary: .init(), now: now, into: &effects)
         node.checkInvariants()
@@ -72,7 +72,7 @@ struct ForgedDatagramTests {
     func ownName() {
         let (seed, now) = (MembershipWorld.address(50), Instant(milliseconds: 1_000))
         var node = Membership(
-            me: peer(1), seeds: [seed], cluster: "test", cookie: 7, profile: .lan, dice: Dice(seed: 1), now: now)
+            me: peer(1), seeds: [seed], cluster: "test", cookie: 7, profile: .lan, rng: SeededRandom(seed: 1), now: now)
         var effects = Membership.Effects()
         for (shown, expected) in [(0, false), (node.echo, true)] {
             var bytes: [UInt8] = []
@@ -109,22 +109,22 @@ private struct Absences {
 
 /// Generates well-formed forged datagrams.
 private struct Forger {
-    var dice: Dice
+    var rng: SeededRandom
 
     private mutating func pick<Element>(_ choices: [Element]) -> Element {
-        choices[Int(dice.below(UInt64(choices.count)))]
+        choices[Int(rng.below(UInt64(choices.count)))]
     }
 
     /// A datagram with false claims about these members, and its forged source address.
     mutating func datagram(about members: [Member]) -> (from: Address, bytes: [UInt8]) {
         let stranger = Member(
-            replica: ReplicaID(dice.below(50) + 1_000), name: "stranger", gossip: MembershipWorld.address(90),
-            incarnation: Incarnation(epoch: dice.below(5) + 1), nonce: dice.next())
+            replica: ReplicaID(rng.below(50) + 1_000), name: "stranger", gossip: MembershipWorld.address(90),
+            incarnation: Incarnation(epoch: rng.below(5) + 1), nonce: rng.next())
         var sender = pick(members + [stranger, stranger])
-        if dice.below(2) == 0 { sender.nonce = dice.next() }
-        if dice.below(3) == 0 { sender.incarnation.epoch += dice.below(2_000) }
-        let clock = Membership.Summary(digest: dice.next(), clockMs: pick([0, 1 << 40, LinkWorld.startMs, 1 << 47]))
-        let (about, sequence) = (pick(members).replica, UInt32(dice.below(100)))
+        if rng.below(2) == 0 { sender.nonce = rng.next() }
+        if rng.below(3) == 0 { sender.incarnation.epoch += rng.below(2_000) }
+        let clock = Membership.Summary(digest: rng.next(), clockMs: pick([0, 1 << 40, LinkWorld.startMs, 1 << 47]))
+        let (about, sequence) = (pick(members).replica, UInt32(rng.below(100)))
         let message: Message = pick([
             .gossip, .gossip, .ping(sequence: sequence, target: about, table: 1, clock),
             .ack(sequence: sequence, of: about, table: 1, clock), .nack(sequence: sequence),
@@ -135,17 +135,17 @@ private struct Forger {
         Datagram.open(
             message, from: sender, cluster: XXH64.hash(Array("test".utf8).span.bytes),
             into: &bytes)
-        for _ in 0...dice.below(3) {
+        for _ in 0...rng.below(3) {
             var claim = pick(members + [stranger])
             claim.state = pick([.alive, .suspect, .dead, .left, .removed])
             claim.incarnation.counter = pick([claim.incarnation.counter, claim.incarnation.counter + 1, 7, .max])
             claim.incarnation.epoch = pick([
-                claim.incarnation.epoch, claim.incarnation.epoch, claim.incarnation.epoch + dice.below(1_000), 1 << 31,
+                claim.incarnation.epoch, claim.incarnation.epoch, claim.incarnation.epoch + rng.below(1_000), 1 << 31,
                 .max,
             ])
-            if dice.below(3) == 0 { claim.gossip = pick(members.map(\.gossip) + [stranger.gossip]) }
-            if dice.below(3) == 0 { claim.nonce = dice.next() }
-            Rumor(member: claim, accuser: pick(members).replica, ageMs: dice.below(100_000)).encode(into: &bytes)
+            if rng.below(3) == 0 { claim.gossip = pick(members.map(\.gossip) + [stranger.gossip]) }
+            if rng.below(3) == 0 { claim.nonce = rng.next() }
+            Rumor(member: claim, accuser: pick(members).replica, ageMs: rng.below(100_000)).encode(into: &bytes)
         }
         Datagram.seal(from: 0, &bytes)
         return (pick(members.map(\.gossip) + [stranger.gossip]), bytes)

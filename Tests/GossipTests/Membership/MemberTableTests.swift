@@ -7,19 +7,19 @@ import Testing
 struct MemberTableTests {
     @Test("matches a plain list while members join, move, die and leave", arguments: 1...3 as ClosedRange<UInt64>)
     func againstList(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         var table = MemberTable(me: peer(20))
         var model: [ReplicaID: Member] = [:]
         for _ in 0..<400 {
-            var member = peer(1 + 2 * dice.below(20))
-            member.gossip = peer(15 + dice.below(8)).gossip
-            member.name = "n\(dice.below(8))"
-            member.state = MemberState.allCases.randomElement(using: &dice)!
-            member.incarnation.counter = UInt32(dice.below(3))
+            var member = peer(1 + 2 * rng.below(20))
+            member.gossip = peer(15 + rng.below(8)).gossip
+            member.name = "n\(rng.below(8))"
+            member.state = MemberState.allCases.randomElement(using: &rng)!
+            member.incarnation.counter = UInt32(rng.below(3))
             model[member.replica] = member
             switch table.index(of: member.replica) {
             case nil: table.insert(.init(member: member, accuser: member.replica, forgetAt: member.since))
-            case let at? where dice.below(3) == 0: model[table.remove(at: at).member.replica] = nil
+            case let at? where rng.below(3) == 0: model[table.remove(at: at).member.replica] = nil
             case let at?: table[at].member = member
             }
             let all = model.values.sorted { $0.replica < $1.replica }
@@ -39,11 +39,11 @@ struct MemberTableTests {
         for number in 1...200 as ClosedRange<UInt64> { directory.add(peer(number), cookie: number) }
         let table = MemberTable(me: peer(7), among: directory, now: Instant(microseconds: 0))
         #expect(table.census.alive == 199 && table.index(of: ReplicaID(7)) == nil)
-        var dice = Dice(seed: 1)
+        var rng = SeededRandom(seed: 1)
         let fitting = table.indices.filter { $0 % oneIn == 0 }
         var seen: Set<Int> = []
         for _ in 0..<800 {
-            let drawn = table.draw(3, &dice) { $0 % oneIn == 0 }
+            let drawn = table.draw(3, &rng) { $0 % oneIn == 0 }
             #expect(Set(drawn).count == min(3, fitting.count))
             seen.formUnion(drawn)
         }
@@ -52,12 +52,12 @@ struct MemberTableTests {
 
     @Test("tracks the next suspicion to expire while suspicions begin, are confirmed and end")
     func suspicions() {
-        var dice = Dice(seed: 1)
+        var rng = SeededRandom(seed: 1)
         var all = Suspicions()
         let times: [UInt64] = [600, 400, 250, 100]
         for step in 0..<2_000 as Range<UInt64> {
-            let (replica, accuser) = (ReplicaID(dice.below(12)), ReplicaID(dice.below(9)))
-            switch dice.below(8) {
+            let (replica, accuser) = (ReplicaID(rng.below(12)), ReplicaID(rng.below(9)))
+            switch rng.below(8) {
             case 0, 1: all.begin(Suspicion(of: replica, by: accuser, at: Instant(microseconds: step * 5_000)))
             case 2: all.remove(replica)
             case 3: all.shift(byMs: 7)

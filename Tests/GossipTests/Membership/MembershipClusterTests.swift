@@ -250,7 +250,7 @@ struct MembershipClusterTests {
         let me = Member(
             replica: ReplicaID(99), name: "stray", gossip: MembershipWorld.address(7), incarnation: .init(epoch: 1))
         var stray = Membership(
-            me: me, seeds: [world.nodes[0].address], cluster: "other", profile: .lan, dice: Dice(seed: 3),
+            me: me, seeds: [world.nodes[0].address], cluster: "other", profile: .lan, rng: SeededRandom(seed: 3),
             now: world.now)
         var effects = Membership.Effects()
         stray.handle(.tick, [UInt8]().span.bytes, summary: .init(), now: world.now, into: &effects)

@@ -157,7 +157,7 @@ struct MembershipLifeTests {
                     var m = peer(1, durable: true); m.state = .dead; return m
                 }()) == 86_400_000)
         let fast = Membership(
-            me: peer(9), seeds: [], cluster: "test", profile: .fast, dice: Dice(seed: 1),
+            me: peer(9), seeds: [], cluster: "test", profile: .fast, rng: SeededRandom(seed: 1),
             now: Instant(milliseconds: 1))
         #expect(
             fast.lifetimeMs(

@@ -118,17 +118,17 @@ struct MembershipRuleTests {
 
     @Test("The ring probes every member once per round, while members join and leave")
     func ring() {
-        var dice = Dice(seed: 4)
+        var rng = SeededRandom(seed: 4)
         var ring = ProbeRing()
-        #expect(ring.next(&dice) == nil)
-        for i in 1...10 as ClosedRange<UInt64> { ring.insert(ReplicaID(i), &dice) }
-        ring.insert(ReplicaID(3), &dice)
-        _ = (0..<10).map { _ in ring.next(&dice) }
-        for _ in 0..<5 { #expect(Set((0..<10).compactMap { _ in ring.next(&dice) }).count == 10) }
-        let first = (0..<4).compactMap { _ in ring.next(&dice) }
+        #expect(ring.next(&rng) == nil)
+        for i in 1...10 as ClosedRange<UInt64> { ring.insert(ReplicaID(i), &rng) }
+        ring.insert(ReplicaID(3), &rng)
+        _ = (0..<10).map { _ in ring.next(&rng) }
+        for _ in 0..<5 { #expect(Set((0..<10).compactMap { _ in ring.next(&rng) }).count == 10) }
+        let first = (0..<4).compactMap { _ in ring.next(&rng) }
         ring.remove(first[0])
-        #expect(Set((0..<6).compactMap { _ in ring.next(&dice) }).isDisjoint(with: first), "nobody is skipped")
-        #expect(Set((0..<9).compactMap { _ in ring.next(&dice) }).count == 9)
+        #expect(Set((0..<6).compactMap { _ in ring.next(&rng) }).isDisjoint(with: first), "nobody is skipped")
+        #expect(Set((0..<9).compactMap { _ in ring.next(&rng) }).count == 9)
     }
 
     @Test("The least sent rumor goes first, and the newest among equals")
@@ -176,7 +176,7 @@ struct OneNode {
         var limits = limits
         limits.amplificationFactor = 100
         swim = Membership(
-            me: me, seeds: seeds, cluster: "test", profile: .lan, limits: limits, dice: Dice(seed: 5), now: now)
+            me: me, seeds: seeds, cluster: "test", profile: .lan, limits: limits, rng: SeededRandom(seed: 5), now: now)
     }
 
     mutating func give(_ input: Membership.Input, _ bytes: [UInt8] = []) {

@@ -105,11 +105,11 @@ struct LinkWireTests {
     func entriesRoundTrip() throws {
         var log = ReplicatedLog(me: ReplicaID(1), retention: .init(bytes: 1 << 20))
         var other = ReplicatedLog(me: ReplicaID(2), retention: .init(bytes: 1 << 20))
-        var dice = Dice(seed: 4)
+        var rng = SeededRandom(seed: 4)
         var expected: [String] = []
         for i in 0..<60 {
             var position = i
-            if dice.below(3) == 0 {
+            if rng.below(3) == 0 {
                 let theirs = other.write(.other, time: UInt64(i), body: Array("b\(i)".utf8).span.bytes)
                 let slot = log.slot(of: other.me)
                 position = other.read(theirs) { log.append(slot: slot, time: UInt64(i), entry: $0) }

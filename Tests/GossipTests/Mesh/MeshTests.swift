@@ -16,7 +16,7 @@ private struct Side {
         member = Member(
             replica: replica, name: "n\(id)", gossip: Address(ipv4: 0x7f00_0000 + UInt32(id), port: 7946),
             incarnation: Incarnation(epoch: 1))
-        mesh = Mesh(me: replica, cluster: cluster, profile: .lan, dice: Dice(seed: id))
+        mesh = Mesh(me: replica, cluster: cluster, profile: .lan, rng: SeededRandom(seed: id))
         log = ReplicatedLog(me: replica, retention: .init(bytes: 1 << 20))
     }
 

@@ -246,16 +246,16 @@ struct ReplicationTests {
 
     @Test("ends with equal vectors and hashes after links were lost at random", arguments: 1...6 as ClosedRange<UInt64>)
     func random(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         var world = LinkWorld(1, profile: .fast)
         world.hasNetwork = true
         for i in 1..<4 { world.add(ReplicaID(UInt64(i + 1))) }
         world.run(milliseconds: 2_000)
         for step in 0..<150 {
-            let (a, b) = (Int(dice.below(4)), Int(dice.below(4)))
-            switch dice.below(10) {
+            let (a, b) = (Int(rng.below(4)), Int(rng.below(4)))
+            switch rng.below(10) {
             case 0 where a != b: world.disconnect(a, b)
-            case 1, 2: world.run(milliseconds: dice.below(120))
+            case 1, 2: world.run(milliseconds: rng.below(120))
             case 3...5: if a != b { world.deliver(a, b) }
             default: world.write(a, "\(a) at \(step)")
             }

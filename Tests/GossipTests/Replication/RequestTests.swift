@@ -104,7 +104,7 @@ struct RequestTests {
 
     @Test("stays whole through repairs, restarts, short logs and snapshots", arguments: 1...4 as ClosedRange<UInt64>)
     func randomFaults(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         let settings = Replication.Settings(retention: .init(entries: seed % 2 == 0 ? 60 : .max))
         var world = LinkWorld(3, profile: .fast, replication: settings)
         world.hasNetwork = true
@@ -112,13 +112,13 @@ struct RequestTests {
         world.watchesRequests = true
         var nextID: UInt64 = 4
         for round in 0..<150 {
-            let i = Int(dice.below(3))
-            switch dice.below(12) {
+            let i = Int(rng.below(3))
+            switch rng.below(12) {
             case 0..<6:
                 // Some requests exceed the target size of a frame.
-                let size = dice.below(8) == 0 ? 30_000 : 10
+                let size = rng.below(8) == 0 ? 30_000 : 10
                 world.beginRequest(i)
-                for part in 0..<dice.below(12) {
+                for part in 0..<rng.below(12) {
                     world.write(i, Array("\(round)/\(part) ".utf8) + Array(repeating: 46, count: size))
                 }
                 world.endRequest(i)
@@ -129,7 +129,7 @@ struct RequestTests {
                 world.restart(i, as: ReplicaID(nextID), replication: settings)
                 world.run(milliseconds: 2_000)
                 nextID += 1
-            default: world.run(milliseconds: dice.below(300))
+            default: world.run(milliseconds: rng.below(300))
             }
         }
         world.run(milliseconds: 10_000)

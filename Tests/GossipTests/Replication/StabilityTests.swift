@@ -158,24 +158,24 @@ struct StabilityTests {
     @Test(
         "never passes an entry that a lagging member has not read, for any order of reading", arguments: 1...6)
     mutating func never(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         var read: [ReplicaID: UInt64] = [bob: 0, cyd: 0]
         var written: UInt64 = 0
         var collected: UInt64 = 0
         var reported = 0
         for step in 0..<3_000 as Range<UInt64> {
             let now = 100_000 + step * 100
-            switch dice.below(4) {
+            switch rng.below(4) {
             case 0:
                 written += 1
                 _ = bench.log.write(.event, time: now << 16, body: [UInt8]().span.bytes)
                 #expect(now > collected)
             case 1:
-                let peer = [bob, cyd][Int(dice.below(2))]
-                read[peer] = min(written, read[peer]! + dice.below(3))
+                let peer = [bob, cyd][Int(rng.below(2))]
+                read[peer] = min(written, read[peer]! + rng.below(3))
             case 2:
-                for peer in [bob, cyd] where dice.below(2) == 0 {
-                    bench.claim(peer, [(ada, read[peer]!)], ms: now - dice.below(2_000))
+                for peer in [bob, cyd] where rng.below(2) == 0 {
+                    bench.claim(peer, [(ada, read[peer]!)], ms: now - rng.below(2_000))
                 }
             default: bench.advance(ms: now)
             }

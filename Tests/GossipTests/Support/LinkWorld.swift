@@ -121,7 +121,7 @@ struct LinkWorld {
         next.me.nonce = newID().rawValue
         settings[i] = next
         let wallMs = wallMs[i] + now.milliseconds - Self.startedAtMs
-        clusters[i] = Cluster(next, wallMs: wallMs, now: now, dice: Dice(seed: newID().rawValue))
+        clusters[i] = Cluster(next, wallMs: wallMs, now: now, rng: SeededRandom(seed: newID().rawValue))
         clusters[i].beginLog(newID())
         (outgoing[i], wakes[i]) = ([:], now)
         isDown.remove(i)
@@ -147,7 +147,7 @@ struct LinkWorld {
         self.settings[i] = settings
         return Cluster(
             settings,
-            wallMs: wallMs ?? self.wallMs[i], now: now, dice: Dice(seed: replica.rawValue))
+            wallMs: wallMs ?? self.wallMs[i], now: now, rng: SeededRandom(seed: replica.rawValue))
     }
 
     /// The true time at the start of a test, in milliseconds since the Unix epoch.
@@ -375,7 +375,7 @@ struct LinkWorld {
             replica: newID(), name: next.me.name, gossip: next.me.gossip, incarnation: Incarnation(epoch: 1))
         settings[i] = next
         renamed.append(i)
-        _ = clusters[i].assume(next, now: now, dice: Dice(seed: lastID))
+        _ = clusters[i].assume(next, now: now, rng: SeededRandom(seed: lastID))
         clusters[i].beginLog(next.me.replica)
         for link in links where link.ends.contains(i) { close(link.id, noticedBy: link.ends.filter { $0 != i }) }
         wakes[i] = now

@@ -51,12 +51,12 @@ struct MembershipWorld {
     private(set) var nowUs: UInt64 = 1_000_000
     private var packets: [Packet] = []  // a heap, earliest first
     private var nextOrder: UInt64 = 0
-    private var dice: Dice
+    private var rng: SeededRandom
     private var effects = Membership.Effects()
     let profile: Profile
 
     init(seed: UInt64 = 1, profile: Profile = .lan) {
-        dice = Dice(seed: seed)
+        rng = SeededRandom(seed: seed)
         self.profile = profile
     }
 
@@ -80,12 +80,13 @@ struct MembershipWorld {
         protocols: Versions = Frame.protocols
     ) -> ReplicaID {
         let address = address ?? Self.address(nodes.count)
-        let id = replica ?? ReplicaID(dice.next() | 1)
+        let id = replica ?? ReplicaID(rng.next() | 1)
         let me = Member(
             replica: id, name: "n\(nodes.count)", gossip: advertise ?? address, http: "10.0.0.1:5000",
             incarnation: Incarnation(epoch: epoch), isDurable: durable, protocols: protocols)
         let membership = Membership(
-            me: me, seeds: seeds, cluster: "test", profile: profile, limits: limits, dice: Dice(seed: dice.next()),
+            me: me, seeds: seeds, cluster: "test", profile: profile, limits: limits,
+            rng: SeededRandom(seed: rng.next()),
             now: now)
         nodes.append(Node(membership: membership, address: address, wakeAt: nowUs))
         return id
@@ -186,8 +187,8 @@ struct MembershipWorld {
         guard let target = nodes.lastIndex(where: { $0.address == to && $0.isUp }),
             !cutDatagrams.contains([from, target])
         else { return }
-        guard Double(dice.below(1_000_000)) >= lossRate * 1_000_000 else { return }
-        let latencyUs = 200 + dice.below(1_800)
+        guard Double(rng.below(1_000_000)) >= lossRate * 1_000_000 else { return }
+        let latencyUs = 200 + rng.below(1_800)
         nextOrder += 1
         pushPacket(
             Packet(at: nowUs + latencyUs, order: nextOrder, from: nodes[from].address, to: target, bytes: bytes))

@@ -33,11 +33,11 @@ struct BenchTests {
 
     @Test("Percentiles of many values are at most 1.6 % above the exact ones")
     func manyValues() {
-        var dice = Dice(seed: 3)
+        var rng = SeededRandom(seed: 3)
         var histogram = DelayHistogram()
         var values: [UInt64] = []
         for _ in 0..<20_000 {
-            let value = dice.next() >> (20 + dice.below(40))
+            let value = rng.next() >> (20 + rng.below(40))
             values.append(value)
             histogram.record(value)
         }
@@ -64,10 +64,10 @@ struct BenchTests {
 
     @Test("Every order of six arrivals with repetitions ends with nothing missing and the duplicates counted")
     func everyOrder() {
-        var dice = Dice(seed: 5)
+        var rng = SeededRandom(seed: 5)
         for _ in 0..<500 {
             var check = SequenceCheck()
-            let arrivals = ([0, 1, 2, 3, 4, 5] + [1, 4] as [UInt32]).shuffled(using: &dice)
+            let arrivals = ([0, 1, 2, 3, 4, 5] + [1, 4] as [UInt32]).shuffled(using: &rng)
             let verdicts = arrivals.map { check.receive($0) }
             #expect(verdicts.count { $0 == .duplicate } == 2)
             #expect(check.missing(sent: 6) == 0)

@@ -163,28 +163,28 @@ struct AckWaitTests {
         _ = world.send(3, .postEvent, event(2))
         world.deliver()
         world.silent = [1, 2, 3]
-        var dice = Dice(seed: 5)
+        var rng = SeededRandom(seed: 5)
         var asked: [UInt64] = []
         var gone: Set<UInt64> = []
         for request in 1_000..<1_400 as Range<UInt64> {
-            let ack = "mem:\(2 + dice.below(3))"
+            let ack = "mem:\(2 + rng.below(3))"
             let response =
-                switch dice.below(4) {
+                switch rng.below(4) {
                 case 0: world.write(0, as: request, .patch("/api/graph/nodes/\(id(1))"), ack, "{}")
                 case 1: world.write(0, as: request, ack, event(2))
                 default: world.write(0, as: request, ack)
                 }
             if response == nil || world.responses(0, to: request).count == 1 { asked.append(request) }
-            if dice.below(10) == 0 {
+            if rng.below(10) == 0 {
                 world.feed(.requestAbandoned(RequestID(request)), [], to: 0)
                 if response == nil { gone.insert(request) }
             }
-            switch dice.below(8) {
+            switch rng.below(8) {
             case 0:
-                world.silent.remove(Int(1 + dice.below(3)))
+                world.silent.remove(Int(1 + rng.below(3)))
                 world.deliver()
                 world.silent = [1, 2, 3]
-            case 1: world.tick(0, afterMs: dice.below(400))
+            case 1: world.tick(0, afterMs: rng.below(400))
             default: break
             }
         }

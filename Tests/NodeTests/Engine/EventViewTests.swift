@@ -15,69 +15,69 @@ import Testing
 @Suite("The parsed view of an event")
 struct EventViewTests {
     /// A random JSON string, with varying escapes.
-    private static func text(_ dice: inout Dice) -> String {
+    private static func text(_ rng: inout SeededRandom) -> String {
         let pieces = [
             "a", "ü", "😀", #"\u0061"#, #"\""#, #"\\"#, #"\n"#, #"\ud83d\ude00"#, #"\u0000"#, "/", #"\/"#, " ", "{", "]",
             ":", "0",
         ]
-        return (0...dice.below(6)).map { _ in pieces[Int(dice.below(UInt64(pieces.count)))] }.joined()
+        return (0...rng.below(6)).map { _ in pieces[Int(rng.below(UInt64(pieces.count)))] }.joined()
     }
 
-    private static func value(_ dice: inout Dice, depth: Int = 0) -> String {
-        let space = dice.below(3) == 0 ? " " : ""
-        switch dice.below(depth > 3 ? 4 : 6) {
-        case 0: return "\"\(text(&dice))\""
-        case 1: return ["0", "-1.50", "2e3", "0.1", "12345678901234567"][Int(dice.below(5))]
+    private static func value(_ rng: inout SeededRandom, depth: Int = 0) -> String {
+        let space = rng.below(3) == 0 ? " " : ""
+        switch rng.below(depth > 3 ? 4 : 6) {
+        case 0: return "\"\(text(&rng))\""
+        case 1: return ["0", "-1.50", "2e3", "0.1", "12345678901234567"][Int(rng.below(5))]
         case 2: return "null"
         case 3: return "true"
         case 4:
             return "[\(space)"
-                + (0..<dice.below(3)).map { _ in value(&dice, depth: depth + 1) }.joined(separator: "\(space),") + "]"
+                + (0..<rng.below(3)).map { _ in value(&rng, depth: depth + 1) }.joined(separator: "\(space),") + "]"
         default:
             return "{"
-                + (0..<dice.below(3)).map { "\"k\($0)\(text(&dice))\"\(space):\(value(&dice, depth: depth + 1))" }
+                + (0..<rng.below(3)).map { "\"k\($0)\(text(&rng))\"\(space):\(value(&rng, depth: depth + 1))" }
                 .joined(separator: ",\(space)") + "\(space)}"
         }
     }
 
-    private static func event(_ dice: inout Dice) -> String {
-        let type = SEMPType.allCases[Int(dice.below(5))]
-        var payload = ["\"value\":\(dice.below(2) == 0 ? "-" : "")0.\(dice.below(1_000))"]
-        if dice.below(2) == 0 { payload.append("\"pattern\":\"\(text(&dice))\"") }
-        if dice.below(2) == 0 { payload.append("\"action\" : \"\(text(&dice))\"") }
-        if dice.below(3) == 0 { payload.append("\"\(dice.below(2) == 0 ? "α" : "alpha")\":1.\(dice.below(10))") }
-        payload.append("\"more\":\(value(&dice))")
+    private static func event(_ rng: inout SeededRandom) -> String {
+        let type = SEMPType.allCases[Int(rng.below(5))]
+        var payload = ["\"value\":\(rng.below(2) == 0 ? "-" : "")0.\(rng.below(1_000))"]
+        if rng.below(2) == 0 { payload.append("\"pattern\":\"\(text(&rng))\"") }
+        if rng.below(2) == 0 { payload.append("\"action\" : \"\(text(&rng))\"") }
+        if rng.below(3) == 0 { payload.append("\"\(rng.below(2) == 0 ? "α" : "alpha")\":1.\(rng.below(10))") }
+        payload.append("\"more\":\(value(&rng))")
         var members = [
-            "\"type\":\"\(type.word)\"", "\"scope\":\"\(text(&dice))\"", "\"trace_id\":\"\(text(&dice))\"",
-            "\"agent_id\":\"\(text(&dice))\"",
-            "\"payload\":{\(payload.shuffled(using: &dice).joined(separator: " , "))}",
+            "\"type\":\"\(type.word)\"", "\"scope\":\"\(text(&rng))\"", "\"trace_id\":\"\(text(&rng))\"",
+            "\"agent_id\":\"\(text(&rng))\"",
+            "\"payload\":{\(payload.shuffled(using: &rng).joined(separator: " , "))}",
         ]
-        if dice.below(2) == 0 {
-            members.append("\"parent_ids\" : [\"\(text(&dice))\", \"\(id(Int(dice.below(99))))\"]")
+        if rng.below(2) == 0 {
+            members.append("\"parent_ids\" : [\"\(text(&rng))\", \"\(id(Int(rng.below(99))))\"]")
         }
-        if dice.below(2) == 0 { members.append("\"timestamp\":\(value(&dice))") }
-        for i in 0..<dice.below(4) { members.append("\"x\(i)\(text(&dice))\":\(value(&dice))") }
-        return "{" + members.shuffled(using: &dice).joined(separator: ",\n") + "}"
+        if rng.below(2) == 0 { members.append("\"timestamp\":\(value(&rng))") }
+        for i in 0..<rng.below(4) { members.append("\"x\(i)\(text(&rng))\":\(value(&rng))") }
+        return "{" + members.shuffled(using: &rng).joined(separator: ",\n") + "}"
     }
 
     @Test(
         "is the same when the event is written and when it is read back",
         arguments: 1...Soak.share(1, of: 4) as ClosedRange<UInt64>)
     func rendered(seed: UInt64) throws {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         for _ in 0..<1_000 {
-            let body = Array(Self.event(&dice).utf8)
+            let body = Array(Self.event(&rng).utf8)
             let draft = try SEMPDraft(SEMPFields(body.span.bytes), body.span.bytes)
             let signals =
-                (draft.ownPatterns(body.span.bytes) ?? []) + (dice.below(2) == 0 ? [Array("more \\\"text".utf8)] : [])
-            let stamp = HybridTimestamp(milliseconds: dice.below(1 << 42), counter: 7, replica: ReplicaID(dice.next()))
+                (draft.ownPatterns(body.span.bytes) ?? []) + (rng.below(2) == 0 ? [Array("more \\\"text".utf8)] : [])
+            let stamp = HybridTimestamp(milliseconds: rng.below(1 << 42), counter: 7, replica: ReplicaID(rng.next()))
             let acceptance = Acceptance(
-                stamp: stamp, sequence: 1 + dice.below(1_000),
+                stamp: stamp, sequence: 1 + rng.below(1_000),
                 opening: Acceptance.Opening(stamp, wallMs: stamp.milliseconds, origin: JSONText.canonical("n\"0")),
                 signals: signals)
             var out: [UInt8] = []
             let view = draft.render(
-                body.span.bytes, id: UUID(random: dice.next(), dice.next()), accepted: acceptance, into: &out)
+                body.span.bytes, id: UUID(random: rng.next(), rng.next()), accepted: acceptance, into: &out)
             let json = String(decoding: out, as: UTF8.self)
             #expect(EventView(out.span.bytes) == view, "\(json)")
             #expect(json.utf8.count == out.count, "it is valid UTF-8")
@@ -161,9 +161,9 @@ struct EventViewTests {
 
     @Test("never crashes a node, for any order of the fields")
     func anyOrder() {
-        var dice = Dice(seed: 9)
+        var rng = SeededRandom(seed: 9)
         for _ in 0..<500 {
-            let json = "{\(Self.members.shuffled(using: &dice).joined(separator: ","))}"
+            let json = "{\(Self.members.shuffled(using: &rng).joined(separator: ","))}"
             guard let view = EventView(Array(json.utf8).span.bytes) else { continue }
             #expect(view.content.upperBound <= json.utf8.count)
         }
@@ -225,7 +225,7 @@ struct PeerEntryTests {
         "cannot crash the node, however their bytes are changed",
         arguments: 1...Soak.share(1, of: 4) as ClosedRange<UInt64>)
     func mutations(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         let samples: [(EntryKind, [UInt8])] = [
             (
                 .sempEvent,
@@ -240,14 +240,14 @@ struct PeerEntryTests {
         let link = world.link(0, 1)
         world.open(1, at: 0)
         for sequence in 1...5_000 as ClosedRange<UInt64> {
-            var (kind, body) = samples[Int(dice.below(2))]
-            for _ in 0...dice.below(3) where !body.isEmpty {
-                let at = Int(dice.below(UInt64(body.count)))
-                switch dice.below(4) {
-                case 0: body[at] = UInt8(truncatingIfNeeded: dice.next())
+            var (kind, body) = samples[Int(rng.below(2))]
+            for _ in 0...rng.below(3) where !body.isEmpty {
+                let at = Int(rng.below(UInt64(body.count)))
+                switch rng.below(4) {
+                case 0: body[at] = UInt8(truncatingIfNeeded: rng.next())
                 case 1: body.remove(at: at)
-                case 2: body.insert(UInt8(truncatingIfNeeded: dice.next()), at: at)
-                default: body.removeSubrange(at..<min(body.count, at + Int(dice.below(9))))
+                case 2: body.insert(UInt8(truncatingIfNeeded: rng.next()), at: at)
+                default: body.removeSubrange(at..<min(body.count, at + Int(rng.below(9))))
                 }
             }
             world.feed(.linkFrame(link), Self.frame(kind, sequence: sequence, body: body), to: 0)

@@ -13,37 +13,37 @@ import Testing
 struct FilterIndexTests {
     private static let words = ["ui", "db", "x", "save", "a b", ""]
 
-    private static func text(_ dice: inout Dice, wild: Bool) -> String {
+    private static func text(_ rng: inout SeededRandom, wild: Bool) -> String {
         var segments: [String] = []
-        for _ in 0...Int(dice.below(4)) {
-            let word = words[Int(dice.below(UInt64(wild ? 5 : 6)))]
-            segments.append(wild && dice.below(4) == 0 ? "*" : word)
+        for _ in 0...Int(rng.below(4)) {
+            let word = words[Int(rng.below(UInt64(wild ? 5 : 6)))]
+            segments.append(wild && rng.below(4) == 0 ? "*" : word)
         }
-        if wild, dice.below(3) == 0 { segments.append(">") }
+        if wild, rng.below(3) == 0 { segments.append(">") }
         return segments.joined(separator: ".")
     }
 
-    private static func filter(_ dice: inout Dice) throws -> Filter {
+    private static func filter(_ rng: inout SeededRandom) throws -> Filter {
         var filter = Filter()
-        filter.kind = dice.below(2) == 0 ? .semp : .bus
-        if dice.below(8) > 0 {
-            let pattern: AddressPattern = try #require(AddressPattern(Array(text(&dice, wild: true).utf8)))
+        filter.kind = rng.below(2) == 0 ? .semp : .bus
+        if rng.below(8) > 0 {
+            let pattern: AddressPattern = try #require(AddressPattern(Array(text(&rng, wild: true).utf8)))
             filter.address = pattern
         }
-        func some(_ prefix: String, _ dice: inout Dice) -> [[UInt8]] {
-            Set((0...dice.below(3)).map { _ in "\(prefix)\(dice.below(4))" }).sorted().map { Array($0.utf8) }
+        func some(_ prefix: String, _ rng: inout SeededRandom) -> [[UInt8]] {
+            Set((0...rng.below(3)).map { _ in "\(prefix)\(rng.below(4))" }).sorted().map { Array($0.utf8) }
         }
-        if dice.below(3) == 0 { filter.types = some("t", &dice) }
-        if dice.below(3) == 0 { filter.agents = some("a", &dice) }
+        if rng.below(3) == 0 { filter.types = some("t", &rng) }
+        if rng.below(3) == 0 { filter.agents = some("a", &rng) }
         return filter
     }
 
-    private static func event(_ dice: inout Dice) -> (EventView, [UInt8]) {
-        let (address, type, agent) = (text(&dice, wild: false), "t\(dice.below(4))", "a\(dice.below(4))")
+    private static func event(_ rng: inout SeededRandom) -> (EventView, [UInt8]) {
+        let (address, type, agent) = (text(&rng, wild: false), "t\(rng.below(4))", "a\(rng.below(4))")
         let json = Array((address + type + agent).utf8)
         let first = address.utf8.count
         let view = EventView(
-            id: UUID(high: 1, low: dice.next()), kind: dice.below(2) == 0 ? .semp : .bus,
+            id: UUID(high: 1, low: rng.next()), kind: rng.below(2) == 0 ? .semp : .bus,
             typeText: first..<first + 2, address: 0..<first, agent: first + 2..<first + 4, content: 0..<0)
         return (view, json)
     }
@@ -52,20 +52,20 @@ struct FilterIndexTests {
         "matches a linear search, once each and in order, through additions and removals",
         arguments: 1...Soak.share(1, of: 6))
     func model(seed: UInt64) throws {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         var index = FilterIndex<Int>()
         var model: [(filter: Filter, target: Int)] = []
         for step in 0..<3_000 {
-            if model.isEmpty || dice.below(5) < (step < 2_000 ? 3 : 1) {
-                let next = (filter: try Self.filter(&dice), target: Int(dice.below(40)))
+            if model.isEmpty || rng.below(5) < (step < 2_000 ? 3 : 1) {
+                let next = (filter: try Self.filter(&rng), target: Int(rng.below(40)))
                 model.append(next)
                 index.insert(next.filter, next.target)
             } else {
-                let gone = model.remove(at: Int(dice.below(UInt64(model.count))))
+                let gone = model.remove(at: Int(rng.below(UInt64(model.count))))
                 index.remove(gone.filter, gone.target)
             }
             #expect(index.count == model.count)
-            let (view, json) = Self.event(&dice)
+            let (view, json) = Self.event(&rng)
             var found = [7]
             index.match(view, json.span.bytes, into: &found)
             let expected = Set(model.filter { $0.filter.matches(view, json.span.bytes) }.map(\.target)).sorted()

@@ -18,24 +18,24 @@ struct StampOrderTests {
     @Test(
         "match a sorted list, for any order of insertions and removals", arguments: 1...4 as ClosedRange<UInt64>)
     func againstSorting(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         var order = StampOrder()
         var model: [StampOrder.Key] = []
         var floor = 0
         for position in 0..<6_000 {
             // Stamps increase within each log, but some logs are far ahead of others.
-            let slot = Int(dice.below(5))
+            let slot = Int(rng.below(5))
             // The last log was forked: its stamps go back twice.
             let time = UInt64(position) * 10 + [0, 0, 35, 4_000, 60_000 - UInt64(position / 2_000) * 3_001][slot]
             let stamp = HybridTimestamp(time: time, replica: ReplicaID(UInt64(slot)))
             order.append(position, slot: slot, time: time)
             model.append(.init(stamp: stamp, position: position))
-            if position % 500 == 499, dice.below(2) == 0 {
-                floor += Int(dice.below(UInt64(position - floor)))
+            if position % 500 == 499, rng.below(2) == 0 {
+                floor += Int(rng.below(UInt64(position - floor)))
                 order.drop(before: floor)
             }
             guard position % 250 == 0 else { continue }
-            let before = dice.below(3) == 0 ? nil : model[Int(dice.below(UInt64(model.count)))].stamp
+            let before = rng.below(3) == 0 ? nil : model[Int(rng.below(UInt64(model.count)))].stamp
             var found: [Int] = []
             func stampAt(_ position: Int) -> HybridTimestamp { model[position].stamp }
             order.descending(before: before, stamp: stampAt) { position in
@@ -55,8 +55,8 @@ struct ChainIndexTests {
         "finds every position of a hash in each chain, also where positions outgrow 32 bits",
         arguments: [0, 1 << 32 - 700])
     func chains(start: Int) {
-        var dice = Dice(seed: 1)
-        func hash() -> UInt32 { UInt32(dice.below(200)) &* 0x9e37_79b9 }
+        var rng = SeededRandom(seed: 1)
+        func hash() -> UInt32 { UInt32(rng.below(200)) &* 0x9e37_79b9 }
         let hashes = (0..<1_500).map {
             $0 % 7 == 3 ? nil : ChainIndex.Triple(id: hash(), address: hash(), trace: hash())
         }
@@ -107,28 +107,28 @@ struct EventIndexTests {
         arguments: Soak.share([(3, 3 << 20)], of: [(1, 1 << 30), (2, 1 << 30), (3, 3 << 20), (4, 3 << 20)])
             as [(UInt64, Int)])
     func againstList(seed: UInt64, logBytes: Int) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         var log = ReplicatedLog(me: ReplicaID(1), retention: .init(bytes: logBytes))
         let slots = (2...4).map { log.slot(of: ReplicaID($0)) }
         var index = EventIndex()
         var model: [Copy] = []
         let entry = Array(repeating: UInt8(0), count: 4_000)
         for step in 0..<2_600 {
-            let slot = slots[Int(dice.below(3))]
+            let slot = slots[Int(rng.below(3))]
             let ms = 1_740_000_000_000 + UInt64(step) * 1_000 + UInt64(slot - slots[0]) * 450_000
             log.applyRetention()
             let position = log.append(slot: slot, time: ms << 16 | UInt64(step), entry: entry.span.bytes)
             // Like the core before a lookup, remove the entries that the log has dropped.
             index.drop(held: log.start, remembered: log.remembered)
             model.removeAll { $0.position < log.remembered }
-            if dice.below(10) == 0 {
+            if rng.below(10) == 0 {
                 index.skip()
                 continue
             }
             var copy = Copy(
-                position: position, id: UUID(high: 1, low: dice.below(UInt64(step / 2 + 1))),
-                scope: "s\(dice.below(9))",
-                trace: "t\(dice.below(300))", stamp: log.stamp(at: position))
+                position: position, id: UUID(high: 1, low: rng.below(UInt64(step / 2 + 1))),
+                scope: "s\(rng.below(9))",
+                trace: "t\(rng.below(300))", stamp: log.stamp(at: position))
             let (view, json) = Self.event(copy.id, scope: copy.scope, trace: copy.trace)
             let outcome = index.insert(view, json.span.bytes, jsonOffset: 10, stamp: copy.stamp, log: log)
             let others = model.filter { $0.id == copy.id }

@@ -55,16 +55,16 @@ import Testing
 
     @Test("Flipping a bit in any file either leaves the responses unchanged or is reported")
     func flips() throws {
-        var dice = Dice(seed: 7)
+        var rng = SeededRandom(seed: 7)
         var outcomes: [String: Int] = [:]
         for var world in try Self.worlds() {
             let before = world.everything()
             for _ in 0..<Soak.share(15, of: 150) {
                 var broken = world
                 let files = broken.directory.contents.keys.sorted()
-                let file = files[Int(dice.below(UInt64(files.count)))]
+                let file = files[Int(rng.below(UInt64(files.count)))]
                 let size = UInt64(broken.directory.contents[file]!.count)
-                let (at, bit) = (Int(dice.below(size)), dice.below(8))
+                let (at, bit) = (Int(rng.below(size)), rng.below(8))
                 broken.directory.contents[file]![at] ^= 1 << UInt8(bit)
                 let outcome = Self.start(broken, before)
                 if case .wrong(let why) = outcome {

@@ -313,7 +313,7 @@ extension StoreWorld {
         node = RunningNode(
             try NodeCore.open(
                 settings, &directory, .init(freshReplica: ReplicaID(0xc1)), wallMilliseconds: Self.wallMs, now: now,
-                dice: Dice(seed: 99)
+                rng: SeededRandom(seed: 99)
             ) { _, _ in })
         isPrompt = false
         feed(.tick)

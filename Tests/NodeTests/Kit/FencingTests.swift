@@ -150,10 +150,10 @@ struct FencingTests {
     @Test("Each of a thousand constantly rescheduled timers fires once")
     func manyTimers() {
         var timers = LeaseTimers()
-        var dice = Dice(seed: 3)
+        var rng = SeededRandom(seed: 3)
         var last: [Int: UInt64] = [:]
         for _ in 0..<10_000 {
-            let (key, due) = (Int(dice.next() % 1_000), 1 + dice.next() % 5_000)
+            let (key, due) = (Int(rng.next() % 1_000), 1 + rng.next() % 5_000)
             timers.set("\(key)", dueMs: due, nowMs: 0, now: Instant(milliseconds: 0))
             last[key] = due
         }

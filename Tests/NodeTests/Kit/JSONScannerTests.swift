@@ -144,18 +144,18 @@ struct JSONScannerTests {
 
     @Test("agrees with Foundation on mutated texts", arguments: 1...Soak.share(1, of: 4) as ClosedRange<UInt64>)
     func mutations(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         let bytes: [UInt8] = Array("{}[]\",:\\u/0123456789eE+-.tfnabdr \n".utf8) + [0x80, 0xc3, 0xa9, 0xed, 0xf0, 0x1f]
         var valid = 0
         for _ in 0..<25_000 {
             var text = Self.sample
-            for _ in 0...dice.below(3) {
-                let at = Int(dice.below(UInt64(text.count)))
-                let byte = bytes[Int(dice.below(UInt64(bytes.count)))]
-                switch dice.below(4) {
+            for _ in 0...rng.below(3) {
+                let at = Int(rng.below(UInt64(text.count)))
+                let byte = bytes[Int(rng.below(UInt64(bytes.count)))]
+                switch rng.below(4) {
                 case 0: text.remove(at: at)
                 case 1: text.insert(byte, at: at)
-                case 2: text.swapAt(at, Int(dice.below(UInt64(text.count))))
+                case 2: text.swapAt(at, Int(rng.below(UInt64(text.count))))
                 default: text[at] = byte
                 }
             }

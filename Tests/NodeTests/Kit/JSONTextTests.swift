@@ -49,23 +49,23 @@ struct JSONTextTests {
 
     @Test("parses numbers bit-exactly", arguments: 1...4 as ClosedRange<UInt64>)
     func doubles(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         func digits(_ most: UInt64) -> String {
-            let count = 1 + dice.below(most)
-            return String((0..<count).map { _ in Character("\(dice.below(10))") })
+            let count = 1 + rng.below(most)
+            return String((0..<count).map { _ in Character("\(rng.below(10))") })
         }
         for round in 0..<25_000 {
-            var text = dice.below(2) == 0 ? "-" : ""
+            var text = rng.below(2) == 0 ? "-" : ""
             switch round % 5 {
             case 0:
                 // Any finite double, in its shortest spelling.
-                let any = Double(bitPattern: dice.next())
+                let any = Double(bitPattern: rng.next())
                 guard any.isFinite else { continue }
                 text = any.description
-            case 1: text += "\(dice.below(1 << 62)).\(digits(20))"
-            case 2: text += "\(dice.below(100)).\(String(repeating: "0", count: Int(dice.below(25))))\(digits(6))"
-            case 3: text += "\(dice.below(10)).\(digits(17))e\(dice.below(2) == 0 ? "-" : "+")\(dice.below(330))"
-            default: text += "\(dice.below(1 << dice.below(63)))"
+            case 1: text += "\(rng.below(1 << 62)).\(digits(20))"
+            case 2: text += "\(rng.below(100)).\(String(repeating: "0", count: Int(rng.below(25))))\(digits(6))"
+            case 3: text += "\(rng.below(10)).\(digits(17))e\(rng.below(2) == 0 ? "-" : "+")\(rng.below(330))"
+            default: text += "\(rng.below(1 << rng.below(63)))"
             }
             guard let expected = Double(text), expected.isFinite else { continue }
             let read = JSONText.double(Array(text.utf8).span.bytes, 0..<text.utf8.count)
@@ -88,13 +88,13 @@ struct JSONTextTests {
 
     @Test("writes whole numbers and hexadecimal digits as the standard library does")
     func numbers() {
-        var dice = Dice(seed: 1)
+        var rng = SeededRandom(seed: 1)
         func text(_ write: (inout [UInt8]) -> Void) -> String {
             var out: [UInt8] = []
             write(&out)
             return String(decoding: out, as: UTF8.self)
         }
-        for number in [0, 9, 10, 99, 100, .max] + (0..<2_000).map({ _ in dice.next() >> dice.below(64) }) {
+        for number in [0, 9, 10, 99, 100, .max] + (0..<2_000).map({ _ in rng.next() >> rng.below(64) }) {
             #expect(text { $0.append(json: number) } == "\(number)")
             #expect(text { $0.append(json: Int(truncatingIfNeeded: number)) } == "\(Int(truncatingIfNeeded: number))")
             let hex = String(number, radix: 16)

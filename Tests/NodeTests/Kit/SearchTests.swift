@@ -77,18 +77,18 @@ struct SearchTests {
         "After many changes an index equals a rebuilt one, and its scores follow the formula",
         arguments: 1...Soak.share(3, of: 20))
     func likeNaive(seed: Int) {
-        var dice = Dice(seed: UInt64(seed))
+        var rng = SeededRandom(seed: UInt64(seed))
         let vocabulary = (0..<40).map { "w\($0)" } + ["É", "東京", "Ünï-cödé"]
         func words(_ most: Int) -> String {
-            (0..<Int(dice.next() % UInt64(most))).map { _ in
+            (0..<Int(rng.next() % UInt64(most))).map { _ in
                 // Some words are much more common than others.
-                vocabulary[Int(dice.next() % UInt64(1 + dice.next() % UInt64(vocabulary.count)))]
+                vocabulary[Int(rng.next() % UInt64(1 + rng.next() % UInt64(vocabulary.count)))]
             }.joined(separator: " ")
         }
         var (index, naive) = (TextIndex(), NaiveRanking())
         for step in 0..<400 {
-            let number = UInt32(dice.next() % 60)
-            if dice.next() % 3 == 0 {
+            let number = UInt32(rng.next() % 60)
+            if rng.next() % 3 == 0 {
                 index.remove(number)
                 naive.texts[number] = nil
             } else {
@@ -167,12 +167,12 @@ struct SearchTests {
 
     @Test("Vectors with many dimensions are moved intact when others are removed", arguments: [1, 7, 8, 9, 100])
     func moved(dimension: Int) {
-        var dice = Dice(seed: 9)
+        var rng = SeededRandom(seed: 9)
         var (index, kept): (VectorIndex, [UInt32: [Float]]) = (VectorIndex(), [:])
         for _ in 0..<300 {
-            let number = UInt32(dice.next() % 20)
-            let vector = (0..<dimension).map { _ in Float(Int64(dice.next() % 2_001)) - 1_000.5 }
-            kept[number] = dice.next() % 3 == 0 ? nil : vector
+            let number = UInt32(rng.next() % 20)
+            let vector = (0..<dimension).map { _ in Float(Int64(rng.next() % 2_001)) - 1_000.5 }
+            kept[number] = rng.next() % 3 == 0 ? nil : vector
             index.set(number, kept[number])
         }
         let query = (0..<dimension).map { Float($0 % 3) - 0.5 }
@@ -187,9 +187,9 @@ struct SearchTests {
     }
     @Test("The nearest vectors are found among those that pass a filter, however few pass")
     func nearest() {
-        var dice = Dice(seed: 3)
+        var rng = SeededRandom(seed: 3)
         var index = VectorIndex()
-        func random() -> [Float] { (0..<64).map { _ in Float(Int64(dice.next() % 2_001)) - 1_000 } }
+        func random() -> [Float] { (0..<64).map { _ in Float(Int64(rng.next() % 2_001)) - 1_000 } }
         let query = random()
         for number in 0..<UInt32(VectorIndex.exactCount * 2) {
             // One in a hundred is close to the query.

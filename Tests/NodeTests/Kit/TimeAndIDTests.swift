@@ -21,10 +21,10 @@ private func iso(_ milliseconds: UInt64) -> String {
 struct ISOTimeTests {
     @Test("are formatted and parsed like Foundation's, for times across eight thousand years")
     func againstFoundation() {
-        var dice = Dice(seed: 2)
+        var rng = SeededRandom(seed: 2)
         let style = Date.ISO8601FormatStyle(includingFractionalSeconds: true)
         for _ in 0..<3_000 {
-            let ms = dice.below(253_402_300_800_000)
+            let ms = rng.below(253_402_300_800_000)
             let date = Date(timeIntervalSince1970: Double(ms / 1_000))
             let text = iso(ms)
             #expect(text.prefix(19) == style.format(date).prefix(19))
@@ -69,9 +69,9 @@ struct ISOTimeTests {
 struct UUIDTests {
     @Test("are parsed and formatted like Foundation's")
     func againstFoundation() {
-        var dice = Dice(seed: 3)
+        var rng = SeededRandom(seed: 3)
         for _ in 0..<2_000 {
-            let ours = EventID(high: dice.next(), low: dice.next())
+            let ours = EventID(high: rng.next(), low: rng.next())
             let theirs = Foundation.UUID(uuidString: ours.text)
             #expect(theirs?.uuidString.lowercased() == ours.text)
             #expect(EventID(ours.text.uppercased()) == ours)
@@ -90,8 +90,8 @@ struct UUIDTests {
 
     @Test("sort as their texts do")
     func order() {
-        var dice = Dice(seed: 4)
-        let some = (0..<200).map { _ in EventID(high: dice.below(3), low: dice.next()) }
+        var rng = SeededRandom(seed: 4)
+        let some = (0..<200).map { _ in EventID(high: rng.below(3), low: rng.next()) }
         #expect(some.sorted().map(\.text) == some.map(\.text).sorted())
     }
 

@@ -294,7 +294,7 @@ struct AgentTests {
 
     @Test("Search results after many changes equal those of a rebuilt index")
     mutating func index() {
-        var dice = Dice(seed: 7)
+        var rng = SeededRandom(seed: 7)
         var model: [String: (status: String, resources: Set<String>)] = [:]
         func check(_ world: inout NodeWorld) {
             for status in ["s0", "s1", "s2"] {
@@ -310,14 +310,14 @@ struct AgentTests {
             #expect(world.metric(0, "agents") == model.count)
         }
         for round in 0..<Soak.share(300, of: 1_500) {
-            let agent = "agent-\(dice.next() % Soak.share(140, of: 700))"
+            let agent = "agent-\(rng.next() % Soak.share(140, of: 700))"
             world.pass(milliseconds: 1)
-            if dice.next() % 4 == 0, model[agent] != nil {
+            if rng.next() % 4 == 0, model[agent] != nil {
                 #expect(world.send(0, .delete("/api/agents/\(agent)")).status == 204)
                 model[agent] = nil
             } else {
-                let status = "s\(dice.next() % 3)"
-                let resources = Set((0..<dice.next() % 4).map { _ in "r\(dice.next() % 6)" })
+                let status = "s\(rng.next() % 3)"
+                let resources = Set((0..<rng.next() % 4).map { _ in "r\(rng.next() % 6)" })
                 let list = resources.sorted().map { "\"\($0)\"" }.joined(separator: ",")
                 _ = register(0, agent, #"{"status":"\#(status)","available_resources":[\#(list)]}"#)
                 model[agent] = (status, resources)

@@ -263,7 +263,7 @@ struct BatchTests {
         "is atomic at every peer after every frame, for any arrival order",
         arguments: 1...Soak.share(1, of: 12) as ClosedRange<UInt64>)
     func everyOrder(seed: UInt64) {
-        var dice = Dice(seed: seed)
+        var rng = SeededRandom(seed: seed)
         var world = NodeWorld(clocksAheadMs: [0, 0, 0])
         let ends = [[0, 1], [0, 2], [1, 2]]
         let links = ends.map { world.link($0[0], $0[1]) }
@@ -287,17 +287,17 @@ struct BatchTests {
         }
         var count = 0
         while count < 12 || queues.joined().contains(where: { !$0.isEmpty }) {
-            if count < 12, dice.below(4) == 0 {
+            if count < 12, rng.below(4) == 0 {
                 count += 1
                 let writes = [
                     busEvent(count * 2), #"{"node":{"id":"\#(id(count * 2 + 1))","type":"t"}}"#, set("\(count)"),
                     set("k", in: "n\(count)"),
                 ]
                 handle(
-                    Int(dice.below(3)), .request(RequestID(1), .post("/api/batch"), by: .local),
+                    Int(rng.below(3)), .request(RequestID(1), .post("/api/batch"), by: .local),
                     Array(batch(writes).utf8))
             } else {
-                let (link, to) = (Int(dice.below(3)), Int(dice.below(3)))
+                let (link, to) = (Int(rng.below(3)), Int(rng.below(3)))
                 guard !queues[link][to].isEmpty else { continue }
                 handle(to, .linkFrame(links[link]), queues[link][to].removeFirst())
             }

@@ -127,13 +127,13 @@ struct ChatMessageTests {
         world.unlink(0, 1)
         var expected: [(time: Int, id: String, from: String, to: String?)] = []
         let count = Soak.share(600, of: 3_000)
-        var dice = Dice(seed: 5)
+        var rng = SeededRandom(seed: 5)
         for n in 0..<count {
             world.now = world.now.advanced(milliseconds: 1)
-            let from = ["a", "b", "c"][Int(dice.next() % 3)]
-            let isPrivate = dice.next() % 5 == 0
+            let from = ["a", "b", "c"][Int(rng.next() % 3)]
+            let isPrivate = rng.next() % 5 == 0
             let to = ["a", "b", "c"].first { $0 != from }!
-            let node = Int(dice.next() % 2)
+            let node = Int(rng.next() % 2)
             let more = isPrivate ? #","is_private":true,"to":"\#(to)""# : ""
             #expect(world.postMessage(node, from, n, more).status == 201)
             expected.append((n, id(n), from, isPrivate ? to : nil))

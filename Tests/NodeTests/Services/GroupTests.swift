@@ -395,8 +395,8 @@ struct GroupWeatherTests {
         "deliver every event until it is acknowledged, and twice only if a fault explains it",
         arguments: 1...Soak.share(1, of: 12) as ClosedRange<UInt64>)
     func weather(seed: UInt64) {
-        var dice = Dice(seed: seed)
-        func draw(_ below: Int) -> Int { Int(dice.next() % UInt64(below)) }
+        var rng = SeededRandom(seed: seed)
+        func draw(_ below: Int) -> Int { Int(rng.next() % UInt64(below)) }
         var it = GroupWorld(nodes: 3)
         var sessions: [(session: UInt64, node: Int)] = []
         var (next, number) = (UInt64(1), 0)

@@ -64,9 +64,9 @@ struct ExecutionTests {
         "Random workflows with random order, lost agents, failures and two coordinators match the interpreter",
         arguments: 0..<Soak.share(30, of: 200))
     func random(seed: UInt64) throws {
-        var dice = Dice(seed: seed)
-        let count = Int(dice.below(8)) + 1
-        let steps = (0..<count).map { number in (0..<number).filter { _ in dice.below(3) == 0 } }
+        var rng = SeededRandom(seed: seed)
+        let count = Int(rng.below(8)) + 1
+        let steps = (0..<count).map { number in (0..<number).filter { _ in rng.below(3) == 0 } }
         let definition = JSONValue.object([
             (
                 "steps",
@@ -97,7 +97,7 @@ struct ExecutionTests {
                 fields.values.sorted { $0.name < $1.name })
         }
         for _ in 0..<10_000 {
-            let node = ReplicaID(1 + dice.below(2))
+            let node = ReplicaID(1 + rng.below(2))
             var execution = try read(node)
             for (part, value) in accepted { #expect(execution.result(part)?.value == value, "a result stays") }
             if let end = execution.end {
@@ -111,7 +111,7 @@ struct ExecutionTests {
             let seat = ConsumerID(node: node, session: SessionID(1))
             let there = Workers.Worker(agent: "ada", limit: 10)
             let other = ConsumerID(node: ReplicaID(3 - node.rawValue), session: SessionID(1))
-            let workers = dice.below(10) == 0 ? [:] : [seat: there, other: there]
+            let workers = rng.below(10) == 0 ? [:] : [seat: there, other: there]
             // A node looks again at what it has written, in the same turn, until there is nothing to do.
             var rounds = 0
             while execution.end == nil {
@@ -136,12 +136,12 @@ struct ExecutionTests {
                 try #require(rounds < 100, "the decisions of one turn do not end")
             }
             // An agent answers, or fails; time passes.
-            if let part = execution.open.randomElement(&dice), let claim = execution.claim(part.name),
+            if let part = execution.open.randomElement(&rng), let claim = execution.claim(part.name),
                 claim.state == .running
             {
                 var result = PartResult(token: claim.token, agent: "ada", value: nil)
-                if dice.below(4) == 0 {
-                    (result.reason, result.retryMs) = ("no", dice.below(50))
+                if rng.below(4) == 0 {
+                    (result.reason, result.retryMs) = ("no", rng.below(50))
                 } else {
                     let input = try execution.input(part, Meter()).elements?.compactMap(\.double).map { Int($0) } ?? []
                     result.value = .number(input.reduce(part.step, +))
@@ -150,7 +150,7 @@ struct ExecutionTests {
                 result.basis = execution.resultBasis(part.name)
                 write("result/\(node)/\(part.name)", try JSONValue(result.stored), by: node)
             }
-            now += dice.below(2_000)
+            now += rng.below(2_000)
         }
         Issue.record("the execution does not end")
     }
@@ -172,8 +172,8 @@ struct ExecutionTests {
 }
 
 extension Array {
-    fileprivate func randomElement(_ dice: inout Dice) -> Element? {
-        isEmpty ? nil : self[Int(dice.below(UInt64(count)))]
+    fileprivate func randomElement(_ rng: inout SeededRandom) -> Element? {
+        isEmpty ? nil : self[Int(rng.below(UInt64(count)))]
     }
 }
 

@@ -194,7 +194,7 @@ struct NodeWorld {
             RunningNode(
                 NodeCore(
                     settings, wallMilliseconds: UInt64(Int64(Self.startMs + elapsed) + aheadMs), now: now,
-                    dice: Dice(seed: UInt64(i) + 1), router: router)))
+                    rng: SeededRandom(seed: UInt64(i) + 1), router: router)))
         sent.append([])
         broadcasts.append([])
         (streams, received) = (streams + [[]], received + [[:]])
@@ -215,7 +215,8 @@ struct NodeWorld {
         nodes[i] = RunningNode(
             try NodeCore.open(
                 settings, &directory, Engine.Opening(freshReplica: settings.replica),
-                wallMilliseconds: Self.startMs + now.milliseconds - 1_000, now: now, dice: Dice(seed: UInt64(i) + 1)
+                wallMilliseconds: Self.startMs + now.milliseconds - 1_000, now: now,
+                rng: SeededRandom(seed: UInt64(i) + 1)
             ) { _, _ in })
         journaled.insert(i)
     }

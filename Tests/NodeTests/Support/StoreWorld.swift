@@ -67,7 +67,7 @@ struct StoreWorld {
         return RunningNode(
             try NodeCore.open(
                 settings, &directory, opening, wallMilliseconds: wallMs + now.milliseconds, now: now,
-                dice: Dice(seed: starts + 1)
+                rng: SeededRandom(seed: starts + 1)
             ) { _, _ in })
     }
 

@@ -29,7 +29,7 @@ extension Dispatcher {
             )
         }
         counters.forwards += 1
-        let number = forwarded.newNumber(random: engine.dice.next())
+        let number = forwarded.newNumber(random: engine.rng.next())
         forwarded[number] = ForwardedRequests.Entry(
             job: job, body: body.array, attachment: attachment, coordinator: coordinator,
             read: coordinator.after ?? engine.cluster.log.vector,

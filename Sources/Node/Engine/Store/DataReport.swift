@@ -49,7 +49,8 @@ package struct DataReport: Sendable {
             name: "", replica: ReplicaID(1), advertise: Address(ipv4: 0, port: 0), cluster: report.cluster)
         settings.secrets = secrets
         var recovery = try Recovery(
-            settings, Declarations(), &directory, opening, wallMs: 0, now: moment, dice: Dice(seed: (0, 0, 0, 0)))
+            settings, Declarations(), &directory, opening, wallMs: 0, now: moment, rng: SeededRandom(seed: (0, 0, 0, 0))
+        )
         try recovery.read(&directory) { _, _ in }
         report.replica = recovery.node
         report.epoch = recovery.epoch

@@ -25,10 +25,10 @@ extension Engine {
     package static func open(
         _ settings: NodeSettings, _ declarations: Declarations, _ directory: inout some DataDirectory,
         _ opening: Opening, wallMilliseconds: UInt64,
-        now: @autoclosure () -> Instant, dice: Dice, progress: (_ done: UInt64, _ of: UInt64) -> Void
+        now: @autoclosure () -> Instant, rng: SeededRandom, progress: (_ done: UInt64, _ of: UInt64) -> Void
     ) throws(StoreError) -> Engine {
         var recovery = try Recovery(
-            settings, declarations, &directory, opening, wallMs: wallMilliseconds, now: now(), dice: dice)
+            settings, declarations, &directory, opening, wallMs: wallMilliseconds, now: now(), rng: rng)
         try recovery.read(&directory, progress)
         try recovery.finish(&directory, opening, now: now())
         return recovery.takeEngine()
@@ -37,11 +37,12 @@ extension Engine {
     // MARK: - Recovery
 
     /// An empty durable node, for recovery to fill.
-    package init(durable settings: NodeSettings, _ declarations: Declarations, wallMs: UInt64, now: Instant, dice: Dice)
-    {
+    package init(
+        durable settings: NodeSettings, _ declarations: Declarations, wallMs: UInt64, now: Instant, rng: SeededRandom
+    ) {
         var settings = settings
         settings.isDurable = true
-        self.init(settings, declarations, wallMilliseconds: wallMs, now: now, dice: dice)
+        self.init(settings, declarations, wallMilliseconds: wallMs, now: now, rng: rng)
     }
 
     /// Ends recovery: the engine assumes this node id and starts a new log.
@@ -50,8 +51,8 @@ extension Engine {
     ) {
         (settings.replica, settings.epoch) = (node, epoch)
         _ = cluster.assume(
-            Cluster.Settings(settings, nonce: dice.next(), remembered: remembered), now: now,
-            dice: Dice(seed: dice.next()))
+            Cluster.Settings(settings, nonce: rng.next(), remembered: remembered), now: now,
+            rng: SeededRandom(seed: rng.next()))
         self.journal = journal
         let hasPeers = remembered.contains { $0.replica != node }
         let awayMs = cluster.stampMs(now) - cluster.hybrid.last >> 16

@@ -34,9 +34,9 @@ struct Recovery: ~Copyable {
         let declarations: Declarations
         let wallMs: UInt64
         let now: Instant
-        let dice: Dice
+        let rng: SeededRandom
 
-        func engine() -> Engine { Engine(durable: settings, declarations, wallMs: wallMs, now: now, dice: dice) }
+        func engine() -> Engine { Engine(durable: settings, declarations, wallMs: wallMs, now: now, rng: rng) }
     }
     private var segments: [Segment] = []
     /// Snapshots, the newest first.
@@ -72,7 +72,7 @@ struct Recovery: ~Copyable {
     package init(
         _ settings: NodeSettings, _ declarations: Declarations, _ directory: inout some DataDirectory,
         _ opening: Engine.Opening, wallMs: UInt64,
-        now: Instant, dice: Dice
+        now: Instant, rng: SeededRandom
     ) throws(StoreError) {
         self.now = now
         var segments: [Segment] = []
@@ -98,7 +98,7 @@ struct Recovery: ~Copyable {
         var settings = settings
         settings.replica = opening.freshReplica
         node = opening.freshReplica
-        fresh = Fresh(settings: settings, declarations: declarations, wallMs: wallMs, now: now, dice: dice)
+        fresh = Fresh(settings: settings, declarations: declarations, wallMs: wallMs, now: now, rng: rng)
         engine = fresh.engine()
         seal = settings.secrets.map { RecordSeal($0) }
         found.segment = max(segments.last?.file.number ?? 0, snapshots.last?.file.number ?? 0)

@@ -136,7 +136,7 @@ extension Engine {
     /// Starts a new log, because a clone of this process may continue the current one.
     mutating func beginLog(_ reaction: inout Reaction) {
         // The clone has the same random generator, but is unlikely to have the same clock reading.
-        cluster.beginLog(ReplicaID(dice.next() ^ reaction.now.microseconds << 1 | 1))
+        cluster.beginLog(ReplicaID(rng.next() ^ reaction.now.microseconds << 1 | 1))
         notifications.occurrences.append(.membersChanged)
     }
 
@@ -147,7 +147,7 @@ extension Engine {
         notifications.occurrences.append(.stopping(why: "this node takes a new id"))
         deferrals.removeAll()
         endSessions(code: 1_012, reason: "this node takes a new id; connect again", &reaction)
-        let (old, replica) = (settings.replica, ReplicaID(dice.next() | 1))
+        let (old, replica) = (settings.replica, ReplicaID(rng.next() | 1))
         (settings.replica, settings.epoch) = (replica, 1)
         journal?.note(.renewed) { $0.append(replica: replica) }
         if !settings.seeds.contains(other) { settings.seeds.append(other) }
@@ -155,8 +155,8 @@ extension Engine {
         let remembered = cluster.roster.members.filter { $0.replica != old }
         let links = cluster.assume(
             Cluster.Settings(
-                settings, nonce: dice.next(), remembered: remembered),
-            now: reaction.now, dice: Dice(seed: dice.next()))
+                settings, nonce: rng.next(), remembered: remembered),
+            now: reaction.now, rng: SeededRandom(seed: rng.next()))
         cluster.beginLog(replica)
         for link in links {
             reaction.effects.append(.hangUp(link, flush: false))
@@ -174,10 +174,11 @@ extension Engine {
 extension Cluster {
     /// The cluster layer of a node with these settings. `nonce` identifies this start of the node.
     package init(
-        _ settings: NodeSettings, nonce: UInt64, remembered: [Member] = [], wallMs: UInt64, now: Instant, dice: Dice
+        _ settings: NodeSettings, nonce: UInt64, remembered: [Member] = [], wallMs: UInt64, now: Instant,
+        rng: SeededRandom
     ) {
         self.init(
-            Cluster.Settings(settings, nonce: nonce, remembered: remembered), wallMs: wallMs, now: now, dice: dice)
+            Cluster.Settings(settings, nonce: nonce, remembered: remembered), wallMs: wallMs, now: now, rng: rng)
     }
 }
 

@@ -33,7 +33,7 @@ struct MergeReader: ~Copyable {
         let settings = NodeSettings(
             name: "reader", replica: ReplicaID(0xf), advertise: address(3),
             replication: .init(retention: .init(bytes: logBytes)))
-        node = NodeCore(settings, wallMilliseconds: wallMs, now: moment, dice: Dice(seed: 1))
+        node = NodeCore(settings, wallMilliseconds: wallMs, now: moment, rng: SeededRandom(seed: 1))
     }
 
     /// Takes one frame. The first frame of a link opens the link. `written` holds the node's own frames until the next
@@ -80,7 +80,7 @@ struct MergeWriters: ~Copyable {
     private var reader = MergeReader()
     private var effects: [Cluster.Effect] = []
     private var out: [UInt8] = []
-    private var dice = Dice(seed: 7)
+    private var rng = SeededRandom(seed: 7)
     private var lastTime: UInt64 = 0
     /// The nodes at the ends of each link: writers 0 to 2, or the reader.
     private var ends: [LinkID: (dialler: Int, other: Int)] = [:]
@@ -105,7 +105,7 @@ struct MergeWriters: ~Copyable {
         writers.traffic.filled = writers.traffic.frames.count
         if !settings.push { writers.disconnect() }
         for _ in 0..<settings.entries {
-            let (a, b) = (writers.dice.next(), writers.dice.next())
+            let (a, b) = (writers.rng.next(), writers.rng.next())
             let field = fields[Int(a >> 32) % fields.count]
             writers.write(Int(a % UInt64(settings.documents)), [.set(field: field, value: value(b))])
         }
@@ -128,7 +128,7 @@ struct MergeWriters: ~Copyable {
             let settings = Cluster.Settings(
                 me: me, name: "hypha", seeds: [], profile: .lan,
                 replication: .init(retention: .init(bytes: i == 0 ? logBytes : 16 << 20)))
-            clusters.append(Cluster(settings, wallMs: wallMs, now: moment, dice: Dice(seed: UInt64(i) + 2)))
+            clusters.append(Cluster(settings, wallMs: wallMs, now: moment, rng: SeededRandom(seed: UInt64(i) + 2)))
         }
         for (a, b) in [(0, 1), (0, 2), (1, 2)] { connect(a, b) }
     }
@@ -136,7 +136,7 @@ struct MergeWriters: ~Copyable {
     private mutating func write(_ document: Int, _ changes: [DocumentMap.Change]) {
         var body: [UInt8] = []
         DocumentMap.encode("agent/\(document)", changes, into: &body)
-        let i = Int(dice.next() % 3)
+        let i = Int(rng.next() % 3)
         clusters[i].observe(lastTime, now: moment)
         lastTime = clusters[i].nextStamp(now: moment).time
         let put = body

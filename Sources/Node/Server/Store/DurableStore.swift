@@ -23,7 +23,7 @@ final class DurableStore {
 
     /// Starts the node from the directory. If reading takes long, its progress is logged once a second.
     func open(
-        _ settings: NodeSettings, acceptsLoss: Bool, wallMilliseconds: UInt64, dice: Dice, waker: EventLoop.Waker
+        _ settings: NodeSettings, acceptsLoss: Bool, wallMilliseconds: UInt64, rng: SeededRandom, waker: EventLoop.Waker
     ) throws(StoreError) -> NodeCore {
         var reader = try DirectoryReader(lock.directory, path: lock.path)
         let clock = MonotonicClock.now
@@ -38,7 +38,7 @@ final class DurableStore {
         var told = begin
         let core = try NodeCore.open(
             settings, &reader, opening, wallMilliseconds: wallMilliseconds,
-            now: Instant(microseconds: MonotonicClock.now()), dice: dice
+            now: Instant(microseconds: MonotonicClock.now()), rng: rng
         ) { done, all in
             let now = MonotonicClock.now()
             guard now - told >= 1_000_000 else { return }

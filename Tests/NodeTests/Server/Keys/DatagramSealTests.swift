@@ -248,12 +248,12 @@ struct DatagramSealTests {
 struct ReplayWindowTests {
     @Test("accepts each counter once, and none that is too old", arguments: 0..<20 as Range<UInt64>)
     func model(seed: UInt64) {
-        var dice = Dice(seed: seed)
-        let (start, now) = (dice.below(200), Instant(microseconds: 0))
+        var rng = SeededRandom(seed: seed)
+        let (start, now) = (rng.below(200), Instant(microseconds: 0))
         var (window, newest) = (ReplayWindow(after: start, now: now), start)
         var seen = Set(0...start)
         for _ in 0..<1_000 {
-            let counter = dice.below(20) == 0 ? newest + dice.below(50) : newest + 3 - min(newest, dice.below(40))
+            let counter = rng.below(20) == 0 ? newest + rng.below(50) : newest + 3 - min(newest, rng.below(40))
             let expected = !seen.contains(counter) && seen.count { $0 > counter } < 16
             #expect(window.isNew(counter) == expected, "\(counter) after \(newest)")
             guard expected else { continue }
@@ -266,21 +266,21 @@ struct ReplayWindowTests {
 
 @Suite("Key rings")
 struct KeyRingTests {
-    private func ring(_ dice: inout Dice) -> KeyRing {
+    private func ring(_ rng: inout SeededRandom) -> KeyRing {
         var ring = KeyRing()
-        for _ in 0..<dice.below(5) {
-            let number = UInt8(dice.below(6))
-            ring.add(ClusterKey(random: [UInt8](repeating: number, count: 36), createdMs: dice.below(3)))
-            if dice.below(4) == 0, let key = ring.keys.first { ring.drop(key.id) }
-            if dice.below(4) == 0 { ring.evict(ReplicaID(dice.below(3) + 1)) }
+        for _ in 0..<rng.below(5) {
+            let number = UInt8(rng.below(6))
+            ring.add(ClusterKey(random: [UInt8](repeating: number, count: 36), createdMs: rng.below(3)))
+            if rng.below(4) == 0, let key = ring.keys.first { ring.drop(key.id) }
+            if rng.below(4) == 0 { ring.evict(ReplicaID(rng.below(3) + 1)) }
         }
         return ring
     }
 
     @Test("merge to the same ring in any order, and a dropped key never returns", arguments: 0..<200 as Range<UInt64>)
     func merging(seed: UInt64) {
-        var dice = Dice(seed: seed)
-        let (a, b, c) = (ring(&dice), ring(&dice), ring(&dice))
+        var rng = SeededRandom(seed: seed)
+        let (a, b, c) = (ring(&rng), ring(&rng), ring(&rng))
         func merged(_ rings: KeyRing...) -> KeyRing { rings.reduce(into: KeyRing()) { $0.merge($1) } }
         #expect(merged(a, b, c) == merged(c, b, a))
         #expect(merged(a, b, b) == merged(a, b))

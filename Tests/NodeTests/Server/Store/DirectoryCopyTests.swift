@@ -41,7 +41,7 @@ private final class NodeOnDisk {
         opening.renewsReplica = lock.renews
         core = try NodeCore.open(
             NodeSettings(name: "n", replica: ReplicaID(1), advertise: Address(ipv4: 0x7f00_0001, port: 7_946)), &reader,
-            opening, wallMilliseconds: 1_740_000_000_000, now: now, dice: Dice(seed: Entropy.next()),
+            opening, wallMilliseconds: 1_740_000_000_000, now: now, rng: SeededRandom(seed: Entropy.next()),
             progress: { _, _ in })
         feed(.tick)
         feed(.turnEnded)

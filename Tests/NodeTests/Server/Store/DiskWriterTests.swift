@@ -11,7 +11,7 @@ import Transport
 private struct Bench {
     let disk: FaultyDisk
     var writer: DiskWriter<FaultyDisk>
-    var dice: Dice
+    var rng: SeededRandom
     /// The committed bytes of each segment.
     var committed: [[UInt8]] = []
     /// The bytes of the last commit, if it was not answered with `committed`.
@@ -23,14 +23,14 @@ private struct Bench {
     init(seed: UInt64 = 1) {
         disk = FaultyDisk(seed: seed)
         writer = DiskWriter(disk, directory: "data", room: Self.room, clock: { 0 })
-        dice = Dice(seed: seed)
+        rng = SeededRandom(seed: seed)
     }
 
     /// Generates `count` non-zero bytes.
     mutating func bytes(_ count: Int) -> [UInt8] {
         var bytes: [UInt8] = []
         while bytes.count < count {
-            let eight = dice.next() | 0x0101_0101_0101_0101
+            let eight = rng.next() | 0x0101_0101_0101_0101
             withUnsafeBytes(of: eight) { bytes += $0 }
         }
         return Array(bytes[..<count])

@@ -19,7 +19,7 @@ struct DurableLife: ~Copyable {
     private var jobs: [DiskJob] = []
     private var results: [DiskResult] = []
     private var now = Instant(milliseconds: 1_000)
-    private var dice: Dice
+    private var rng: SeededRandom
     private var nextRequest: UInt64 = 1
     /// The event number of each write that has no response yet, by request id.
     private var pendingWrites: [UInt64: Int] = [:]
@@ -41,7 +41,7 @@ struct DurableLife: ~Copyable {
     init(seed: UInt64, longest: Int) {
         self.longest = longest
         disk = FaultyDisk(seed: seed)
-        dice = Dice(seed: seed)
+        rng = SeededRandom(seed: seed)
         writer = Self.writer(disk)
     }
 
@@ -82,13 +82,13 @@ struct DurableLife: ~Copyable {
         let settings = NodeSettings(
             name: "n", replica: ReplicaID(1), advertise: Address(ipv4: 0x7f00_0001, port: 7_946),
             replication: .init(retention: .init(bytes: 8 << 20)))
-        var opening = Engine.Opening(freshReplica: ReplicaID(dice.next() | 1))
+        var opening = Engine.Opening(freshReplica: ReplicaID(rng.next() | 1))
         // The node has no peers, so any damage ends the test.
         opening.acceptsLoss = false
         now = now.advanced(milliseconds: 1_000)
         core = try NodeCore.open(
             settings, &directory, opening, wallMilliseconds: Self.startMs + now.milliseconds, now: now,
-            dice: Dice(seed: dice.next()), progress: { _, _ in })
+            rng: SeededRandom(seed: rng.next()), progress: { _, _ in })
         #expect(directory.quarantined.isEmpty, "nothing that was written and synced is damaged")
         starts += 1
         feed(.tick)
@@ -102,13 +102,13 @@ struct DurableLife: ~Copyable {
 
     /// One random step: a write, a disk job, a result of the disk, the end of a turn, or time.
     mutating func step() {
-        switch dice.below(16) {
+        switch rng.below(16) {
         case 0..<3: write()
         case 3..<7: workOnDisk()
         case 7..<11: if !results.isEmpty { feed(.disk(results.removeFirst())) }
         case 11..<14: feed(.turnEnded)
         default:
-            now = now.advanced(milliseconds: 1 + dice.below(3))
+            now = now.advanced(milliseconds: 1 + rng.below(3))
             feed(.tick)
         }
     }

@@ -10,13 +10,13 @@ struct DurableLifeTests {
     /// Runs a node that crashes `deaths` times, each time after at most `steps` steps.
     private static func live(seed: UInt64, steps: Int, deaths: Int, longest: Int) throws -> DurableLife {
         var life = DurableLife(seed: seed, longest: longest)
-        var dice = Dice(seed: seed &+ 1_000_000)
+        var rng = SeededRandom(seed: seed &+ 1_000_000)
         for _ in 0..<deaths {
             if !life.disk.hasPower { life.disk.restart() }
-            life.disk.nuisance = dice.below(3) == 0 ? 20 : 0
+            life.disk.nuisance = rng.below(3) == 0 ? 20 : 0
             // At any call, also during a start, the power may fail, the call may fail, or the disk may be full.
-            let call = life.disk.calls + Int(dice.below(UInt64(steps / 4)))
-            switch dice.below(6) {
+            let call = life.disk.calls + Int(rng.below(UInt64(steps / 4)))
+            switch rng.below(6) {
             case 0: break
             case 1: life.disk.faults[call] = .fails(EIO)
             case 2: life.disk.faults[call] = .fails(ENOSPC)
@@ -28,11 +28,11 @@ struct DurableLifeTests {
                 Issue.record("seed \(seed): \(error)")
                 return life
             }
-            for _ in 0..<Int(dice.below(UInt64(steps))) where life.isAlive { life.step() }
-            if dice.below(4) == 0 { try life.check() }
+            for _ in 0..<Int(rng.below(UInt64(steps))) where life.isAlive { life.step() }
+            if rng.below(4) == 0 { try life.check() }
             life.kill()
             // Written bytes survive the end of the process, but not a power failure.
-            if dice.below(3) != 0 { life.disk.restart() }
+            if rng.below(3) != 0 { life.disk.restart() }
             life.disk.faults = [:]
         }
         if !life.disk.hasPower { life.disk.restart() }

@@ -45,7 +45,7 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
     private var nameChanges: [NameChange] = []
     private var open: [Int32: Inode] = [:]
     private var nextDescriptor: Int32 = 100
-    private var dice: Dice
+    private var rng: SeededRandom
     private(set) var hasPower = true
 
     /// How many calls were made. `close` and `freeBytes` do not count, since nothing depends on them.
@@ -59,7 +59,7 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
     /// Whether the file system can reserve space.
     var canReserve = true
 
-    init(seed: UInt64 = 1) { dice = Dice(seed: seed) }
+    init(seed: UInt64 = 1) { rng = SeededRandom(seed: seed) }
 
     /// The names of all files.
     var fileNames: [String] { names.keys.sorted() }
@@ -94,7 +94,7 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
         try enter()
         guard bytes.byteCount > 0, let inode = open[file] else { throw SystemCode(number: EBADF) }
         var count = bytes.byteCount
-        if nuisance > 0, dice.below(nuisance) == 0 { count = Int(dice.below(UInt64(count))) + 1 }
+        if nuisance > 0, rng.below(nuisance) == 0 { count = Int(rng.below(UInt64(count))) + 1 }
         let growth = max(0, offset + count - inode.cached.count)
         let room = min(growth, max(0, capacity - used))
         count -= growth - room
@@ -178,7 +178,7 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
         case .losesPower:
             hasPower = false
             throw SystemCode(number: EIO)
-        case nil: if nuisance > 0, dice.below(nuisance) == 0 { throw SystemCode(number: EINTR) }
+        case nil: if nuisance > 0, rng.below(nuisance) == 0 { throw SystemCode(number: EINTR) }
         }
     }
 
@@ -187,8 +187,8 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
     /// The power fails and comes back: all files are closed, and some of the unsynced changes are lost.
     func restart() {
         // All changes, none, or some of them survive, with equal probability for the extremes.
-        let mood = dice.below(4)
-        func survives() -> Bool { mood == 0 ? false : mood == 1 ? true : dice.below(2) == 0 }
+        let mood = rng.below(4)
+        func survives() -> Bool { mood == 0 ? false : mood == 1 ? true : rng.below(2) == 0 }
         for change in nameChanges where survives() {
             switch change {
             case .made(let name, let inode): durableNames[name] = inode
@@ -202,8 +202,8 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
         for inode in durableNames.values {
             let length =
                 inode.lengths.isEmpty || !survives()
-                ? inode.durable.count : inode.lengths[Int(dice.below(UInt64(inode.lengths.count)))]
-            settle(inode) { _, count in mood == 0 ? 0 : mood == 1 ? count : Int(dice.below(UInt64(count + 1))) }
+                ? inode.durable.count : inode.lengths[Int(rng.below(UInt64(inode.lengths.count)))]
+            settle(inode) { _, count in mood == 0 ? 0 : mood == 1 ? count : Int(rng.below(UInt64(count + 1))) }
             inode.durable = Self.resized(inode.durable, length)
             inode.lengths = []
             inode.cached = inode.durable
@@ -219,8 +219,8 @@ final class FaultyDisk: FileCalls, @unchecked Sendable {
     /// Simulates a failed sync: only some sectors reach the disk, but the kernel marks all of them clean.
     private func forgetSome(_ inode: Inode) {
         let length = inode.durable.count
-        settle(inode) { _, count in Int(dice.below(UInt64(count + 1))) }
-        inode.durable = Self.resized(inode.durable, dice.below(2) == 0 ? length : inode.cached.count)
+        settle(inode) { _, count in Int(rng.below(UInt64(count + 1))) }
+        inode.durable = Self.resized(inode.durable, rng.below(2) == 0 ? length : inode.cached.count)
     }
 
     /// Applies some of the unsynced changes to each sector on the disk. `choose` gets the sector and the number of its

@@ -2,7 +2,7 @@
 ///
 /// xoshiro256** (Blackman, Vigna: "Scrambled Linear Pseudorandom Number Generators", ACM TOMS 2021), with its state
 /// filled by SplitMix64 as the authors advise. Not for secrets.
-package struct Dice: RandomNumberGenerator, Sendable {
+package struct SeededRandom: RandomNumberGenerator, Sendable {
     private var s0: UInt64
     private var s1: UInt64
     private var s2: UInt64
