@@ -173,7 +173,9 @@ class Node(Process):
         self.ws_url = f"ws://{host}:{http}/ws"
         self.gossip_address = f"{gossip_host or host}:{gossip}"
         command = [*wrap, hypha_binary(), "serve", "--name", name, "--http", f"{host}:{http}"]
-        command += ["--gossip", self.gossip_address, "--profile", profile]
+        for flag, value in ("--gossip", self.gossip_address), ("--profile", profile):
+            if flag not in extra:
+                command += [flag, value]
         if join:
             command += ["--join", ",".join(join)]
         if data:

@@ -350,23 +350,14 @@ def test_watch(three):
     with Terminal("watch", "--node", three[2].url, "--scope", f"{scope}.>", "--json") as watch, \
             Terminal("watch", "--node", three[2].url, "--topic", f"{scope}.*") as topics, \
             Terminal("watch", "--node", three[2].url) as everything:
-        # The test cannot tell when the watcher has subscribed, so it posts until the watcher prints an event.
-        stored, seen = [], set()
-
-        def arrives():
-            stored.append(three[0].emit(event(scope=f"{scope}.x")))
-            while not watch.lines.empty():
-                seen.add(json.dumps(json.loads(watch.lines.get())))
-            return any(e["id"] in line for e in stored for line in seen)
-
-        poll(arrives, 20, "watch shows an event of another peer", every=0.2)
+        poll(lambda: all("watching" in "".join(one.errors) for one in (watch, topics, everything)), 20,
+             "every watcher has subscribed")
         three[0].emit(event(scope="elsewhere"))
         last = three[0].emit(event(scope=f"{scope}.last"))
-        watch.line_with(last["id"])
+        assert json.loads(watch.line_with(""))["id"] == last["id"]
         everything.line_with(f"{scope}.last")
-        poll(lambda: three[0].emit({"topic": f"{scope}.job", "type": "done", "source": "ada"}) and not topics.lines.empty(),
-             20, "watch shows an event on a topic", every=0.2)
-        assert topics.lines.get().split()[1:4] == ["done", f"{scope}.job", "ada"]
+        three[0].emit({"topic": f"{scope}.job", "type": "done", "source": "ada"})
+        assert topics.line_with("").split()[1:4] == ["done", f"{scope}.job", "ada"]
         everything.line_with(f"{scope}.job")
         watch.child.send_signal(signal.SIGINT)
         assert watch.child.wait(5) in (0, 130, -signal.SIGINT)

@@ -42,6 +42,13 @@ def test_a_key_that_is_reused_for_another_body_is_a_conflict(node, path, body, c
     assert node.post(path, body | change, headers=key).status_code == 409
 
 
+def test_a_key_that_is_reused_for_another_note_is_a_conflict(node):
+    assert node.post("/api/agents", {"agent_id": "noted"}).ok
+    statuses = [node.post("/api/accounts/noted/grants", {"amount": 1, "note": note}, headers={"Idempotency-Key": "noted"})
+                .status_code for note in "aab"]
+    assert statuses == [200, 200, 409]
+
+
 def test_a_retry_is_recognized_after_the_chat_has_changed(node):
     chat = CHAT | {"id": "renamed", "topic": "first"}
     assert node.post("/api/chats", chat).status_code == 201

@@ -71,9 +71,14 @@ package struct KeyRing: Equatable, Sendable {
     /// The maximum number of keys including dropped ones. The oldest dropped keys are forgotten first.
     private static let maximumKnown = 64
 
+    /// The maximum number of evicted members. A node refuses to evict more.
+    package static let evictionLimit = 1_024
+    /// Leaves space for nodes that reach `evictionLimit` concurrently. Merging keeps the highest ids beyond it.
+    private static let maximumEvicted = 2 * evictionLimit
+
     /// All keys, by id.
     package private(set) var keys: [ClusterKey] = []
-    /// Evicted members, which are never sent keys. Sorted by id; above 64, the lowest id is forgotten.
+    /// Evicted members, sorted by id. They are never sent keys.
     package private(set) var evicted: [ReplicaID] = []
 
     package init(_ keys: [ClusterKey] = []) { for key in keys { add(key) } }
@@ -123,7 +128,7 @@ package struct KeyRing: Equatable, Sendable {
         guard !evicted.contains(member) else { return }
         evicted.append(member)
         evicted.sort()
-        if evicted.count > Self.maximumKnown { evicted.removeFirst() }
+        if evicted.count > Self.maximumEvicted { evicted.removeFirst() }
     }
 
     /// Merges another ring into this one, and returns whether anything changed.
@@ -186,6 +191,6 @@ package struct KeyRing: Equatable, Sendable {
             key.content = try Self.secret(&cursor, bytes)
             add(key)
         }
-        for _ in 0..<(try cursor.count(bytes, limit: Self.maximumKnown)) { evict(try cursor.replica(bytes)) }
+        for _ in 0..<(try cursor.count(bytes, limit: Self.maximumEvicted)) { evict(try cursor.replica(bytes)) }
     }
 }

@@ -223,13 +223,13 @@ final class Shell {
         -> Instance
     {
         let rng = SeededRandom(seed: (Entropy.next(), Entropy.next(), Entropy.next(), Entropy.next()))
-        let wall = WallClock.milliseconds()
         var settings = settings
         openMarker(&settings, directory: store?.path)
+        // A core derives all later wall times from this pair, so both must describe the start of the loop's turn.
+        let wall = WallClock.milliseconds() - (MonotonicClock.now() - loop.now) / 1_000
         let core =
             if let store {
-                try store.open(
-                    settings, acceptsLoss: acceptsLoss, wallMilliseconds: wall, rng: rng, waker: loop.waker)
+                try store.open(settings, acceptsLoss: acceptsLoss, rng: rng, waker: loop.waker)
             } else {
                 NodeCore(settings, wallMilliseconds: wall, now: Instant(microseconds: loop.now), rng: rng)
             }

@@ -42,6 +42,13 @@ struct EvictionTests {
         #expect(world.states[...2] == [["secret"], [], ["forged"]])
     }
 
+    @Test("An eviction is remembered after many others, whatever the member's id")
+    func manyEvictions() {
+        var ring = KeyRing()
+        for replica in (1...UInt64(KeyRing.evictionLimit)).reversed() { ring.evict(ReplicaID(replica)) }
+        #expect(ring.evicted.count == KeyRing.evictionLimit)
+    }
+
     @Test("A link that opens under a dropped key is closed before its hello", arguments: [(0, 3), (3, 0)])
     func lateLink(dialler: Int, other: Int) {
         var world = Self.world()

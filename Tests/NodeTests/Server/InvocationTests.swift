@@ -159,7 +159,7 @@ struct InvocationTests {
     func emitMistakes() {
         let start = "emit --type reward --scope s --agent a "
         #expect(
-            refusal("emit --agent a")?.message.hasPrefix("--type and --topic (or --scope) are missing; for") == true)
+            refusal("emit --agent a")?.message.hasPrefix("--topic and --type are missing; usage:") == true)
         #expect(refusal(start + "--type rewrad")?.message.hasSuffix("not 'rewrad'; did you mean 'reward'?") == true)
         #expect(refusal(start + "--payload [1]")?.message.contains("expected a JSON object, for example") == true)
         #expect(
@@ -170,7 +170,7 @@ struct InvocationTests {
         #expect(refusal(start + "--topic t")?.message.hasPrefix("--topic and --scope cannot be used together") == true)
         #expect(refusal(start + "--data 1")?.message.hasPrefix("--scope and --data cannot be used together") == true)
         #expect(refusal("emit --topic t --type x --agent a --value 1")?.message.contains("--value cannot") == true)
-        #expect(refusal("events --scope a --id b")?.message == "--scope and --id cannot be used together; choose one")
+        #expect(refusal("events --scope a --id b")?.message.hasPrefix("--scope and --id cannot be used") == true)
     }
 
     @Test(
@@ -236,20 +236,47 @@ struct InvocationTests {
     @Test("The list commands take an optional positional argument, and refuse flags that do not go together")
     func lists() throws {
         #expect(try read(AgentsCommand.self, "agents").agent == "")
-        #expect(try read(AgentsCommand.self, "agents --capability x ada").agent == "ada")
-        #expect(printed("context --help")?.contains("usage: hypha context [flags] [NAMESPACE] [KEY]\n") == true)
+        #expect(try read(AgentsCommand.self, "agents --json ada").agent == "ada")
+        #expect(printed("context --help")?.contains(" hypha context [flags] NAMESPACE KEY --delete\n") == true)
         let context = try read(ContextCommand.self, "context plans goal --set 3")
         #expect(context.namespace == "plans" && context.key == "goal" && context.value == .number("3"))
         let rows = [
-            ("context plans --set 3", "--set needs a namespace and a key"),
-            ("context plans goal --set 3 --delete", "--set and --delete cannot be used together; choose one"),
             ("messages", "AGENT is missing; usage: hypha messages AGENT"),
             ("completions tcsh", "unknown shell 'tcsh'; completions exist for bash, zsh, fish"),
         ]
         for (line, message) in rows { #expect(refusal(line)?.message == message) }
         #expect(refusal("context plans goal --set {")?.message.hasPrefix("--set: expected JSON, for example 3") == true)
-        #expect(refusal("messages bob --send hi")?.message.hasPrefix("--send and --from must be used together") == true)
-        #expect(refusal("chats --say hi")?.message.hasPrefix("--say needs a chat and --agent") == true)
+    }
+
+    @Test(
+        "An argument that would have no effect is refused",
+        arguments: [
+            ("context plans --set 3", "KEY is missing"),
+            ("context plans goal --set 3 --delete", "--set and --delete cannot be used together"),
+            ("messages bob --send hi", "--from is missing"), ("chats --say hi", "CHAT and --agent are missing"),
+            ("messages bob --from ada --send hi --all", "--all and --send and --from cannot be used together"),
+            ("execution --do cancel", "EXECUTION is missing"), ("execution e --reject", "--approve is missing"),
+            ("tasks t --post x", "TASK and --post cannot be used together"),
+            ("workflow w --run {} --delete", "--run and --delete cannot be used together"),
+            ("agents ada --status idle", "AGENT and --status cannot be used together"),
+            ("events --topic a --topic b", "--topic is given twice, but takes one value"),
+        ])
+    func modes(line: String, message: String) {
+        #expect(refusal(line)?.message.split(separator: ";").first == message[...])
+    }
+
+    @Test("A variable can complete a mode, and does not rule one out")
+    func modesWithVariables() {
+        for line in ["chats plans --say hi", "tasks t"] { #expect(refusal(line, ["HYPHA_AGENT": "ada"]) == nil) }
+    }
+
+    @Test("Modes name only the command's own operands and flags")
+    func modesAreComplete() {
+        for command in Invocation.commands {
+            let operands = command.words.map { $0.usage.filter { !"[]".contains($0) } }
+            let known = operands + command.allRows.map { "--\($0.name)" }
+            #expect(command.page.modes.flatMap(\.words).map(\.name).filter { !known.contains($0) } == [])
+        }
     }
 
     @Test("Completions and the manual page list exactly the commands and flags of the help")

@@ -11,6 +11,7 @@ struct AgentsCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "agents", summary: "List the registered agents, or show one.",
+        modes: ["[--status] [--capability] [--limit]", "AGENT"],
         examples: [
             ("agents --capability translation", "list the agents that can translate"),
             ("agents ada", "show ada's manifest"),

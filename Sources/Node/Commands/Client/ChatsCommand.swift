@@ -10,6 +10,7 @@ struct ChatsCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "chats", summary: "List chats, show a chat's messages, or post a message.",
+        modes: ["[CHAT] [--agent] [--limit]", "CHAT --agent --say"],
         examples: [
             ("chats --agent ada", "list ada's chats"), ("chats plans --limit 20", "show the last twenty messages"),
             ("chats plans --agent ada --say 'on friday?'", "post a message as ada"),
@@ -21,13 +22,6 @@ struct ChatsCommand: AsyncCommand {
             .value("say", "TEXT", \.words, "Send this message to the chat", variable: false, Read.text),
             limitFlag(\.limit),
         ] + ClientOptions.flags(\.options)
-    }
-
-    func check() throws(UsageError) {
-        if words != nil, chat.isEmpty || options.agent == nil {
-            throw Self.usageError(
-                "--say needs a chat and --agent, for example hypha chats plans --agent ada --say hello")
-        }
     }
 
     func execute() async throws {

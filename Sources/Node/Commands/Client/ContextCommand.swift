@@ -12,6 +12,7 @@ struct ContextCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "context", summary: "Show the shared context, or change it.",
+        modes: ["[NAMESPACE] [--limit]", "NAMESPACE KEY [--set]", "NAMESPACE KEY --delete"],
         examples: [
             ("context", "list the namespaces"), ("context plans", "list a namespace's keys and values"),
             ("context plans goal", "print one value as JSON"),
@@ -32,13 +33,6 @@ struct ContextCommand: AsyncCommand {
             .value("agent", "NAME", \.options.agent, "The agent that writes", Read.text),
             limitFlag(\.limit),
         ] + ClientOptions.flags(\.options)
-    }
-
-    func check() throws(UsageError) {
-        if value != nil, deletes { throw Self.usageError("--set and --delete cannot be used together; choose one") }
-        if value != nil || deletes, key.isEmpty {
-            throw Self.usageError("\(deletes ? "--delete" : "--set") needs a namespace and a key")
-        }
     }
 
     func execute() async throws {

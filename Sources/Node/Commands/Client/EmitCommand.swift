@@ -28,6 +28,9 @@ struct EmitCommand: AsyncCommand {
 
             \(ClockOption.explanation)
             """,
+        modes: [
+            "--topic --type --agent [--data]", "--scope --type --agent [--payload] [--pattern] [--value] [--parent]",
+        ],
         examples: [
             (
                 "emit --topic jobs.build --type requested --agent ada --data '{\"target\":\"docs\"}'",
@@ -67,23 +70,7 @@ struct EmitCommand: AsyncCommand {
     }
 
     func check() throws(UsageError) {
-        let required = [("--type", type), ("--topic (or --scope)", topic + scope), ("--agent", agent)]
-        let missing = required.filter(\.1.isEmpty).map(\.0)
-        guard missing.isEmpty else {
-            throw Self.usageError(
-                "\(missing.joined(separator: " and ")) \(missing.count == 1 ? "is" : "are") missing; for example "
-                    + "hypha emit --topic jobs.build --type requested --agent ada")
-        }
-        let sempFlags = [
-            ("scope", !scope.isEmpty), ("parent", !parents.isEmpty), ("payload", payload != nil),
-            ("value", value != nil), ("pattern", pattern != nil),
-        ]
-        guard topic.isEmpty else {
-            guard let (flag, _) = sempFlags.first(where: \.1) else { return }
-            throw Self.usageError("--topic and --\(flag) cannot be used together; an event on a topic has only --data")
-        }
-        guard data == nil else { throw Self.usageError("--scope and --data cannot be used together; use --payload") }
-        guard Self.sempTypes.contains(type) else {
+        guard scope.isEmpty || Self.sempTypes.contains(type) else {
             let hint = nearest(to: type, in: Self.sempTypes).map { "; did you mean '\($0)'?" } ?? ""
             throw Self.usageError(
                 "--type: with --scope, expected one of \(Self.sempTypes.joined(separator: ", ")), not '\(type)'\(hint)")

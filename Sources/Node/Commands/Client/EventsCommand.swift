@@ -15,6 +15,7 @@ struct EventsCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "events", summary: "List events, newest last.", detail: ClockOption.explanation,
+        modes: ["[--topic] [--limit]", "--scope [--limit]", "--trace [--limit]", "--id"],
         examples: [
             ("events --limit 20", "the last twenty events"),
             ("events --topic 'jobs.>'", "events on matching topics"),
@@ -33,15 +34,6 @@ struct EventsCommand: AsyncCommand {
             .count("limit", \.limit, "The maximum number of results", 1...10_000, variable: false),
             ClockOption.flag(\.clock),
         ] + ClientOptions.flags(\.options)
-    }
-
-    func check() throws(UsageError) {
-        let chosen = [("topic", topic), ("scope", scope), ("trace", trace), ("id", id)].filter { $0.1 != nil }.map {
-            "--\($0.0)"
-        }
-        guard chosen.count < 2 else {
-            throw Self.usageError("\(chosen.joined(separator: " and ")) cannot be used together; choose one")
-        }
     }
 
     func execute() async throws {

@@ -13,6 +13,7 @@ struct MessagesCommand: AsyncCommand {
     static let page = HelpPage(
         name: "messages", summary: "Show the messages in an agent's mailbox, or send it one.",
         detail: "Showing messages does not remove them from the mailbox.",
+        modes: ["AGENT [--all] [--limit]", "AGENT --from --send"],
         examples: [
             ("messages bob", "show bob's mailbox"),
             ("messages bob --all", "show all messages that bob sent or received"),
@@ -26,13 +27,6 @@ struct MessagesCommand: AsyncCommand {
             .value("from", "NAME", \.sender, "With --send: the sender", variable: false, Read.text),
             limitFlag(\.limit),
         ] + ClientOptions.flags(\.options)
-    }
-
-    func check() throws(UsageError) {
-        if (words == nil) != (sender == nil) {
-            throw Self.usageError(
-                "--send and --from must be used together: hypha messages bob --from ada --send 'how far?'")
-        }
     }
 
     func execute() async throws {

@@ -11,6 +11,7 @@ struct WorkflowCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "workflow", summary: "List workflows, show one as a graph, define one, or run it.",
+        modes: ["[NAME]", "NAME [--set] [--run]", "NAME --delete"],
         examples: [
             ("workflow report --set report.json", "create or update the workflow"),
             ("workflow report --run '{\"topic\":\"ants\"}'", "run it and print the result"),
@@ -24,12 +25,6 @@ struct WorkflowCommand: AsyncCommand {
                 Read.json(example: #"'{"topic":"ants"}'"#)),
             .toggle("delete", \.deletes, "Delete the workflow", variable: false),
         ] + ClientOptions.flags(\.options)
-    }
-
-    func check() throws(UsageError) {
-        if name.isEmpty, !file.isEmpty || input != nil || deletes {
-            throw Self.usageError("--set, --run and --delete need a workflow name")
-        }
     }
 
     func execute() async throws {
@@ -92,6 +87,7 @@ struct ExecutionCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "execution", summary: "List workflow executions, newest first, or show, control or approve one.",
+        modes: ["[--workflow] [--status] [--limit]", "EXECUTION [--do]", "EXECUTION --approve [--reject] [--agent]"],
         examples: [
             ("execution --status running", "list running executions"),
             ("execution 6f3a…", "show its steps on a timeline"),

@@ -52,14 +52,14 @@ package struct ArgumentReader {
             let parts = argument.split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false)
             let row = try row(forFlag: String(parts[0]))
             if parts.count == 2 {
-                append(String(parts[1]), to: row)
+                try append(String(parts[1]), to: row)
             } else if row.placeholder.isEmpty {
-                append("true", to: row)
+                try append("true", to: row)
             } else {
                 guard index < arguments.count, !arguments[index].hasPrefix("--") else {
                     throw fail("--\(row.name) needs a value: \(row.usage)")
                 }
-                append(arguments[index], to: row)
+                try append(arguments[index], to: row)
                 index += 1
             }
         }
@@ -136,11 +136,24 @@ package struct ArgumentReader {
                 }
             }
         }
+        try checkMode(Settings.page, operands: Settings.operands.map(\.placeholder))
         try settings.check()
         return settings
     }
 
-    private mutating func append(_ text: String, to row: FlagRow) {
+    private func checkMode(_ page: HelpPage, operands: [String]) throws(UsageError) {
+        let origins = rows.compactMap { row in given[row.name].map { (flag: "--\(row.name)", origin: $0[0].origin) } }
+        let typed = operands.prefix(words.count) + origins.filter { $0.flag == $0.origin }.map(\.flag)
+        guard let mismatch = Mode.mismatch(page.modes, typed: Array(typed), inherited: origins.map(\.flag)) else {
+            return
+        }
+        throw fail("\(mismatch); usage:" + page.synopsis(rows, operands: []).map { "\n  \($0)" }.joined())
+    }
+
+    private mutating func append(_ text: String, to row: FlagRow) throws(UsageError) {
+        if !row.isList, let earlier = given[row.name]?.last, earlier.text != text {
+            throw fail("--\(row.name) is given twice, but takes one value; choose '\(earlier.text)' or '\(text)'")
+        }
         given[row.name, default: []].append(Given(text: text, origin: "--\(row.name)"))
     }
 

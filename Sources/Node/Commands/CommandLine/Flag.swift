@@ -41,7 +41,7 @@ package struct Flag<Settings> {
     /// Stores one value. The first value of a list replaces the default.
     let store: (_ text: String, _ isFirst: Bool, inout Settings) throws(BadValue) -> Void
 
-    /// A flag with one value. If it is given twice, the last value wins.
+    /// A flag with one value.
     package static func value<Value>(
         _ name: String, _ placeholder: String, _ path: WritableKeyPath<Settings, Value>, _ summary: String,
         default fallback: String = "", variable: Bool = true,

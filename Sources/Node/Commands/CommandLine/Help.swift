@@ -9,20 +9,30 @@ package struct HelpPage: Sendable {
     let detail: String
     /// The text after the flags in the usage line.
     let tail: String
+    /// The combinations of operands and flags that the command accepts; empty if it accepts all.
+    let modes: [Mode]
     /// Example commands, without the leading `hypha`, and their descriptions.
     let examples: [(command: String, meaning: String)]
 
     package init(
-        name: String, summary: String, detail: String = "", tail: String = "",
+        name: String, summary: String, detail: String = "", tail: String = "", modes: [Mode] = [],
         examples: [(command: String, meaning: String)]
     ) {
         (self.name, self.summary, self.detail, self.tail, self.examples) = (name, summary, detail, tail, examples)
+        self.modes = modes
+    }
+
+    /// One line for each way to call the command.
+    func synopsis(_ shown: [FlagRow], operands: [String]) -> [String] {
+        let start = "hypha \(name)\(shown.isEmpty ? "" : " [flags]")"
+        let endings = modes.isEmpty ? [operands.map { " \($0)" }.joined()] : modes.map { $0.usage(shown) }
+        return endings.map { start + $0 + tail }
     }
 
     /// The whole help of a command: usage, operands, aligned flags with their variables, examples.
     func text(_ shown: [FlagRow], operands: [(usage: String, summary: String)]) -> String {
-        let words = operands.map { " \($0.usage)" }.joined()
-        var lines = [summary, "", "usage: hypha \(name)\(shown.isEmpty ? "" : " [flags]")\(words)\(tail)"]
+        let usage = synopsis(shown, operands: operands.map(\.usage)).joined(separator: "\n       ")
+        var lines = [summary, "", "usage: \(usage)"]
         if !detail.isEmpty { lines += ["", detail] }
         if !operands.isEmpty {
             let width = operands.map(\.usage.count).max() ?? 0

@@ -14,9 +14,8 @@ package enum ManPage {
         for (group, command) in groups.flatMap({ group in group.commands.map { (group, $0) } }) {
             if command == group.commands[0] { lines.append(".SH \"COMMANDS: \(group.title.uppercased())\"") }
             let page = command.page
-            let words = command.words.map { " \($0.usage)" }.joined()
-            let flags = command.rows.isEmpty ? "" : " [flags]"
-            lines += [".SS \"hypha \(escaped(page.name + flags + words + page.tail))\"", escaped(page.summary)]
+            let synopsis = page.synopsis(command.rows, operands: command.words.map(\.usage))
+            lines += synopsis.map { ".SS \"\(escaped($0))\"" } + [escaped(page.summary)]
             if !page.detail.isEmpty {
                 lines += [".PP"] + page.detail.split(separator: "\n").map { escaped(String($0)) }
             }

@@ -13,6 +13,11 @@ extension Engine {
         guard cluster.keys.count < KeyRing.limit || name != nil else {
             throw .conflict("\(KeyRing.limit) keys are in use; drop one first: hypha key drop ID")
         }
+        guard name == nil || cluster.evictedCount < KeyRing.evictionLimit else {
+            throw .conflict(
+                "the cluster has evicted \(KeyRing.evictionLimit) members, which is the limit; move its data to a new cluster"
+            )
+        }
         let member = try name.map { (name) throws(NodeError) in try self.member(named: name) }
         let evicted = member?.replica
         // An unlinked member would miss the new key and be locked out too. In a large cluster, neighbours relay keys.

@@ -23,7 +23,7 @@ final class DurableStore {
 
     /// Starts the node from the directory. If reading takes long, its progress is logged once a second.
     func open(
-        _ settings: NodeSettings, acceptsLoss: Bool, wallMilliseconds: UInt64, rng: SeededRandom, waker: EventLoop.Waker
+        _ settings: NodeSettings, acceptsLoss: Bool, rng: SeededRandom, waker: EventLoop.Waker
     ) throws(StoreError) -> NodeCore {
         var reader = try DirectoryReader(lock.directory, path: lock.path)
         let clock = MonotonicClock.now
@@ -37,7 +37,7 @@ final class DurableStore {
         let begin = MonotonicClock.now()
         var told = begin
         let core = try NodeCore.open(
-            settings, &reader, opening, wallMilliseconds: wallMilliseconds,
+            settings, &reader, opening, wallMilliseconds: WallClock.milliseconds(),
             now: Instant(microseconds: MonotonicClock.now()), rng: rng
         ) { done, all in
             let now = MonotonicClock.now()

@@ -70,7 +70,7 @@ package struct Accounts: Service {
     // MARK: - Moving credits
 
     /// Why credits were moved.
-    package struct Reason: JSONRecord {
+    package struct Reason: JSONRecord, Equatable {
         package enum Kind: String, CaseIterable, Sendable { case grant, transfer, reserved, returned, reward }
 
         fileprivate var kind = Kind.grant
@@ -192,7 +192,7 @@ package struct Accounts: Service {
             throw .forbidden("only operators grant credits, and the request comes from an agent (Hypha-Agent)")
         }
         try tx.agents.check(grant.agent)
-        if try !Self.isKnown(grant.id, grant.agent, grant.amount, other: nil, tx) {
+        if try !Self.isKnown(grant.id, grant.agent, grant.amount, Reason(.grant, note: grant.note), tx) {
             try Self.checkMayEarn(grant.amount, grant.agent, tx)
             try Self.add(grant.amount, to: grant.agent, Reason(.grant, note: grant.note), id: grant.id, &tx)
             moved += 1
@@ -211,7 +211,7 @@ package struct Accounts: Service {
         guard to != from else { throw NodeError.invalid(field: "to", "must differ from the paying agent") }
         let id = transfer.payment.id ?? tx.newID()
         return try .spending(&self, &tx, refusals: \Self.refused) { accounts, tx in
-            if try !Self.isKnown(id, from, -amount, other: to, tx) {
+            if try !Self.isKnown(id, from, -amount, Reason(.transfer, other: to, note: note), tx) {
                 try Self.checkMayEarn(amount, to, tx)
                 guard try Self.take(amount, from: from, Reason(.transfer, other: to, note: note), id: id, &tx) else {
                     return try Self.lacking(amount, of: from, tx)
@@ -225,11 +225,11 @@ package struct Accounts: Service {
 
     /// Whether a request with this id was already executed.
     private static func isKnown(
-        _ id: UUID?, _ agent: Name, _ amount: Int, other: Name?, _ tx: borrowing Transaction
+        _ id: UUID?, _ agent: Name, _ amount: Int, _ reason: Reason, _ tx: borrowing Transaction
     ) throws(NodeError) -> Bool {
         guard let id, let position = tx.events.position(of: id) else { return false }
         guard let known = try movement(at: position, for: .node, tx)?.movement, known.agent == agent,
-            known.entry.amount == amount, known.entry.reason.other == other
+            known.entry.amount == amount, known.entry.reason == reason
         else { throw .conflict("the id \(id.text) is already in use; give each transfer a unique id") }
         return true
     }
