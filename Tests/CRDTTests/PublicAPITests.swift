@@ -4,7 +4,7 @@ import Testing
 
 @Suite("The public API of CRDT")
 struct PublicAPITests {
-    private let (first, second) = (ReplicaID(1), ReplicaID(2))
+    private let first = ReplicaID(1), second = ReplicaID(2)
 
     @Test("Replicas converge by exchanging encoded puts, and a third catches up from their state")
     func documents() throws {

@@ -43,8 +43,7 @@ def test_a_key_that_is_reused_for_another_body_is_a_conflict(node, path, body, c
 
 
 def test_a_key_that_is_reused_for_another_note_is_a_conflict(node):
-    assert node.post("/api/agents", {"agent_id": "noted"}).ok
-    statuses = [node.post("/api/accounts/noted/grants", {"amount": 1, "note": note}, headers={"Idempotency-Key": "noted"})
+    statuses = [node.post("/api/accounts/bob/grants", {"amount": 1, "note": note}, headers={"Idempotency-Key": "noted"})
                 .status_code for note in "aab"]
     assert statuses == [200, 200, 409]
 

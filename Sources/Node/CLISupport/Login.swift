@@ -21,7 +21,7 @@ package struct Login {
     /// The cluster's authority bundled with the system's, for programs that accept only one file.
     package static var bundle: String { directory + "/bundle.pem" }
     /// The certificate authorities that commands trust when they connect to a node.
-    package static var trust: TLSClient.Trust { .system(andFile: access(authority, R_OK) == 0 ? authority : nil) }
+    package static var trust: TLSTrust { .system(andFile: access(authority, R_OK) == 0 ? authority : nil) }
     private static var path: String { directory + "/login" }
     private static let systemBundles = [
         "/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem",

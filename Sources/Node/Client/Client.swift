@@ -11,9 +11,6 @@ import Transport
 /// Copies of a client share their connections, current node and causal tokens, and may be used from any task. Methods
 /// throw ``APIError``, ``ConnectionError`` or `CancellationError`.
 public struct Client: Sendable {
-    /// The certificate authorities that may sign a node's certificate.
-    public typealias Trust = TLSClient.Trust
-
     private final class Shared: Sendable {
         let nodeIndex = Mutex(0)
         let clocks = Mutex(ClockSet())
@@ -42,7 +39,7 @@ public struct Client: Sendable {
     ///   - tenant: The tenant on whose behalf an operator acts.
     public init(
         nodes: [NodeURL] = [.local], agent: String? = nil, token: String? = nil, tenant: String? = nil,
-        trust: Trust = .system(andFile: nil), connectTimeout: Duration = .seconds(3)
+        trust: TLSTrust = .system(andFile: nil), connectTimeout: Duration = .seconds(3)
     ) {
         precondition(!nodes.isEmpty, "a client needs at least one node")
         (self.nodes, self.agent, self.token, self.tenant) = (nodes, agent, token, tenant)

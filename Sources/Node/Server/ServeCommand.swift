@@ -214,9 +214,9 @@ struct ServeCommand: Command, Equatable {
             throw Self.usageError("--tls-cert and --tls-key must be given together")
         }
         if webTokens.file.isEmpty, webTokens != Self().webTokens {
-            throw Self.refusal("--jwt-issuer and --jwt-audience apply to the tokens of --jwks; name that file")
+            throw Self.usageError("--jwt-issuer and --jwt-audience apply to the tokens of --jwks; name that file")
         }
-        if nats.isEmpty, !natsPassed.isEmpty { throw Self.refusal("--nats-pass applies to --nats; add that flag") }
+        if nats.isEmpty, !natsPassed.isEmpty { throw Self.usageError("--nats-pass applies to --nats; add that flag") }
         if lan, data.isEmpty {
             throw Self.usageError("--lan keeps the cluster's key in the data directory; name one with --data")
         }
@@ -228,7 +228,7 @@ struct ServeCommand: Command, Equatable {
     /// Refuses a non-loopback client address if the node has no way to offer TLS, unless `--insecure` is set.
     func checkClients(haveKey: Bool) throws(UsageError) {
         if !clientAuthorities.isEmpty, !haveKey, tlsKey.isEmpty {
-            throw Self.refusal("--client-ca needs TLS; add --tls-cert and --tls-key, or --key-file")
+            throw Self.usageError("--client-ca needs TLS; add --tls-cert and --tls-key, or --key-file")
         }
         guard !haveKey, !isInsecure, tlsKey.isEmpty, let exposed = (http + nats).first(where: { !$0.isLoopback })
         else { return }
@@ -244,7 +244,7 @@ struct ServeCommand: Command, Equatable {
 
     /// Refuses a peer port that would let any host on the network join without a key.
     func checkPeers(haveKey: Bool) throws(UsageError) {
-        if isKeyOptional, !haveKey { throw Self.refusal("--key-optional introduces a key; name it with --key-file") }
+        if isKeyOptional, !haveKey { throw Self.usageError("--key-optional introduces a key; name it with --key-file") }
         if !haveKey, !isInsecure, !gossip.isLoopback {
             throw Self.usageError(
                 "\(gossip) can be reached from other machines, and without a key any of them could join the cluster. "

@@ -1,24 +1,24 @@
 import Glibc
 
+/// The certificate authorities that a TLS client trusts.
+public enum TLSTrust: Equatable, Sendable {
+    /// The system's trust store, plus the certificates in an optional PEM file.
+    case system(andFile: String?)
+    /// Only the certificates in this PEM text.
+    case only(String)
+    /// The server is not verified. Never send a credential over such a connection.
+    case unverified
+}
+
 /// The client side of a TLS connection. The caller reads the socket and passes the data to `receive`; output is written
 /// to the socket directly.
 package final class TLSClient {
-    /// The certificate authorities that the client trusts.
-    package enum Trust: Equatable, Sendable {
-        /// The system's trust store, plus the certificates in an optional PEM file.
-        case system(andFile: String?)
-        /// Only the certificates in this PEM text.
-        case only(String)
-        /// The server is not verified. Never send a credential over such a connection.
-        case unverified
-    }
-
     private let library: OpenSSL
     private let context: OpaquePointer?
     private let stream: TLSStream
 
     /// `host` is the DNS name or IP address that the server's certificate must match.
-    package init(_ library: OpenSSL, descriptor: Int32, host: String, trust: Trust) {
+    package init(_ library: OpenSSL, descriptor: Int32, host: String, trust: TLSTrust) {
         self.library = library
         context = library.SSL_CTX_new(library.TLS_method())
         _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, moving write buffer

@@ -10,7 +10,7 @@ struct SignalCollapseTests {
     @Test("an operation takes 32 bytes")
     func memory() {
         #expect(MemoryLayout<Signal.Operation>.stride == 32)
-        #expect(MemoryLayout<SignalMap.Held?>.stride + SignalQueue.bytesPerSignal <= 128)
+        #expect(MemoryLayout<SignalMap.StoredSignal?>.stride + SignalQueue.bytesPerSignal <= 128)
         var operation = Signal.Operation(.penalty(loss: 0.5), at: stamp(1))
         for strength in [0, 0.01, 0.3, 1] {
             operation.strength = strength

@@ -118,7 +118,7 @@ struct RandomPuts {
     }
 
     private mutating func change() -> DocumentMap.Change {
-        let field = "field \(Int.random(in: 0..<5, using: &rng))"
+        let field = "field \(Int.random(in: 0..<5, using: &generator))"
         switch Int.random(in: 0..<12, using: &generator) {
         case 0..<2: return .create
         case 2: return .remove

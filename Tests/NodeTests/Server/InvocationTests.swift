@@ -160,7 +160,7 @@ struct InvocationTests {
         let start = "emit --type reward --scope s --agent a "
         #expect(
             refusal("emit --agent a")?.message.hasPrefix("--topic and --type are missing; usage:") == true)
-        #expect(refusal(start + "--type rewrad")?.message.hasSuffix("not 'rewrad'; did you mean 'reward'?") == true)
+        #expect(refusal("emit --scope s --agent a --type rewrad")?.message.hasSuffix("not 'rewrad'; did you mean 'reward'?") == true)
         #expect(refusal(start + "--payload [1]")?.message.contains("expected a JSON object, for example") == true)
         #expect(
             refusal(start + "--payload {")?.message

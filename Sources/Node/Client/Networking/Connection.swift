@@ -14,7 +14,7 @@ package actor Connection {
 
     /// Connects to the first of the node's addresses that accepts. The timeout applies to the name lookup and to each
     /// address separately.
-    package static func open(to node: NodeURL, trust: TLSClient.Trust, timeout: Duration) async throws -> Connection {
+    package static func open(to node: NodeURL, trust: TLSTrust, timeout: Duration) async throws -> Connection {
         var reason = "the host has no address"
         for address in try await resolve(node, timeout: timeout) {
             do {
@@ -72,7 +72,7 @@ package actor Connection {
         }
     }
 
-    private func startTLS(trust: TLSClient.Trust, until deadline: ContinuousClock.Instant) async throws {
+    private func startTLS(trust: TLSTrust, until deadline: ContinuousClock.Instant) async throws {
         do {
             let tls = TLSClient(try OpenSSL.shared.get(), descriptor: descriptor, host: node.target.host, trust: trust)
             while try !tls.continueHandshake() {

@@ -11,11 +11,11 @@ package final class ConnectionPool: Sendable {
     /// Shorter than the 60 s after which many proxies close an idle connection.
     private static let maximumIdleTime = Duration.seconds(50)
 
-    private let trust: TLSClient.Trust
+    private let trust: TLSTrust
     private let connectTimeout: Duration
     private let idle = Mutex<[NodeURL: [Idle]]>([:])
 
-    package init(trust: TLSClient.Trust, connectTimeout: Duration) {
+    package init(trust: TLSTrust, connectTimeout: Duration) {
         (self.trust, self.connectTimeout) = (trust, connectTimeout)
     }
 
