@@ -33,7 +33,7 @@ extension Engine {
         out.gauge("clock_waiting", "Requests waiting for their Hypha-Clock.", waits.count)
         out.counter("clock_waits_total", "Requests that had to wait for their Hypha-Clock.", counters.clockWaits)
         out.counter(
-            "clock_timeouts_total", "Writes that timed out waiting for acknowledgements.", counters.clockTimeouts)
+            "clock_timeouts_total", "Requests that timed out waiting for their Hypha-Clock.", counters.clockTimeouts)
         out.counter(
             "clock_refused_total", "Requests refused because too many were waiting for their Hypha-Clock.",
             counters.clockRefused)

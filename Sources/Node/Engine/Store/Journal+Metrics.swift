@@ -13,6 +13,6 @@ extension Journal {
             "gate_effects", "Responses, frames and messages held until the writes that they depend on are on disk.",
             barrier.count
         )
-        out.gauge("gate_bytes", "Bytes written for groups' progress.", barrier.byteCount)
+        out.gauge("gate_bytes", "Bytes of output held until writes are on disk.", barrier.byteCount)
     }
 }
