@@ -81,12 +81,6 @@ def parse(markdown: str) -> list[Step]:
     return steps
 
 
-def commands(page: Path) -> list[str]:
-    """The lines of a page's `sh` blocks, for tests that run them in another setting."""
-    blocks = [step.text.replace("\\\n", " ") for step in parse(page.read_text()) if step.kind == "sh"]
-    return [command for block in blocks for line in block.splitlines() if (command := re.sub(r"(^|\s+)#.*", "", line))]
-
-
 def wildcard(text: str) -> str:
     return ".*?".join(r"\s+".join(map(re.escape, re.split(r"\s+", part))) for part in text.split("…"))
 
