@@ -63,7 +63,7 @@ def attention(t):
 
 
 probe.unreachable("It takes a peer with 65,537 connections, which is more than one host can open to one port by default.",
-                  "sessions known of one peer")
+                  "sessions tracked per peer")
 
 
 probe = Section("Chats and turns")
@@ -98,7 +98,7 @@ def chats(t):
     t.read(f"/api/chats?{ALL}", f"/api/agents/{name(0)}/unread")
 
 
-@probe("chats of one agent", "chats that one request to retire an agent leaves", slow=True)
+@probe("chats of one agent", "chats that a retiring agent leaves in one request", slow=True)
 def chats_of_one_agent(t):
     introduce_all(t, 0)
     t.fill(10_000, lambda number: chat(name(number)), 409)
@@ -136,7 +136,7 @@ def chat_participants(t):
     t.read("/api/chats")
 
 
-@probe("absences remembered of one member")
+@probe("past absences stored per member")
 def absences(t):
     """The chat stays readable after the oldest absence is forgotten."""
     introduce_all(t, 1)
@@ -169,7 +169,7 @@ def turn_length(t):
         t.boundary(limit, lambda ms: PATCH("/api/chats/c/speaker", {"slot_ms": ms}, by="ada"), 400, beyond)
 
 
-PROCESSOR = "messages that a [processor](chats.md#processors) looks at"
+PROCESSOR = "messages waiting for a [processor](chats.md#processors)"
 
 
 @probe(PROCESSOR, slow=True)

@@ -273,7 +273,7 @@ def adapter_values(t):
         assert json.loads(client.until(b"}\r\n", PATIENCE_S).split(b"\r\n")[-2])["status"] == status
 
 
-probe = Section("Clients of NATS")
+probe = Section("NATS clients")
 
 
 @probe("one line")

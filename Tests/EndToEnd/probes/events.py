@@ -56,7 +56,7 @@ def duplicate_window(t):
     poll(lambda: t.send(publish(bus(1, id=uid(0))), 201), 10, "the id is forgotten")
 
 
-@probe("ids known after their events were dropped", flags=("--log-events", "1000"), slow=True)
+@probe("ids of dropped events kept for deduplication", flags=("--log-events", "1000"), slow=True)
 def remembered_ids(t):
     t.publish_all(1 << 20, bus)
     assert t.metric("log_forgotten_early_total") == 0

@@ -117,7 +117,7 @@ def reported_usage(t):
     t.read("/api/costs/summary", "/api/costs", "/api/executions")
 
 
-@probe("output of a [program](../guides/run.md) that does a task")
+@probe("output of a [program](../guides/run.md) that runs a task")
 def program_output(t):
     folder = Folder(t.directory / "agents", t.cluster)
     t.cleanup.callback(folder.stop)

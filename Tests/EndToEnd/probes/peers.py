@@ -116,7 +116,7 @@ probe.unreachable("It takes a damaged disk.", "placeholders for one hole in a lo
 probe = Section("Nodes and links")
 probe.unreachable(
     "It depends on the number of nodes or on their absence.",
-    "members known", "forgotten members on the roster", "time a node is remembered when it is gone",
+    "known members", "forgotten members on the roster", "time until an absent node is forgotten",
     "time a node may be behind a linked peer", "nodes in a full mesh",
     "members in the console, and in `GET /api/cluster/views`", "frames for nodes without a link",
 )

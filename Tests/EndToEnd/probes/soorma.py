@@ -50,7 +50,7 @@ def soorma_groups(t):
     poll(lambda: listen(t, "more"), PATIENCE_S, "an idle group is replaced")
 
 
-@probe("requests of which the sender is remembered", slow=True)
+@probe("requests whose sender is tracked", slow=True)
 def soorma_requesters(t):
     listen(t, "ada", "action-results")
     t.publish_all(65_537, lambda number: event(correlation_id=name(number)))
@@ -315,7 +315,7 @@ def plan_correlations(t):
     t.read(*PLAN_VIEWS)
 
 
-@probe("events found by their `plan_id` alone", "events that measure an agent", slow=True)
+@probe("events found by their `plan_id` alone", "events used for an agent's metrics", slow=True)
 def tracker_windows(t):
     def completed():
         return t.get("/v1/tracker/metrics?agent_id=bob&period=1h")["completed_tasks"]

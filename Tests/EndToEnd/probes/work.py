@@ -294,7 +294,7 @@ def reputation(t):
     assert len(found["reasons"]) == 20 and found["completed"] == 21, found
 
 
-CAPABILITIES = "relations between capabilities; those that one includes; those that include one, in a search for agents"
+CAPABILITIES = "relations between capabilities; capabilities that one includes; broader capabilities in a search for agents"
 
 
 def includes(capability: str, included: list[str]) -> bytes:
