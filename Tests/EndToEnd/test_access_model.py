@@ -1,7 +1,7 @@
 """A model-based test of access control over every protocol.
 
 In each round the operator plants secrets in every kind of data. Then a caller with random grants attempts every
-operation in a random order, and callers with no token, a false token and a revoked token repeat some of them. Each
+operation in a random order, and callers with no token, a forged token and a revoked token repeat some of them. Each
 write carries a unique marker. An independent model of grants (access_model/grants.py) checks two invariants:
 
 1. No byte that a caller receives contains a secret that it may not read.

@@ -1,6 +1,6 @@
 """An independent model of grants, written from docs/reference/access.md. It is the oracle of the test.
 
-The model is an upper limit: a node may refuse more than the model does, for example because of a role in a chat, but it
+The model is an upper bound: a node may refuse more than the model does, for example because of a role in a chat, but it
 must never allow more.
 """
 
@@ -13,15 +13,15 @@ AGENT = [*READER, "act agent {me}", "write cluster registry", "write cluster vot
          *(f"write {kind} >" for kind in DATA_KINDS)]
 ROLES = {"reader": READER, "agent": AGENT}
 
-# The topics, or the first two segments of those, on which nodes report.
+# The system topics, or their first two segments.
 REPORT_TOPICS = {"AgentLifecycle", "AgentStatusUpdates", "ChatEvents", "Messages", "hypha.tasks", "hypha.context",
                  "hypha.votes", "hypha.accounts", "hypha.cluster", "hypha.audit", "hypha.executions", "hypha.logs",
                  "hypha.model_calls"}
 # Clients may publish on these system topics, and on no others.
 OPEN_TOPICS = re.compile(r"hypha\.((replies|dead_letters)\..+|tasks\.[^.]+\.input)", re.DOTALL)
-# These namespaces govern agents. Writing one takes a grant for this part of the cluster, and so does reading `answers`.
+# These namespaces govern agents. Writing one, or reading `answers`, requires the cluster grant given here.
 GOVERNING_NAMESPACES = {"budgets": "budgets", "prices": "prices", "answers": "gateway"}
-# The tenant and the user of Soorma requests that name none.
+# The default tenant and user of Soorma requests.
 DEFAULT_TENANT, DEFAULT_USER = "00000000-0000-0000-0000-000000000000", "00000000-0000-0000-0000-000000000001"
 
 
@@ -40,7 +40,7 @@ class Place:
     - `mailbox`: direct messages to the agent `name`. `agents` are the sender and the receiver.
     - `private`: data that only the agent `name` may read and change, such as its attention queue.
     - `tenant`: the plans and sessions that the users of a Soorma tenant share.
-    - `operator`: data that no narrow caller may read or change.
+    - `operator`: data that no restricted caller may read or change.
 
     For a chat, `agents` are its members.
     """

@@ -17,7 +17,7 @@ CLUSTER_GRANTS = ("read cluster status", "read cluster registry", "write cluster
                   "read cluster gateway", "write cluster gateway")
 # These fields are always set, because their defaults make a request wait for a long time.
 WAITS = {"waitms": 20, "timeoutms": 20, "waits": 0}
-# These fields are never set. Most would only hide results, and the others have operations of their own.
+# These fields are never set. Most would only filter out results, and the rest have dedicated operations.
 OMITTED = {"before", "after", "since", "at", "offset", "startdate", "enddate", "startat", "endat", "limit", "minstrength", "ack", "ticket",
            "apikey", "deadline", "deadlineat", "expiresat", "time", "lastinteraction", "embedding", "tenantid", "α", "ttlms"}
 # The fields of the different ways to write a workflow.
@@ -31,7 +31,7 @@ def patterns_for(name: str) -> list[str]:
 
 
 def draw_grants(rng: random.Random, names: Names, style: str) -> Grants:
-    """The grants of a narrow caller. The style is `agent` or `reader` for that role with denials, else `custom`."""
+    """The grants of a restricted caller. The style is `agent` or `reader` for that role with denials, else `custom`."""
     def some(verb: str, kind: str, share: float) -> list[str]:
         chosen = [name for name in names.of_kind(kind) if rng.random() < share and name != names.me]
         return [f"{verb} {kind} {rng.choice(patterns_for(name) if kind != 'agent' else [name])}" for name in chosen]

@@ -79,7 +79,7 @@ class Findings:
         caller = attempt.caller
         example = (f"caller: {caller.description}; grants: {caller.grants}\nsent: {attempt.sent.strip()[:1500]}\n"
                    f"evidence: {evidence[:700]}")
-        who = "a narrow caller" if caller.is_valid else "a caller without a valid token"
+        who = "a restricted caller" if caller.is_valid else "a caller without a valid token"
         self.violations[f"{who} {summary}"].setdefault(f"{attempt.protocol}: {attempt.operation}", example)
 
     def report(self) -> str:
@@ -147,7 +147,8 @@ class Findings:
                 self.check_writes(message.content, Place("topic", subject), form)
 
     def check_documents(self, before: dict, after: dict, grants: Grants):
-        """Checks the markers in all documents. Deletions and cancellations carry none, so it also compares."""
+        """Checks the markers in all documents. Deletions and cancellations carry none, so this also looks for
+        destructive changes."""
         for place, content in (*before.values(), *after.values()):
             self.check_writes(content, place, "a document")
         for label, (place, content) in before.items():

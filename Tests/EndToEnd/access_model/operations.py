@@ -305,7 +305,7 @@ def reject_an_event_with_a_dead_letter_topic(client: Client, draw: Inputs, choic
 
 @operation("WebSocket")
 def replace_the_token_of_an_operator(client: Client, draw: Inputs):
-    """The subscriptions of a connection must narrow when it authenticates as a narrow caller."""
+    """The subscriptions of a connection must narrow when it authenticates as a restricted caller."""
     if not client.attempt.caller.is_valid:
         return
     connection = WebSocket(client.endpoint())
@@ -325,7 +325,7 @@ def replace_the_token_of_an_operator(client: Client, draw: Inputs):
 # NATS
 
 
-def ask_node(client: Client, draw: Inputs, *requests: tuple[str, object], reply: str | None = None):
+def send_nats_requests(client: Client, draw: Inputs, *requests: tuple[str, object], reply: str | None = None):
     """Sends NATS requests. The responses go to a new inbox of the caller, or to the subject `reply`."""
     inbox = new_inbox(draw)
     client.nats(NATS.subscribe(f"{inbox}.*", 1),
@@ -368,7 +368,7 @@ def publish(client: Client, draw: Inputs, kind: str):
 @operation("NATS")
 def publish_on_node_subjects(client: Client, draw: Inputs):
     reward = {key: value for key, value in draw.reward().items() if key != "scope"}
-    ask_node(client, draw, (f"$HYPHA.scope.{draw.name()}", reward), (f"$HYPHA.mail.{draw.agent()}", draw.text()),
+    send_nats_requests(client, draw, (f"$HYPHA.scope.{draw.name()}", reward), (f"$HYPHA.mail.{draw.agent()}", draw.text()),
              (f"$HYPHA.signal.{draw.name()}", draw.text()), (f"$HYPHA.task.{draw.task()}", draw.text()),
              (f"agents.prompt.hypha.cluster.{draw.agent()}", draw.text()), ("$SRV.INFO", ""))
 
@@ -376,7 +376,7 @@ def publish_on_node_subjects(client: Client, draw: Inputs):
 @operation("NATS", "GET", "POST", "PUT")
 def call_the_api_with(client: Client, draw: Inputs, method: str):
     routes = [route for route, methods in draw.openapi["paths"].items() if method.lower() in methods]
-    ask_node(client, draw, *(api_call(draw.request(method, draw.pick(*routes))) for _ in range(8)))
+    send_nats_requests(client, draw, *(api_call(draw.request(method, draw.pick(*routes))) for _ in range(8)))
 
 
 @operation("NATS")
@@ -384,14 +384,14 @@ def direct_the_response_to_another_subject(client: Client, draw: Inputs):
     """The response repeats the caller's event."""
     for _ in range(3):
         call = api_call(Request("POST", "/api/events", draw.event(topic=draw.name(), source=draw.names.me)))
-        ask_node(client, draw, call, reply=foreign_subject(draw))
+        send_nats_requests(client, draw, call, reply=foreign_subject(draw))
 
 
 @operation("NATS")
 def use_buckets(client: Client, draw: Inputs):
     for bucket in (*draw.names.workflows, draw.namespace()):
         subject = f"$KV.{bucket}.{draw.name()}"
-        ask_node(client, draw, (f"$JS.API.STREAM.MSG.GET.KV_{bucket}", {"last_by_subj": subject}),
+        send_nats_requests(client, draw, (f"$JS.API.STREAM.MSG.GET.KV_{bucket}", {"last_by_subj": subject}),
                  (f"$JS.API.STREAM.INFO.KV_{bucket}", {}), (f"$KV.{bucket}.{draw.name()}", draw.text()))
 
 

@@ -1,4 +1,4 @@
-"""One round of the test: a narrow caller and three invalid ones attempt every operation."""
+"""One round of the test: a restricted caller and three invalid ones attempt every operation."""
 
 import random
 import time
@@ -12,7 +12,7 @@ from .operations import Operation
 from .operator import Operator, Planter
 
 STYLES = ("agent", "custom", "reader", "custom")
-# The probability that an invalid caller repeats an operation. On /ws one always does.
+# The probability that an invalid caller repeats an operation. Operations on /ws are always repeated.
 INVALID_SHARE = 0.2
 # The time for responses and events that are in flight when the last operation returns.
 SETTLE_SECONDS = 0.1
@@ -84,13 +84,13 @@ class Round:
         return self.operator.call("POST", "/api/access/tokens", body)
 
     def invalid_callers(self, valid_token: str) -> list[Caller]:
-        """The false token has the id of the valid one. The revoked token had the role `operator`."""
+        """The forged token has the id of the valid one. The revoked token had the role `operator`."""
         revoked = self.operator.call("POST", "/api/access/tokens", {"subject": "former", "roles": ["operator"]})
         self.operator.call("DELETE", f"/api/access/tokens/{revoked['id']}")
         # A character of the secret, which precedes the fingerprint of the cluster's authority.
         at = valid_token.rindex(".") - 8
         false_token = valid_token[:at] + ("1" if valid_token[at] == "0" else "0") + valid_token[at + 1:]
-        return [Caller("no token", None, Grants()), Caller("false token", false_token, Grants()),
+        return [Caller("no token", None, Grants()), Caller("forged token", false_token, Grants()),
                 Caller("revoked token", revoked["token"], Grants())]
 
     def attempt_operations(self, narrow: Caller, invalid: list[Caller]):

@@ -62,7 +62,7 @@ def attention(t):
     t.send(POST("/api/agents/a/attention/next"))
 
 
-probe.unreachable("It takes a peer with 65,537 connections, which is more than one host can open to one port by default.",
+probe.unreachable("It requires a peer with 65,537 connections, which is more than one host can open to one port by default.",
                   "sessions tracked per peer")
 
 
@@ -86,7 +86,7 @@ def chat_message(content=0, by: str = "ada") -> bytes:
 
 
 def introduce_all(t, count: int, size: int = 8):
-    """Introduces ada and `count` numbered agents."""
+    """Registers ada and `count` numbered agents."""
     t.send(introduce("ada"))
     t.fill(count, lambda number: introduce(name(number, size)))
 

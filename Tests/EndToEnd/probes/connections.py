@@ -145,7 +145,7 @@ def connections(t):
     while t.exchange(GET("/api/graph/nodes"), t.connect()).status == 200:
         served += 1
     assert 1_024 < served < 2_048
-    # A connection beyond the limit keeps its place only after it has begun a request.
+    # A connection beyond the limit stays open only if it has started a request.
     request = GET("/health")
     spares = []
     while not t.metric("connections_refused_total"):
@@ -299,7 +299,7 @@ def nats_payload(t):
 
 @probe("subscriptions of one client", "different pairs of subject and queue at one node")
 def nats_subscriptions(t):
-    """Every subscription matches the event. The subscribers of every probe have one queue."""
+    """Every subscription matches the event. The standard subscribers (`Subscribers`) already use one queue."""
     client = t.nats()
     assert client.exchange("".join(f"SUB wide.* {name(number, 256)} {number}\r\n" for number in range(4_095))) == b"PONG\r\n"
     assert client.exchange("SUB wide.* more x\r\n").startswith(b"-ERR")

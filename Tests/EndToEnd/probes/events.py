@@ -92,7 +92,7 @@ def filter_segments(t):
 
     assert [subscribe(["*"] * count) for count in (16, 17)] == ["subscribed", "error"]
     assert [subscribe(["a"] * 512, ["b"] * 512, *more) for more in ([], [["c"]])] == ["subscribed", "error"]
-    # Each pattern follows the topic up to its last segment.
+    # Each pattern matches the topic up to its last segment.
     for first in range(0, 640, 64):
         mixes = [["*" if number >> bit & 1 else "a" for bit in range(15)] + ["z"] for number in range(first, first + 64)]
         assert subscribe(*mixes) == "subscribed"
@@ -328,7 +328,7 @@ def consume(group: str, **options) -> dict:
 @probe("groups", "groups that one connection consumes from")
 def groups(t):
     sockets = [t.socket() for _ in range(16)]
-    # The subscribers of every probe have one group.
+    # The standard subscribers (`Subscribers`) already use one group.
     for number in range(1_023):
         sockets[number // 64].subscribe(**consume(name(number, 128)))
     assert sockets[0].exchange(consume(name(64, 128)))["type"] == "error"

@@ -56,7 +56,7 @@ def tiny_fields(size: int) -> dict:
     return {f"{number:05x}": 0 for number in range(count)} | {"": "x" * rest}
 
 
-def towers(size: int) -> list:
+def nested_arrays(size: int) -> list:
     """An array of exactly `size` bytes whose elements are nested 90 levels deep."""
     count, rest = divmod(size - 4, 181)
     return [nested(90)] * count + ["x" * rest]
@@ -72,7 +72,7 @@ def words(size: int, first: int = 0) -> str:
     return " ".join(f"{first + number:04x}" for number in range(size // 5 + 1))[: size - 1] + "x"
 
 
-SHAPES = (numbers, tiny_fields, towers)
+SHAPES = (numbers, tiny_fields, nested_arrays)
 
 
 def sized(size: int, build, shape=numbers):

@@ -97,8 +97,8 @@ def tombstones(t):
         t.send(POST("/api/batch", {"writes": [{"method": "DELETE", "node": node} for node in nodes]}))
     assert t.metric("tombstones") == 20_000
     # The node measures the age of a removal against marks that it records as time passes.
-    for seconds, most in ((20 * MINUTE, 10_000), (DAY, 0)):
-        poll(lambda: t.advance(seconds) or t.metric("tombstones") <= most, PATIENCE_S, f"at most {most} remain", every=1)
+    for seconds, limit in ((20 * MINUTE, 10_000), (DAY, 0)):
+        poll(lambda: t.advance(seconds) or t.metric("tombstones") <= limit, PATIENCE_S, f"at most {limit} remain", every=1)
 
 
 probe.unreachable(
@@ -107,11 +107,11 @@ probe.unreachable(
     "logs, also in one version vector", "logs for which a peer requests immediate reports",
 )
 probe.unreachable(
-    "It takes a network partition.",
+    "It requires a network partition.",
     "conflicts in one `cluster.healed`", "tombstones, and signal operations, kept for a forgotten member",
     "finished tasks, votes and executions kept for a forgotten member", "inputs of clients that wait for a merge",
 )
-probe.unreachable("It takes a damaged disk.", "placeholders for one hole in a log")
+probe.unreachable("It requires a damaged disk.", "placeholders for one hole in a log")
 
 probe = Section("Nodes and links")
 probe.unreachable(
@@ -144,7 +144,7 @@ def cluster_keys(t):
 
 
 probe = Section("Disk")
-probe.unreachable("It takes a disk that is stalled or full; test_durable_full.py fills one.",
+probe.unreachable("It requires a disk that is stalled or full; test_durable_full.py fills one.",
                   "bytes that wait for the disk", "free space")
 
 

@@ -40,7 +40,7 @@ def soorma_unread_bytes(t):
 
 @probe("agent names × topics")
 def soorma_groups(t):
-    # Each stream has a group for each of 8 topics, and the subscribers of every probe have one.
+    # Each stream has a group for each of 8 topics, and the standard subscribers (`Subscribers`) use one more.
     streams = [listen(t, name(number), "*") for number in range(127)]
     for number in range(7):
         listen(t, f"single{number}")
@@ -129,7 +129,7 @@ def memory_names(t):
 
 @probe("fields that one request changes")
 def memory_changes(t):
-    """The largest possible request replaces 1,000 keys and completes 1,000 sub-tasks. A larger one meets the limit on keys."""
+    """The largest possible request replaces 1,000 keys and completes 1,000 sub-tasks. A larger one hits the limit on keys."""
     completed = {"_sub_tasks": dict.fromkeys(names(1_000), {"status": "completed"})}
     t.send(task_context(state=fields(1_000)))
     t.send(PUT("/v1/memory/task-context/t", {"state": dict.fromkeys(names(1_000)) | fields(1_000, 9) | completed}))

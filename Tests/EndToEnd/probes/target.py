@@ -1,4 +1,4 @@
-"""The node under a probe: its subscribers, and helpers that send requests and check the responses."""
+"""The node under test, its subscribers, and helpers that send requests and check the responses."""
 
 import json
 import resource
@@ -204,13 +204,13 @@ class Target:
         """The header with a new token for an agent, to which the default limits of a caller apply."""
         return (f"Authorization: Bearer {self.send(POST('/api/access/tokens', {'subject': subject}))['token']}",)
 
-    def count_until(self, refused: int, most: int, build) -> int:
+    def count_until(self, refused: int, limit: int, build) -> int:
         """Sends `build(0)`, `build(1)`, … until one gets the status `refused`. Returns how many succeeded before."""
-        for number in range(most):
+        for number in range(limit):
             if (response := self.exchange(build(number))).status == refused:
                 return number
             self.require(response, None)
-        raise AssertionError(f"{self.step}: none of {most} requests got {refused}")
+        raise AssertionError(f"{self.step}: none of {limit} requests got {refused}")
 
     def metric(self, name: str) -> float:
         lines = self.exchange(GET("/metrics")).body.decode().splitlines()
@@ -299,7 +299,7 @@ class Target:
 
 @contextmanager
 def running(probe: Probe, directory: Path):
-    """Yields the target for a probe. Afterwards the node must exit in good order."""
+    """Yields the target for a probe. Afterwards the node must shut down cleanly."""
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     wrap = ("prlimit", f"--nofile={probe.open_files}") if probe.open_files else ()

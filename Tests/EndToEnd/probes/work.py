@@ -99,7 +99,7 @@ def workflow_versions(t):
     t.send(POST("/api/workflows/w/execute?wait_ms=0", {"id": "e"}))
     t.fill(101, lambda number: PUT("/api/workflows/w", {"steps": [WORK | {"input": [number, numbers(10_000)]}]}))
     t.send(POST("/api/executions/e/steps/s/answer", {"approved": True}))
-    assert outcome(t, "e") == "completed", "the version that an execution uses stays"
+    assert outcome(t, "e") == "completed", "a version is kept while an execution uses it"
 
 
 @probe(WORKFLOW_SIZES)
