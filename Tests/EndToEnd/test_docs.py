@@ -102,14 +102,14 @@ def anchors(path: Path) -> set[str]:
 
 
 def test_links_from_outside_the_site_resolve():
-    """Links in the top-level pages, and the pages that source files name."""
+    """Links in the top-level pages, and every path under docs that a page or a source file mentions."""
     links = [(page, link) for page in PAGES if "/" not in page
              for link in re.findall(r'(?:\]\(|src(?:set)?=")(?!\w+:)([^)"]+)', (ROOT / page).read_text())]
-    for folder in ["Sources", "Simulations", "Tests", "Packaging", ".ci"]:
-        for path in (ROOT / folder).rglob("*"):
-            if path.is_file() and path.suffix != ".pyc":
-                found = re.findall(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text(errors="replace"))
-                links += [(path.relative_to(ROOT), link) for link in found]
+    sources = [path for folder in ["Sources", "Simulations", "Tests", "Packaging", ".ci"]
+               for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix != ".pyc"]
+    for path in [*sources, ROOT / "Package.swift", *(ROOT / page for page in PAGES)]:
+        found = re.findall(r"(?<![\w-])(?<!\w/)docs/[\w/-]+\.\w+(?:#[\w-]+)?", path.read_text(errors="replace"))
+        links += [(path.relative_to(ROOT), link) for link in found]
     broken = []
     for source, link in links:
         name, _, anchor = link.partition("#")
