@@ -49,10 +49,10 @@ class Round:
         try:
             self.planter.plant_documents()
             token = self.issue_token()
-            narrow, invalid = Caller("narrow token", token["token"], self.grants), self.invalid_callers(token["token"])
+            restricted, invalid = Caller("restricted token", token["token"], self.grants), self.invalid_callers(token["token"])
             operator.synchronize()
             before = operator.documents(self.names)
-            self.attempt_operations(narrow, invalid)
+            self.attempt_operations(restricted, invalid)
             self.plant_events()
             findings.check_documents(before, operator.documents(self.names), self.grants)
 
@@ -93,14 +93,14 @@ class Round:
         return [Caller("no token", None, Grants()), Caller("forged token", false_token, Grants()),
                 Caller("revoked token", revoked["token"], Grants())]
 
-    def attempt_operations(self, narrow: Caller, invalid: list[Caller]):
+    def attempt_operations(self, restricted: Caller, invalid: list[Caller]):
         def position(operation: Operation) -> float:
             """A schedule needs time to fire. Deletions come last, so that other operations find the planted data."""
             return self.rng.random() - operation.name.startswith("schedule") + operation.name.startswith("DELETE")
 
         order = sorted(self.operations, key=position)
         for number, operation in enumerate(order):
-            if self.attempt(operation, narrow) is not False:
+            if self.attempt(operation, restricted) is not False:
                 self.run.exercised.add(operation.name)
             if operation.protocol == "WebSocket" or self.rng.random() < INVALID_SHARE:
                 self.attempt(operation, self.rng.choice(invalid))
