@@ -110,6 +110,13 @@ def test_the_documentation_lists_exactly_the_exported_families(pair):
             assert sorted(shown) == sorted(labels), f"{name} has the labels {shown}; correct its row in {PAGE}"
 
 
+def test_each_family_has_its_own_description(pair):
+    names = {}
+    for name, family in scrape(pair[0]).items():
+        names.setdefault(family.documentation, []).append(name)
+    assert [group for group in names.values() if len(group) > 1] == []
+
+
 def test_histograms_are_cumulative(pair):
     found = list(histograms(scrape(pair[0])))
     assert {name for name, *_ in found} >= {
