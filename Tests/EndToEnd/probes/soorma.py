@@ -40,7 +40,7 @@ def soorma_unread_bytes(t):
 
 @probe("agent names × topics")
 def soorma_groups(t):
-    # Each stream has a group for each of 8 topics, and the subscribers of every probe have one.
+    # Each stream has a group for each of 8 topics, and the standard subscribers (`Subscribers`) use one more.
     streams = [listen(t, name(number), "*") for number in range(127)]
     for number in range(7):
         listen(t, f"single{number}")
@@ -50,7 +50,7 @@ def soorma_groups(t):
     poll(lambda: listen(t, "more"), PATIENCE_S, "an idle group is replaced")
 
 
-@probe("requests of which the sender is remembered", slow=True)
+@probe("requests whose sender is tracked", slow=True)
 def soorma_requesters(t):
     listen(t, "ada", "action-results")
     t.publish_all(65_537, lambda number: event(correlation_id=name(number)))
@@ -129,7 +129,7 @@ def memory_names(t):
 
 @probe("fields that one request changes")
 def memory_changes(t):
-    """The largest possible request replaces 1,000 keys and completes 1,000 sub-tasks. A larger one meets the limit on keys."""
+    """The largest possible request replaces 1,000 keys and completes 1,000 sub-tasks. A larger one hits the limit on keys."""
     completed = {"_sub_tasks": dict.fromkeys(names(1_000), {"status": "completed"})}
     t.send(task_context(state=fields(1_000)))
     t.send(PUT("/v1/memory/task-context/t", {"state": dict.fromkeys(names(1_000)) | fields(1_000, 9) | completed}))
@@ -315,7 +315,7 @@ def plan_correlations(t):
     t.read(*PLAN_VIEWS)
 
 
-@probe("events found by their `plan_id` alone", "events that measure an agent", slow=True)
+@probe("events found by their `plan_id` alone", "events used for an agent's metrics", slow=True)
 def tracker_windows(t):
     def completed():
         return t.get("/v1/tracker/metrics?agent_id=bob&period=1h")["completed_tasks"]
