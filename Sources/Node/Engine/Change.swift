@@ -18,7 +18,7 @@ package enum Change: Sendable {
 package struct AppliedEvent: Sendable {
     /// The entry's position in the log.
     package let position: Int
-    /// The ranges of its JSON fields. `LogReader.read` lends the JSON.
+    /// The byte ranges of the event's JSON fields. Use `LogReader.read` to access the JSON itself.
     package let view: EventView
     /// Whether the event is new: neither a duplicate nor part of a restored state. The engine has already delivered
     /// public events to clients; private ones are delivered by their service.
@@ -59,7 +59,7 @@ package enum Occurrence: Sendable {
     /// A majority has stored a field of this document that a service is waiting for
     /// (`ClusterState.isStoredByMajority`).
     case stored(DocumentKind, Name)
-    /// A key of the cluster was added or dropped.
+    /// A cluster key was added or removed.
     case keysChanged
     /// Clients of other nodes started or stopped consuming queue groups (`Presence.takeChanges`).
     case consumersChanged
@@ -69,7 +69,8 @@ package enum Occurrence: Sendable {
     case frame(Frame.FrameType, from: ReplicaID, [UInt8])
     /// A peer no longer waits for the outcome of a request that it has forwarded to this node.
     case withdrawn(by: ReplicaID, number: UInt64)
-    /// The operator wants this node to leave. A service that needs more time calls `Connections.postponeLeaving`.
+    /// The operator has requested that this node leave. A service that needs more time calls
+    /// `Connections.postponeLeaving`.
     case leaving
     /// This node is leaving or taking a new id. Respond to all waiting clients.
     case stopping(why: String)

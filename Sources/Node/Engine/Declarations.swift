@@ -6,7 +6,7 @@ package struct Declarations: Sendable {
     /// The document fields that are reported as conflicts if both sides of a partition wrote them. Kinds that are not
     /// listed are never reported, because their fields merge without loss.
     package var reportedFields: [DocumentKind: FieldRule] = [:]
-    /// Topics of the bus on which only nodes publish.
+    /// The bus topics on which nodes publish their own reports.
     package var reports = [
         Report(SystemTopic.cluster, on: .cluster, .fixed("heals")),
         Report(SystemTopic.audit, on: .cluster, .fixed("audit")),
@@ -15,7 +15,8 @@ package struct Declarations: Sendable {
     package var interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:]
     /// Finds the callers whose access was revoked, with the times. Their later writes are reported after a partition.
     package var revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])?
-    /// Document kinds whose service enforces its own per-caller limit. They do not count towards a caller's share.
+    /// Document kinds whose service enforces its own per-caller limit. They do not count towards a caller's memory
+    /// quota.
     package var selfLimitedKinds: [DocumentKind] = []
 
     package init(

@@ -30,8 +30,8 @@ package enum Effect: Sendable {
     case stream(RequestID)
     /// Send a text message to a session, or the next chunk if the session is an event stream.
     case send(SessionID, Range<Int>)
-    /// Deliver a message to a publish-subscribe client, for the subscription with this number. The first two bytes hold
-    /// the length of the part that precedes the number; the rest follows the number.
+    /// Deliver a message to a publish-subscribe client. The server inserts the subscription's number into the message,
+    /// at the offset that the first two bytes of the range specify.
     case message(SessionID, subscription: UInt32, Range<Int>)
     /// Report `sessionEmptied` once all output for this session has left this process.
     case notify(SessionID)
@@ -73,7 +73,7 @@ package enum Effect: Sendable {
     /// The node has left the cluster; the server may end the process.
     case left
 
-    /// Whether this is the reply to a request. Copies nothing.
+    /// Whether this effect is the reply to the given request.
     func answers(_ request: RequestID) -> Bool {
         if case .reply(let id, _, _) = self { id == request } else { false }
     }

@@ -7,6 +7,10 @@ import JSON
 ///
 /// The engine never calls a service. It lists applied entries (`Change`) and notifications about clients and peers
 /// (`Occurrence`), and the core passes them to the services.
+///
+/// The replicated log is the source of truth. Local writes and entries from peers take the same path: they are appended
+/// to the log, and then applied in log order to the event index, the documents and the signals. The engine performs no
+/// I/O. Its methods read the time from a `Reaction` and append their effects to it.
 package struct Engine: ~Copyable, Sendable {
     /// The version that `/health` and `hypha --version` show.
     package static let version = "0.2.0-dev"
@@ -43,20 +47,21 @@ package struct Engine: ~Copyable, Sendable {
     var deferrals: [RequestID: Deferral] = [:]
     /// Tracks unreachable members and the writes of both sides during a partition.
     var partitions = PartitionTracker()
-    /// This node's version vector and its encoded form.
+    /// A cache of this node's version vector and its encoded form.
     var reading = ReadPosition()
     var delivery = DeliveryState()
     var fanOut = FanOut()
     var signalFeed = SignalFeed()
     /// The buffer in which the body of an entry is built.
     var scratch: [UInt8] = []
-    /// The fields that the last local event shares with other events of the same millisecond.
+    /// The cached JSON of the fields that all local events of the same millisecond have in common.
     var opening: Acceptance.Opening?
     package var currentRequest = RequestState()
     package let meter = Meter()
     let skills = SkillCache()
     var signalGrowth = SignalGrowth()
-    /// The names of the documents that no service may decide. The service `Quarantine` maintains the set.
+    /// The names of documents that have crashed nodes, and that services must therefore not process. The `Quarantine`
+    /// service maintains the set.
     var quarantined: Set<[UInt8]> = []
     /// Set during a dry run of a request's writes.
     var dryRun: DryRun?
@@ -69,7 +74,7 @@ package struct Engine: ~Copyable, Sendable {
     var staleness = Staleness()
     var diskWatch = DiskWatch()
     var lease = MajorityLease()
-    /// Whether the put being applied changes the roster.
+    /// Set when a put changes a roster document, so that the list of removed nodes is reloaded afterwards.
     var hasNewRemovals = false
     /// `isCatchingUp` as it was at the end of the last input.
     private var wasCatchingUp = false
@@ -103,7 +108,7 @@ package struct Engine: ~Copyable, Sendable {
         staleness.until = settledAt
     }
 
-    /// This node's id as a member. Its logs have ids of their own (`cluster.log.me`), except for the first one.
+    /// This node's member id. Its first log has the same id; later logs have their own (`cluster.log.me`).
     package var replica: ReplicaID { settings.replica }
     /// The number of peer snapshots that were received completely.
     package var snapshotsRead: Int { cluster.replication.counters.adoptions }
@@ -149,7 +154,7 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Runs timed work. Call it at the time requested by `Effect.wake`; extra calls are harmless.
     package mutating func tick(_ reaction: inout Reaction) {
-        // All parts request their wake-ups again.
+        // Forget the scheduled wake-up. Every component requests its next one again.
         wakes.noteTick()
         receive(.tick, RawSpan(), &reaction)
         wakes.chores = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
@@ -174,7 +179,7 @@ package struct Engine: ~Copyable, Sendable {
     /// Responds to writes that have reached their ack level, and tracks membership. Called once for every input.
     package mutating func advance(_ reaction: inout Reaction) {
         if !acks.isEmpty { advanceAcks(&reaction) }
-        // A new node votes as soon as it has its links, not only at the next tick.
+        // Announce membership changes immediately, so that a new node can vote without waiting for the next tick.
         if notifications.hasOccurrences || presence.seenMembers != cluster.memberChanges { announceStatus(&reaction) }
         if lease.lastUse != nil { advanceLease(at: reaction.now) }
         if staleness.until != nil { advanceStaleness(&reaction) }
@@ -233,7 +238,7 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Starts the departure that the operator has requested.
     package mutating func requestLeave(_ reaction: inout Reaction) {
-        // A second request does not wait.
+        // The departure is due now. A repeated request therefore cancels any postponement.
         if !isLeaving { departure = .requested(due: reaction.now) }
         notifications.occurrences.append(.leaving)
     }
@@ -297,7 +302,8 @@ package struct Engine: ~Copyable, Sendable {
                     beginLog(&reaction)
                     awakeSince = reaction.now
                     staleness = Staleness(until: reaction.now.advanced(milliseconds: settlingMs), isStale: true)
-                    // A clone has the same links, and only a handshake announces a log.
+                    // A clone of this process would share its links, and a new log is announced only in a handshake. So
+                    // close all links and reconnect.
                     for link in cluster.mesh.linkIDs { close(link, &reaction) }
                 case .cloned(let other): return takeNewID(besides: other, &reaction)
                 }
@@ -326,7 +332,7 @@ package struct Engine: ~Copyable, Sendable {
         reaction.effects.append(.hangUp(link, flush: false))
     }
 
-    /// The work of writing, applying and sending an entry, apart from its bytes.
+    /// The fixed cost in `Meter` steps of writing, applying and sending an entry. Its bytes are charged separately.
     private static let stepsPerEntry = 16
 
     /// Appends a local entry whose body is `scratch`, with a stamp that was just issued. Returns its position.

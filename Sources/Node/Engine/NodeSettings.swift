@@ -49,11 +49,12 @@ package struct NodeSettings: Sendable {
     package var networkAnonymous = AnonymousRole.none
     /// Fingerprints of the keys whose signatures identify clients.
     package var signers: [SignerSource: Set<String>] = [:]
-    /// The node serves requests and replicates, but makes no decision in the background.
+    /// In safe mode, the node serves requests and replicates, but its services make no decisions in the background.
     package var isSafeMode = false
-    /// Records the decision in progress; nil if the server has no storage for it.
+    /// Records which document is being processed, to detect documents that crash the node. Nil if the server has no
+    /// storage for it.
     package var marker: (any DecisionMarker)?
-    /// The decisions during which earlier processes of this node died.
+    /// The crashes of earlier runs of this node that `marker` has recorded.
     package var deaths: [Death] = []
     /// The memory limit for documents and signals together. At the limit, clients may only delete.
     package var documentsBytes = 1 << 30
@@ -63,7 +64,7 @@ package struct NodeSettings: Sendable {
     package var profile: Profile
     /// The largest cluster that forms a full mesh (`Gossip.Cluster.Settings.meshLimit`).
     package var meshLimit = 128
-    /// The decay λ of signals, per minute; the same in the whole cluster.
+    /// The decay parameter λ of signals, per minute. It must be the same on all nodes.
     package var decay: Double
     /// Log retention, the maximum clock skew of peers, and garbage collection delays.
     package var replication: Replication.Settings

@@ -1,20 +1,20 @@
 /// The changes and occurrences that services have not processed yet. The engine appends them; the core drains them.
 package struct Notifications: Sendable {
-    /// The event kinds that services follow. New events of other kinds are not listed.
+    /// The event kinds that at least one service follows. New events of other kinds are not reported.
     package var followed = EventKinds.all
-    /// The conditions that services have announced with `Transaction.wake`, until the core takes them.
+    /// The keys that services have passed to `Transaction.wake`. The core resumes the requests that wait for them.
     package var wakeups: [WaitKey] = []
     var occurrences: [Occurrence] = []
     private var changes: [Change] = []
     /// Whether `changes` begins with `.everything`, in which case only live events still need to be listed.
     private var hasReplacedState = false
 
-    /// Whether there is neither a change nor an occurrence.
     package var isEmpty: Bool { changes.isEmpty && occurrences.isEmpty }
 
     package var hasOccurrences: Bool { !occurrences.isEmpty }
 
-    /// Hands out the changes and occurrences since the last call. It reuses the caller's buffers, to avoid allocations.
+    /// Moves the pending changes and occurrences into the caller's buffers. The buffers are swapped to avoid
+    /// allocations.
     package mutating func take(_ changes: inout [Change], _ occurrences: inout [Occurrence]) {
         changes.removeAll(keepingCapacity: true)
         occurrences.removeAll(keepingCapacity: true)

@@ -49,7 +49,6 @@ package struct Reaction: ~Copyable, Sendable {
 
     // MARK: - Log
 
-    /// Writes one line to the log.
     package mutating func log(_ level: LogLevel, _ text: String) { effects.append(.log(level, text)) }
 }
 

@@ -1,16 +1,18 @@
 import Gossip
 
-/// The engine's timer. The server keeps one wake-up for a node, so the engine requests the earliest of all its parts.
+/// The engine's timer. The server keeps only one wake-up per node, so the engine requests the earliest deadline of all
+/// its components.
 struct WakeTimes: Sendable {
     /// When compaction of operations and tombstones continues.
     var chores: Instant?
     /// When the cluster layer needs its next tick.
     var cluster: Instant?
-    /// When the next tick should come. Unlike `requested`, it was not in the past when it was set.
+    /// When the next tick is expected, for detecting stalls. Unlike `requested`, it was not in the past when it was
+    /// set.
     var tickDue: Instant?
     private var requested: Instant?
 
-    /// The timer has fired, so all parts have to request their wake-ups again.
+    /// Clears the deadlines after the timer has fired. Every component then requests its next wake-up again.
     mutating func noteTick() { (requested, cluster, tickDue) = (nil, nil, nil) }
 
     /// Returns the time for `Effect.wake`, which is never in the past; nil if the timer is already set for `due`.

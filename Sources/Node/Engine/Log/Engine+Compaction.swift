@@ -1,20 +1,22 @@
 import CRDT
 import Gossip
 
-/// Folds signal operations and drops tombstones once every member of the roster has read them.
+/// Garbage collection: folds signal operations into their totals and drops tombstones, once every member of the roster
+/// has received them.
 ///
-/// A long-absent member cannot block this forever: above a memory limit, the data is compacted without it, and a
-/// counter records that. Its late operations can then only be approximated, and a late write may survive a deletion
-/// that the member never received.
+/// An absent member cannot block this forever. Above a memory limit the data is compacted anyway, which
+/// `Counters.compactedEarly` records. Operations that arrive late from that member can then only be approximated, and a
+/// late write may survive a deletion that the member never received.
 extension Engine {
     /// The maximum number of operations or tombstones compacted per turn, which keeps turns short.
     private static let compactionsPerTurn = 2_048
     /// Each kind of data kept for absent members may fill `--documents-bytes` divided by this number.
     private static let absentShare = 16
-    /// The usual size of a tombstone, with its name and its place in the queue.
+    /// The typical memory use of a tombstone, including its name and its queue entry.
     private static let tombstoneBytes = 128
 
-    /// The memory for absent members, in bytes: for operations, for tombstones, and for each kind of finished work.
+    /// The memory limit for data that is retained only because a member is absent. It applies separately to signal
+    /// operations, to tombstones and to each kind of finished work.
     var bytesForAbsent: Int { settings.documentsBytes / Self.absentShare }
 
     /// Compacts one batch. Returns whether more work is due.

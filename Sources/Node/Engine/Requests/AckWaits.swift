@@ -94,7 +94,7 @@ package struct AckWaits: Sendable {
     private var lanes: [Lane] = []
     package private(set) var count = 0
     private(set) var heldBytes = 0
-    /// The value passed to the last call of `isNews`, based on `Replication.reportCount`.
+    /// The argument of the last call of `isNews`, which is derived from `Replication.reportCount`.
     private var looked: UInt64?
 
     package var isEmpty: Bool { count == 0 }

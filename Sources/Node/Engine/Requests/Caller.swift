@@ -3,10 +3,12 @@ import JSON
 
 /// A verified identity with its rights.
 ///
-/// There is no default caller. The service `Access` makes one from a client's `Claim`. Code that needs the node's
-/// own authority must name `Caller.node`. Outside a request the caller is `Caller.nobody`, so a misplaced check fails.
+/// There is no default caller. The `Access` service creates one from a client's `Claim`, and code that needs the node's
+/// own authority must name `Caller.node`. Outside a request the caller is `Caller.nobody`, so an access check that runs
+/// there by mistake denies access.
 package struct Caller: Equatable, Sendable {
-    /// The agent that it acts as; nil for an operator who names none, and for a caller who may not act as any agent.
+    /// The agent on whose behalf the caller acts. Nil for an operator who names none, and for a caller who may not act
+    /// as any agent.
     package var agent: Name?
     /// The credential, for checking the caller again later. Nil if no client of this node presented one.
     package let credential: Credential?
@@ -30,8 +32,8 @@ package struct Caller: Equatable, Sendable {
     package var isOperator: Bool { rights.isOperator }
     /// Whether it has presented a valid credential.
     package var isAuthenticated: Bool { rights.isAuthenticated }
-    /// Its name in chats. Nil for an operator who names no agent. Empty, which matches no agent, for a caller who may
-    /// not act as any agent.
+    /// The caller's name in chats. It is nil for an operator who names no agent. For a caller who may not act as any
+    /// agent it is the empty name, which matches no participant.
     package var participant: Name? { agent ?? (isOperator ? nil : "") }
 
     /// The same caller with additional grants. Its `not` grants still take precedence.
@@ -61,9 +63,9 @@ package final class Rights: Equatable, Sendable {
     package let isOperator: Bool
     /// Nil for an operator.
     package let grants: Grants?
-    /// The grants that decide which public events it sees; nil if it sees all.
+    /// The grants that determine which public events the caller may read; nil if it may read all.
     package let reading: Grants?
-    /// Its limits. They do not apply to an operator.
+    /// The rate and memory limits. They do not apply to an operator.
     package let limits: Limits
     /// The expiry, in milliseconds since the Unix epoch.
     package let untilMs: UInt64
@@ -151,7 +153,7 @@ extension Caller {
         for grant in grants.all { grant.encode(into: &out) }
     }
 
-    /// Reads the result of `encode`.
+    /// Decodes a caller that `encode` has written.
     package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         let flags = try cursor.u8(bytes)
         guard flags < 8 else { throw .badValue(field: "caller") }

@@ -26,8 +26,8 @@ package indirect enum Credential: Hashable, Sendable {
     case token(String, digest: [UInt8])
     /// A JSON Web Token or a client certificate.
     case statement(Statement)
-    /// Another credential, addressed to a tenant's core. `issuedMs` is the issue time of a JSON Web Token or ticket
-    /// (see `TenantIdentity.notBeforeMs`), or `.max` for a credential that cannot belong to an earlier tenant.
+    /// Wraps a credential that is addressed to the named tenant. `issuedMs` is the issue time of a JSON Web Token or
+    /// ticket (see `TenantIdentity.notBeforeMs`), or `.max` for a credential that cannot belong to an earlier tenant.
     case tenant(String, Credential, issuedMs: UInt64)
 
     /// An identity that a trusted third party has signed.
@@ -57,6 +57,6 @@ package indirect enum Credential: Hashable, Sendable {
 package enum SignerSource: Hashable, Sendable {
     /// The key set of `--jwks`.
     case webTokens
-    /// The cluster's authorities, and those of `--client-ca`.
+    /// The cluster's certificate authorities, and those of `--client-ca`.
     case certificates
 }

@@ -118,12 +118,12 @@ extension Engine {
         try checkMayWrite(reportsOn: JSONText.canonical(topic).span.bytes)
     }
 
-    /// Refuses a caller who may not write all resources that the events on a topic can refer to.
+    /// If the topic reports on resources (`Report`), requires the grant to write all resources of that kind.
     private func checkMayWrite(reportsOn topic: RawSpan) throws(NodeError) {
         if let report = declarations.report(on: topic) { try check(.write, report.kind, all: .everything) }
     }
 
-    /// Lends the JSON of the event at a position to a reader. This is the only way for a service to read an event.
+    /// Calls `body` with the JSON of the event at a position. This is the only way for a service to read an event.
     ///
     /// Returns nil if the log no longer holds the event, or if the reader's grants hide it. The meter is charged for
     /// scanning the bytes; parse them with `meter.parse`.
@@ -160,7 +160,7 @@ extension Engine {
             if event.isDeadLetter(json), !mayRead(contentOfDeadLetter: json, with: grants) { return false }
             return declarations.report(on: address)?.isReadable(event, json, with: grants) ?? true
         case .message:
-            // A broadcast waits in the mailbox of every agent.
+            // A broadcast is delivered to every agent's mailbox, so any caller who can act as an agent may read it.
             if address.isEqual(to: Self.everybody) {
                 if grants.allowsSome(.act, .agent) { return true }
                 if grants.allows(.read, .agent, address) { return true }

@@ -108,7 +108,7 @@ extension Engine {
             AckWaits.Waiter(
                 client: client, body: body, tokens: tokens, entries: entries, goal: goal, since: reaction.now,
                 deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs)))
-        // The copies of pending members may not count.
+        // Members that are not admitted yet may not count towards a majority, so request that many extra confirmations.
         let spare =
             goal.level == .majority && !cluster.mesh.isFull ? cluster.roster.electorate.count(where: \.isPending) : 0
         cluster.requestConfirmation(
@@ -150,7 +150,7 @@ extension Engine {
     /// Counts the nodes that have given entries. Only roster members count. Their positions in each log are cached.
     private struct Tally {
         private let expected: Set<ReplicaID>
-        /// The roster, if a member with a disk is pending.
+        /// The roster, if a durable member is still waiting to be admitted; otherwise nil.
         private let growing: Roster?
         private var heads: [ReplicaID: (disks: [UInt64], all: [UInt64])] = [:]
 
@@ -185,7 +185,8 @@ extension Engine {
             return mine + (goal.countsDisks ? known.disks : known.all).prefix { $0 >= entry.sequence }.count
         }
 
-        /// The positions in a log of the durable peers and of all peers, in descending order.
+        /// The last sequence number that each peer has confirmed for a log, in descending order: for durable peers
+        /// only, and for all peers.
         private func readers(of replica: ReplicaID, in cluster: Cluster) -> (disks: [UInt64], all: [UInt64]) {
             let heads = cluster.replication.heads(of: replica).filter { expected.contains($0.reader.peer) }
                 .sorted { $0.head > $1.head }

@@ -34,13 +34,14 @@ extension Engine {
         /// Whether peers are ahead of this node. Their vectors may then omit logs that only they know to be retired.
         let isBehind: Bool
 
-        /// Whether no present node has written or read any of a log.
+        /// Whether it is certain that no present node has written or received any entry of this entry's log.
         func isUnknownEverywhere(of entry: CompactVector.Entry) -> Bool {
             areAllHeard && !isBehind && !present.contains(where: entry.matches) && !entry.isNamed(in: read)
         }
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
-            // An unknown log may be the new one of a member without a link.
+            // An unknown log may be a new log of a member that has no link to this node, so all members must have
+            // reported.
             let isSure = entry.isNamed(in: known) ? areHeard : areAllHeard
             return isSure && !isBehind && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
         }
@@ -63,11 +64,11 @@ extension Engine {
 
     /// The decision about an incoming request.
     package enum Admission {
-        /// Handle it now.
+        /// Handle the request now.
         case answer(UnmetToken)
-        /// Keep it until `nextWaiter` returns it.
+        /// Hold the request until `nextWaiter` returns it.
         case wait
-        /// It was refused, and the error response has been added.
+        /// The request was refused, and the error response is already among the effects.
         case refused
     }
 
@@ -135,7 +136,8 @@ extension Engine {
         _ id: RequestID, _ traits: RequestTraits, _ missing: CompactVector, since: Instant, _ reaction: inout Reaction
     ) -> UnmetToken? {
         counters.clockTimeouts += 1
-        // If the wait is too short for a poll, a retry uses the poll of the previous attempt.
+        // The wait may be too short for a poll to complete. Accepting a poll from the last second lets a retry use the
+        // one that the previous attempt started.
         let recently = Instant(microseconds: reaction.now.microseconds - min(reaction.now.microseconds, 1_000_000))
         var (lost, behind) = splitLost(missing, since: min(since, recently), &reaction)
         if !lost.isEmpty { counters.clockLost += 1 }
@@ -171,7 +173,7 @@ extension Engine {
         )
     }
 
-    /// The number of repair delays until all nodes have the entries of a new member.
+    /// The time that a new member's entries need to reach all nodes, in multiples of the profile's repair delay.
     private static let settlingDelays: UInt64 = 10
 
     /// Summarizes the latest reports of the present peers.
@@ -193,7 +195,8 @@ extension Engine {
             if let vector { read.merge(vector) }
             if member.isImpaired || vector == nil { unheard.append(member.replica) }
         }
-        // The neighbours may be as far behind as this node, so only a survey shows that it knows every log.
+        // Without a full mesh, the neighbours may be as far behind as this node. Only a completed survey of all members
+        // shows that this node knows every log.
         let hasHeardOfAll =
             isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
             && cluster.replication.isSurveyed(throughMs: cluster.stampMs(now) - min(youngestMs, cluster.stampMs(now)))
@@ -258,7 +261,7 @@ extension Engine {
         holdReply(goal, entries, &reaction)
     }
 
-    /// How much of the cluster a list can cover.
+    /// The numbers of live and known members, for the `Hypha-Reachable` header.
     private var reach: Reply.Reach {
         Reply.Reach(
             alive: UInt16(clamping: cluster.membership.aliveCount),
@@ -283,13 +286,13 @@ extension Engine {
         return reading.text
     }
 
-    /// The part of a token that this node has not read. Tokens may name logs that were retired since.
+    /// The part of a token that this node has not applied. The token may name logs that were retired since.
     private func unread(of token: CompactVector) -> CompactVector {
         let missing = token.missing(from: reading.vector)
         return missing.isEmpty ? missing : missing.missing(from: cluster.log.everKnown)
     }
 
-    /// Brings `reading` up to date.
+    /// Updates the cached version vector in `reading` if the log has changed.
     private mutating func refreshReading() {
         let hash = cluster.log.digest
         guard reading.hash != hash else { return }

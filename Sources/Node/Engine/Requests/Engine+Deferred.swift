@@ -57,7 +57,7 @@ extension Engine {
     /// The last entry of this node's current log; nil if it has written none.
     package var lastOwnEntry: EntryName? { ownHead == 0 ? nil : EntryName(log: cluster.log.me, sequence: ownHead) }
 
-    /// Counts an error that a client receives if it is about an unreadable stored value.
+    /// Counts the error if it reports a stored value that cannot be decoded.
     package mutating func noteIfUnreadable(_ error: NodeError) {
         if error.code == .unreadableValue { counters.unreadableValues += 1 }
     }

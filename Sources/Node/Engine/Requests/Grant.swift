@@ -132,7 +132,7 @@ package struct Grants: Sendable {
 
     /// The granted, denied and reserved names for one verb and kind.
     private struct Rule: Sendable {
-        /// Every name is allowed.
+        /// Whether all names are allowed, so that no pattern needs to be checked.
         var isOpen = false
         var granted: [AddressPattern] = []
         var denied: [AddressPattern] = []
@@ -238,7 +238,7 @@ extension Grant {
         }
     }
 
-    /// Reads the result of `encode`.
+    /// Decodes a grant that `encode` has written.
     init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         let (denial, verb, kind) = (try cursor.u8(bytes), Int(try cursor.u8(bytes)), Int(try cursor.u8(bytes)))
         guard denial <= 1, verb < Verb.allCases.count, kind < Kind.allCases.count else {

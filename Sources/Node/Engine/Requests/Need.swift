@@ -20,7 +20,7 @@ package struct Need: Sendable {
         return (parameters.path[parameter] ?? parameters.query[parameter]).map { Need(verb, kind, Name($0)) }
     }
 
-    /// The parameter that the name refers to, in the needs of a route.
+    /// The request parameter that a route's placeholder refers to, such as `id` for the name `{id}`.
     package var parameter: String? { name?.text.dropping(prefix: "{").map { String($0.dropLast()) } }
 
     package static func all(_ verb: Grant.Verb, _ kind: Grant.Kind, _ pattern: String) -> Need {

@@ -7,11 +7,12 @@ import JSON
 package struct Report: Equatable, Sendable {
     /// Where an event names its resource.
     package enum Subject: Equatable, Sendable {
-        /// Nowhere. A reader needs the grant for all resources of the kind.
+        /// The event names no resource, so a reader needs the grant for all resources of the kind.
         case all
         /// All events are about this resource.
         case fixed(String)
-        /// In the rest of the topic, after the prefix; or in the next segment, unless the event has a field `subject`.
+        /// The topic names the resource: either everything after the prefix, or only the next segment. For
+        /// `nextSegment`, a `subject` field in the event takes precedence.
         case restOfTopic, nextSegment
         case correlationID
         /// In the event's field `subject`. An event without it is treated as being about all resources.
@@ -27,7 +28,7 @@ package struct Report: Equatable, Sendable {
     let isOpen: Bool
     private let prefixBytes: Int
 
-    /// `topic` is a pattern, or for a subject in the topic the prefix up to and including a dot.
+    /// `topic` is a pattern. If the topic names the resource, pass the prefix instead, including its final dot.
     package init(_ topic: String, on kind: Grant.Kind, _ subject: Subject = .all, isOpen: Bool = false) {
         let isPrefix = subject == .restOfTopic || subject == .nextSegment
         guard let topics = AddressPattern(Array((topic + (isPrefix ? ">" : "")).utf8)) else {

@@ -6,7 +6,7 @@ package struct RequestState: Sendable {
     package var caller = Caller.nobody
     /// Whether writes are subject to the memory limit. Those of clients are; the node's own decisions are not.
     package var isHandlingClient = false
-    /// A part of the request that was denied although the request succeeds. The audit records it.
+    /// The error for a part of the request that was denied while the rest succeeded. The audit log records it.
     package var partialDenial: NodeError?
 
     func checkInvariants() {

@@ -1,7 +1,7 @@
 /// The properties of a route that the node needs before it runs the handler.
 package struct RequestTraits: Sendable {
     package enum Kind: Sendable {
-        /// Shows replicated state.
+        /// Reads replicated state.
         case read
         /// Adds to this node's log.
         case write
@@ -12,11 +12,12 @@ package struct RequestTraits: Sendable {
     }
 
     package var kind: Kind
-    /// The response is a list, so `Hypha-Reachable` reports how much of the cluster it can cover.
+    /// Whether the response is a list, and therefore carries `Hypha-Reachable`.
     package var isList: Bool
     /// The response would be wrong while this node is catching up with its peers.
     package var needsState: Bool
-    /// The request ends something, so it may write even when the documents have reached their memory limit.
+    /// Whether the request deletes or completes something. It may then write even if the documents have reached their
+    /// memory limit.
     package var frees: Bool
     /// The request is refused before its handler runs if the node cannot write.
     package var needsWritable: Bool
@@ -28,13 +29,13 @@ package struct RequestTraits: Sendable {
         self.needsWritable = needsWritable ?? (kind == .write)
     }
 
-    /// The same as `kind == .write`, which costs more instructions outside this module.
+    /// Whether `kind` is `.write`. Other modules use this because comparing the enum there takes more instructions.
     package var isWrite: Bool { kind == .write }
 
     package static let read = RequestTraits(.read)
     package static let list = RequestTraits(.read, isList: true)
     package static let write = RequestTraits(.write)
-    /// A write that ends something.
+    /// A write that deletes or completes something; see `frees`.
     package static let end = RequestTraits(.write, frees: true)
     package static let status = RequestTraits(.status, needsState: false)
     package static let stream = RequestTraits(.stream)

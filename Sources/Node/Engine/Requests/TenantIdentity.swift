@@ -5,7 +5,7 @@
 /// they are removed with it.
 package struct TenantIdentity: Equatable, Sendable {
     package let name: String
-    /// The name, a dot, and the number of this tenant among those of its name.
+    /// `NAME.N`, where N distinguishes successive tenants with the same name.
     package let id: String
     /// Credentials that name the tenant but were issued before this time belong to an earlier tenant of the same name.
     /// In milliseconds since the Unix epoch; 0 if there was no earlier one.

@@ -1,7 +1,6 @@
 import CRDT
 import Gossip
 
-// Metrics of membership and replication. Each part of the cluster layer writes its own.
 
 extension Membership {
     package func writeMetrics(into out: inout MetricsWriter) {

@@ -31,8 +31,8 @@ extension Engine {
         var comparisons = 0
         var mismatches = 0
         var malformedStates = 0
-        /// In order: clients that resumed from a cursor, gaps reported to them, events replayed from the log, and
-        /// clients that read too slowly.
+        /// Counts of resumed subscriptions, gaps reported to their clients, events replayed from the log, and clients
+        /// that were disconnected for reading too slowly.
         package var resumes = 0
         package var gaps = 0
         var replayed = 0
@@ -45,8 +45,8 @@ extension Engine {
         var collectedTombstones = 0
         /// Operations, tombstones and finished work dropped at the memory limit, although a member had not read them.
         var compactedEarly = 0
-        /// Copies of an event id that became canonical, or ceased to be, too late: the copy was no longer held and
-        /// could not be applied, or was already folded and could not be retracted.
+        /// Duplicates whose canonical status changed too late to correct the signals: the entry had been dropped, or
+        /// its operation had already been folded into the total.
         var unresolvedCopies = 0
     }
 }

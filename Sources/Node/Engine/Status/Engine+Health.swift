@@ -44,12 +44,12 @@ package enum HealthProblem: String, Sendable {
 
 /// Measures how long replication has been behind, in both directions.
 struct ReplicationLag: Sendable {
-    /// The repair delays after which a node is far behind.
+    /// How long replication may lag before the node reports a problem, in multiples of the profile's repair delay.
     private static let patience: UInt64 = 30
 
-    /// A linked peer's version vector that was ahead of this node.
+    /// A linked peer that is ahead of this node: the version vector to catch up with, and when it was first seen.
     private var inbound: (peer: ReplicaID, vector: VersionVector, since: Instant)?
-    /// An entry of this node that no healthy linked peer had read.
+    /// An entry of this node that no healthy linked peer has applied, and when that was first seen.
     private var outbound: (entry: VersionVector.Entry, since: Instant)?
     private var nextCheck = Instant(microseconds: 0)
     private(set) var problem: HealthProblem?
@@ -81,7 +81,8 @@ struct ReplicationLag: Sendable {
     }
 }
 
-/// Detects a disk that does not complete a write. Its node still answers probes, but can send no decision.
+/// Detects a disk write that never completes. Failure detection would not notice, because the node still responds to
+/// probes, but the commit barrier holds back all of its decisions.
 struct DiskWatch: Sendable {
     private static let limitSeconds = 10
 
@@ -105,13 +106,15 @@ struct DiskWatch: Sendable {
 package struct RemovedNode: Equatable, Sendable {
     package let name: String
     package let address: Address
-    /// Whether it was still on the roster. If not, a member with this name and address is its successor, and stays.
+    /// Whether the node was still on the roster when it was removed. If not, a member on the roster with the same name
+    /// and address is its replacement, and must not be removed.
     let wasOnRoster: Bool
 }
 
 /// The health of this node, and its place on the roster.
 extension Engine {
-    /// Has a field for each node that an operator has removed, with the node's name as its value.
+    /// The name of the document that lists the removed nodes. It has one field per replica id, with the node's name as
+    /// the value.
     private static let removals = DocumentKind.roster.name("removed")
 
     /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
@@ -123,15 +126,15 @@ extension Engine {
         if journal?.hasRoom == false { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
         if isCatchingUp, !postponesClients { return .catchingUp }
-        // In a cluster with a key, most clients have tokens.
+        // Missing revocations matter only if clients use tokens, which is typical of a cluster with a key.
         return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)
     }
 
     /// Whether an operator has removed this node from the roster.
     var isRemoved: Bool { !cluster.removed.isEmpty && cluster.removed.contains(replica) }
 
-    /// Throws 503 if this node must not show its state: it is incomplete, or a full disk keeps it from applying the
-    /// writes of its peers, revocations among them.
+    /// Throws 503 if this node must not serve reads: it is still catching up, or a full disk prevents it from applying
+    /// its peers' writes, which may include revocations.
     package func checkReadable() throws(NodeError) {
         guard !isCatchingUp else { throw .catchingUp }
         guard journal?.hasRoom == false, cluster.replication.isBehindPeer else { return }
@@ -163,7 +166,7 @@ extension Engine {
         }
     }
 
-    /// Reads the removals after their document may have changed.
+    /// Reloads the set of removed nodes from the `removals` document.
     mutating func readRemovals() {
         cluster.removed = Set(documents.fields(of: Self.removals, prefix: "").compactMap { ReplicaID(text: $0.name) })
     }
@@ -188,6 +191,6 @@ extension Engine {
 }
 
 extension DocumentKind {
-    /// The entries that change the roster.
+    /// Documents that record changes to the roster, the list of members that count towards a majority.
     static let roster = DocumentKind(rawValue: "roster")
 }

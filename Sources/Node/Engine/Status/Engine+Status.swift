@@ -2,7 +2,6 @@ import CRDT
 import Gossip
 import JSON
 
-/// The node's view of its own membership and its cluster.
 extension Engine {
     /// Whether this node has reached the cluster that it is configured to join; true for a node that founds one.
     var hasJoined: Bool { !settings.joins || cluster.membership.hasJoined }
@@ -18,7 +17,8 @@ extension Engine {
         listedMembers.filter { $0.replica != replica && ($0.name == name || $0.replica.description == name) }
     }
 
-    /// The members that `/api/cluster` lists, ordered by replica: the roster, and the others that are in the table.
+    /// The members that `/api/cluster` lists, sorted by replica id: the membership table, plus the absent members that
+    /// were not removed.
     var listedMembers: [Member] {
         let absent = cluster.membership.absentMembers.filter { !cluster.removed.contains($0.replica) }
         return (cluster.membership.members + absent).sorted { $0.replica < $1.replica }

@@ -5,7 +5,7 @@ import Gossip
 /// Adding a value takes a count of leading zeros and three additions, and does not allocate, so hot paths can afford
 /// it. In exchange, a percentile is accurate only to a factor of two.
 package struct Histogram: Equatable, Sendable {
-    /// The unit of the values. The first bucket ends at two to the power of the raw value.
+    /// The unit of the values. The upper limit of the first bucket is 2^rawValue.
     package enum Unit: Int, Sendable {
         /// Durations, given in microseconds and shown in seconds. Bucket limits range from 16 µs to 8.4 s.
         case seconds = 4
@@ -13,7 +13,7 @@ package struct Histogram: Equatable, Sendable {
         case bytes = 6
     }
 
-    /// The last bucket has no upper limit.
+    /// The number of buckets, including the last one, which has no upper limit.
     static let bucketCount = 21
 
     package let unit: Unit
@@ -26,7 +26,7 @@ package struct Histogram: Equatable, Sendable {
 
     /// Adds a value, in microseconds or bytes, `times` times.
     package mutating func observe(_ value: UInt64, times: UInt64 = 1) {
-        // Bucket i ends at 2^(unit.rawValue + i), which it includes.
+        // Bucket i has the inclusive upper limit 2^(unit.rawValue + i).
         let bits = UInt64.bitWidth - (value &- 1).leadingZeroBitCount
         let bucket = value == 0 ? 0 : max(0, bits - unit.rawValue)
         buckets[min(bucket, Self.bucketCount - 1)] &+= times

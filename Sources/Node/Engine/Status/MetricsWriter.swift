@@ -23,19 +23,19 @@ package struct MetricsWriter: Sendable {
 
     // MARK: - Families without labels
 
-    /// A sum since the start.
+    /// Writes a counter: a total since the process started.
     package mutating func counter(_ name: String, _ help: String, _ value: Int) {
         family(name, .counter, help)
         sample([:], value)
     }
 
-    /// A value that rises and falls.
+    /// Writes a gauge: a value that can rise and fall.
     package mutating func gauge(_ name: String, _ help: String, _ value: Int) {
         family(name, .gauge, help)
         sample([:], value)
     }
 
-    /// A time that rises and falls, shown in seconds.
+    /// Writes a gauge for a duration, converted to seconds.
     package mutating func gauge(_ name: String, _ help: String, microseconds: Int64) {
         family(name, .gauge, help)
         begin("", [:])
@@ -44,7 +44,7 @@ package struct MetricsWriter: Sendable {
         bytes.append(UInt8(ascii: "\n"))
     }
 
-    /// A time that only rises, shown in seconds.
+    /// Writes a counter for a duration, converted to seconds.
     package mutating func counter(_ name: String, _ help: String, microseconds: UInt64) {
         family(name, .counter, help)
         begin("", [:])

@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 import JSON
 
-/// The fields of `/health` that the engine knows.
+/// The engine's part of the response to `/health`.
 package struct EngineHealth: JSONView {
     let problem: HealthProblem?
     let settings: NodeSettings
@@ -142,7 +142,7 @@ package struct MemberList: JSONView {
     }
 }
 
-/// The cluster's keys, the newest first.
+/// One cluster key, and which members have it.
 package struct KeyStatus: JSONView {
     let key: ClusterKey, isInUse: Bool, holders: [String], missing: [String]
 

@@ -4,8 +4,8 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
     case local
     /// This many durable nodes, including this one, have synced the entry and all its dependencies.
     case disks(Int)
-    /// Like `disks`, for more than half of the cluster. Its size is the larger of `--cluster-size` and the number of
-    /// members that have neither left nor retired.
+    /// Like `disks`, for more than half of the cluster. Its size is the larger of `--cluster-size` and the size of the
+    /// roster's electorate.
     case majority
     /// This many nodes, including this one, hold the entry, whether or not they are durable.
     case memory(Int)

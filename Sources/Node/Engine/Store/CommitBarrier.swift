@@ -10,12 +10,14 @@ struct CommitBarrier: Sendable {
 
     private var requests = (inFlight: HeldRequests(), waiting: HeldRequests())
 
-    /// The requests that have a reply in a batch. Filled lazily, because refusals are rare.
+    /// The ids of the requests whose replies a batch holds. The set is built on demand, because it is consulted only
+    /// when an error response could bypass the barrier.
     private struct HeldRequests: Sendable {
         private var ids: Set<RequestID> = []
         private var seen = 0
 
-        /// Between calls, `effects` may only be appended to.
+        /// Whether `effects` has a reply to this request. Only new effects are scanned, so the list must be append-only
+        /// between calls.
         mutating func contains(_ id: RequestID, in effects: ArraySlice<Effect>) -> Bool {
             for case .reply(let held, _, _) in effects[seen...] { ids.insert(held) }
             seen = effects.count
@@ -47,7 +49,7 @@ struct CommitBarrier: Sendable {
         requests = (HeldRequests(), HeldRequests())
     }
 
-    /// Releases the waiting effects from index `start` on that `mayPass` accepts, without reordering a request's
+    /// Releases the waiting effects from index `start` on for which `mayPass` is true, without reordering a request's
     /// replies.
     mutating func pass(from start: Int, _ mayPass: (Effect) -> Bool, _ reaction: inout Reaction) {
         var kept = start
@@ -64,15 +66,16 @@ struct CommitBarrier: Sendable {
         if waiting.list.isEmpty { waiting.removeAll() }
     }
 
-    /// Pipelined requests of one connection share an id, so their client can match replies only by order.
+    /// Whether releasing this effect would overtake a held reply with the same id. Pipelined requests share an id, so
+    /// their client can match replies only by order.
     private mutating func wouldOvertake(_ effect: Effect, waitingBefore end: Int) -> Bool {
         guard case .reply(let id, _, _) = effect else { return false }
         return requests.inFlight.contains(id, in: inFlight.list[...])
             || requests.waiting.contains(id, in: waiting.list[..<end])
     }
 
-    /// Drops the held effects for a session that has fallen behind its channel. `waiting` is the waiting batch, which
-    /// is lent out while an input is processed.
+    /// Drops the held effects of a session that has fallen behind. The caller passes in the waiting batch, because that
+    /// is moved out of the barrier while an input is processed.
     mutating func cutOff(_ session: SessionID, _ waiting: inout Effects) {
         func isForIt(_ effect: Effect) -> Bool {
             switch effect {

@@ -9,7 +9,6 @@ package struct DataFile: Hashable, Comparable, Sendable, CustomStringConvertible
         /// The whole state at one moment.
         case snapshot
 
-        /// Segments come first.
         package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 
         package var prefix: String { self == .segment ? "log-" : "state-" }
@@ -19,9 +18,7 @@ package struct DataFile: Hashable, Comparable, Sendable, CustomStringConvertible
     /// Numbers increase. A snapshot has the number of the first segment that it does not include.
     package let number: UInt64
 
-    /// A segment of the write-ahead log.
     package static func segment(_ number: UInt64) -> DataFile { DataFile(kind: .segment, number: number) }
-    /// A snapshot of everything before the segment of this number.
     package static func snapshot(_ number: UInt64) -> DataFile { DataFile(kind: .snapshot, number: number) }
 
     private init(kind: Kind, number: UInt64) {
@@ -47,6 +44,5 @@ package struct DataFile: Hashable, Comparable, Sendable, CustomStringConvertible
 
     package var description: String { name }
 
-    /// By kind, then by number.
     package static func < (a: Self, b: Self) -> Bool { (a.kind, a.number) < (b.kind, b.number) }
 }

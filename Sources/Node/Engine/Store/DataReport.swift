@@ -31,11 +31,12 @@ package struct DataReport: Sendable {
     package var signals = 0
     /// One sentence for each damaged or missing part that recovery would find; empty if the data is intact.
     package var damage: [String] = []
-    /// The reports on the directories of tenants, by the directory's name. `of` reads one directory and leaves this
-    /// empty.
+    /// The reports on the tenants' directories, by directory name. `DataReport.of` reads a single directory and leaves
+    /// this empty.
     package var tenants: [(realm: String, report: DataReport)] = []
 
-    /// Reads a directory, which must not change meanwhile. Without keys, sealed messages are only counted.
+    /// Builds the report for a directory, which must not change meanwhile. Without the cluster's keys, encrypted
+    /// records are only counted.
     package static func of(
         _ directory: inout some DataDirectory, _ secrets: Cluster.Secrets? = nil
     ) throws(StoreError) -> DataReport {

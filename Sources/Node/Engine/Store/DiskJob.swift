@@ -38,7 +38,7 @@ package enum DiskResult: Sendable {
 
 /// Exclusive access to a data directory during startup, before the node runs.
 package protocol DataDirectory {
-    /// Its finished files, in order.
+    /// The directory's segments and completed snapshots, in sorted order.
     mutating func files() throws(StoreError) -> [DataFile]
     /// In bytes.
     mutating func size(of file: DataFile) throws(StoreError) -> UInt64

@@ -1,12 +1,13 @@
 import CRDT
 import Gossip
 
+/// Starting a durable node from its data directory.
 extension Engine {
     /// Options for opening a data directory.
     package struct Opening: Sendable {
         /// The id of this start's log. It is also the node's id if the directory is new, restored or damaged.
         package var freshReplica: ReplicaID
-        /// The directory is a restored or copied one: it belongs to a new node.
+        /// Set if the directory was restored or copied, so that the node takes a new id.
         package var renewsReplica = false
         /// Continue even if data is damaged and no known peer could have it.
         package var acceptsLoss = false
@@ -45,7 +46,7 @@ extension Engine {
         self.init(settings, declarations, wallMilliseconds: wallMs, now: now, rng: rng)
     }
 
-    /// Ends recovery: the engine assumes this node id and starts a new log.
+    /// Ends recovery: the engine takes the given node id, and starts a new journal segment.
     mutating func begin(
         _ journal: Journal, node: ReplicaID, epoch: UInt64, remembered: [Member], now: Instant
     ) {

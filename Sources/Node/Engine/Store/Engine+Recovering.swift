@@ -1,17 +1,17 @@
 import CRDT
 import Gossip
 
-/// Entries from the disk that cannot be applied, because earlier ones are lost, or because the node stopped before a
-/// merge had written its history.
+/// The state of a node that has read entries from its disk but cannot apply them, because earlier entries are lost or
+/// because it stopped in the middle of a snapshot merge.
 ///
-/// The node repairs from its peers like any node that is behind, and serves nothing meanwhile. Then it applies the
-/// blocked entries that no peer had. If a hole remains before one, the context of that log ends at the hole. A state
-/// with holes may show a part of a batch or a transfer, so a damaged node first asks every member of the roster.
+/// The node fetches the missing entries from its peers like any node that is behind, and serves no requests meanwhile.
+/// It then applies the blocked entries that no peer had, and skips any gaps that remain. A state with gaps could expose
+/// part of an atomic write, so a damaged node does this only after it has reached every member of the roster.
 struct Recovering: Sendable {
     var blocked: [SnapshotPart]
     /// The last blocked entry of each log.
     let ends: VersionVector
-    /// The disk is damaged, and the operator has not accepted a loss.
+    /// Whether the disk is damaged and the operator has not passed `--accept-loss`.
     let needsPeer: Bool
     /// Without `needsPeer`, the node waits for absent members only until this time.
     let until: Instant

@@ -17,7 +17,7 @@ extension Engine {
         let number: UInt64
         var snapshot: Snapshot
         var parts = 0
-        /// The position of the oldest entry held when it began.
+        /// The log position of the oldest entry in memory when the snapshot began.
         let start: Int
         /// Bytes submitted so far, which is also the offset of the next write.
         var bytes = 0

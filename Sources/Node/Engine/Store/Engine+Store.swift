@@ -15,8 +15,8 @@ extension Engine {
     package mutating func endTurn(_ reaction: inout Reaction) {
         launch(&reaction)
         guard let journal, journal.isOpened, !journal.isDirty, !journal.isOpening else { return }
-        // All records have been submitted, so a new segment can begin here.
-        // Recovery reads the parts of a peer's snapshot only from the segments after its own.
+        // All records have been submitted, so a new segment can begin here. No snapshot is saved while a peer's
+        // snapshot is being received or merged: recovery would not replay the parts that precede the saved one.
         let isWhole = !isCatchingUp && transfers.incoming == nil
         let isSnapshotDue = journal.isSnapshotDue && store.saving == nil && journal.hasRoom && isWhole && !isLeaving
         guard isSnapshotDue || journal.isSegmentLong else { return }
@@ -25,8 +25,8 @@ extension Engine {
         launch(&reaction)
     }
 
-    /// Lends out the effects that wait for the disk, so that an input can append its own. `cutOff` is a session that
-    /// has missed events. Its held effects are dropped, so that no cursor skips those events.
+    /// Moves the effects that wait for the disk out of the barrier, so that an input can append to them. `cutOff` is a
+    /// session that has missed events. Its held effects are dropped, so that no cursor skips those events.
     package mutating func takeHeldEffects(cutOff: SessionID?) -> Effects {
         var work = Effects()
         swap(&work, &store.barrier.waiting)
@@ -44,7 +44,7 @@ extension Engine {
         } else if journal.isOpened {
             store.barrier.pass(from: start, { $0.passesBarrier }, &reaction)
         } else {
-            // Not even a datagram leaves before this start is on the disk.
+            // Until the first segment of this run is on the disk, not even a datagram may be sent.
             store.barrier.pass(
                 from: start,
                 {
@@ -122,7 +122,8 @@ extension Engine {
         case .full:
             let number = journal?.number
             journal?.foundFull(now: reaction.now)
-            // The journal is back in the previous segment, so new records would not come after the snapshot.
+            // The new segment did not fit, so the journal continues in the previous one. The snapshot is tied to the
+            // start of the new segment, and must be abandoned.
             if journal?.number != number { dropSaving(&reaction) }
             if journal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
             logDiskSpace(before: hadRoom, &reaction)

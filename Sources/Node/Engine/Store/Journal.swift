@@ -13,11 +13,11 @@ struct Journal: Sendable {
         var isStuck = false
         /// When the job was first submitted.
         let since: Instant
-        /// The job creates a segment, and holds no records that an effect waits for.
+        /// Whether the job only creates a segment. No effect waits for such a job.
         let opensSegment: Bool
     }
 
-    /// A segment before the newest one.
+    /// A closed segment, to which no more records are appended.
     struct Sealed: Sendable {
         let number: UInt64
         /// One past the position of its last entry, in the numbering of this process.
@@ -59,20 +59,20 @@ struct Journal: Sendable {
     /// Whether a record was added since the last commit was submitted.
     private(set) var isDirty = false
     private(set) var flight: Flight?
-    /// Whether the first segment of this start is on the disk. Until then the node sends nothing.
+    /// Whether the first segment of this run is on the disk. Until then the node sends nothing.
     private(set) var isOpened = false
     /// Whether the disk has space beyond the job in flight.
     private(set) var hasRoom = true
     private var probeSpaceAt: Instant?
-    /// Log entries before this position are journaled.
+    /// The log position up to which entries have been journaled (exclusive).
     var noted = 0
-    /// The highest packed time that is in a record or a commit.
+    /// The highest hybrid clock value (`HybridTimestamp.time`) in any record or commit.
     private(set) var lastTime: UInt64 = 0
     /// `Cluster.memberChanges` when the members were last journaled.
     var notedMembers: Int?
     private var members: [UInt8] = []
     var sealed: [Sealed] = []
-    /// The newest last.
+    /// The snapshots on the disk, oldest first.
     var saved: [Saved] = []
     /// Bytes of records since the last snapshot began.
     private(set) var bytesSinceSnapshot = 0

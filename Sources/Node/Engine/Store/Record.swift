@@ -25,12 +25,13 @@ package enum Record {
         case entry
         /// Atomically commits all records since the previous commit: `Commit`.
         case commit
-        /// A `SnapshotPart` other than entries. In a segment it belongs to a peer's snapshot, and counts only with
-        /// `merged`.
+        /// One `SnapshotPart`. In a segment it is a part of a peer's snapshot, and takes effect only if a `merged`
+        /// record follows.
         case part
-        /// The parts since the last `begin` are merged: a varint of their number, and `Heads`. The history follows.
+        /// Completes the snapshot whose parts precede it: a varint with the number of parts, then `Heads`. The log
+        /// entries that the snapshot covers (its history) follow.
         case merged
-        /// All history counts as read, and earlier damage is repaired or accepted.
+        /// Marks that the history of a snapshot is complete, and that any earlier damage was repaired or accepted.
         case settled = 7
         /// A log is forked: 8 bytes of its id.
         case forked
@@ -66,7 +67,7 @@ package enum Record {
     enum Preamble: Equatable {
         case ours
         case newer(UInt32)
-        /// Version 1 of the format, which Hypha 0.1.0 wrote.
+        /// An earlier version of the format, which this build cannot read.
         case older
         case damaged
     }
@@ -137,7 +138,7 @@ struct SegmentHead: Equatable {
     var epoch: UInt64
     /// The number of commits before this segment. Commits with higher numbers in earlier segments are void.
     var follows: UInt64
-    /// The highest packed time issued or seen.
+    /// The highest hybrid clock value that the node has issued or seen.
     var lastTime: UInt64
     /// The cluster's name.
     var cluster: String
@@ -175,7 +176,7 @@ struct Commit: Equatable {
 
     /// Commits are numbered from 1, across all segments.
     var number: UInt64
-    /// The highest packed time issued or seen when the commit was written.
+    /// The highest hybrid clock value that the node had issued or seen when the commit was written.
     var lastTime: UInt64
 
     func encode(into out: inout [UInt8]) {

@@ -27,7 +27,7 @@ struct RecordSeal: Sendable {
             first: bytes[..<8].reduce(0) { $0 << 8 | UInt64($1) }, last: bytes[8...].reduce(0) { $0 << 8 | UInt32($1) })
     }
 
-    /// Uses the newest of these keys from now on.
+    /// Replaces the cluster's keys after a rotation.
     mutating func use(_ secrets: Cluster.Secrets) { self.secrets = secrets }
 
     private mutating func key(_ key: ClusterKey, _ salt: DatagramSalt) -> any SenderKey {

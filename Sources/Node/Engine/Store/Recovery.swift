@@ -27,7 +27,7 @@ struct Recovery: ~Copyable {
 
     /// The state recovered so far.
     package private(set) var engine: Engine
-    /// Creates an empty engine, to start over if a snapshot is damaged.
+    /// The arguments for creating an empty engine, to start over if a snapshot is damaged.
     private let fresh: Fresh
     private struct Fresh: Sendable {
         let settings: NodeSettings
@@ -45,11 +45,13 @@ struct Recovery: ~Copyable {
     package private(set) var epoch: UInt64 = 0
     /// The node's id, as the last readable record gives it.
     package private(set) var node: ReplicaID
-    /// Set while the segments before the snapshot are read. Only their entries are needed, as history.
+    /// True while the segments that precede the snapshot are read. The snapshot already includes their effects, so
+    /// their entries are only put back into the log.
     private var isBeforeSnapshot = false
-    /// The parts of a snapshot since its beginning.
+    /// The parts of a peer's snapshot that have been read from the segments and are not merged yet.
     private var parts: [SnapshotPart] = []
-    /// Entries that lacked an earlier one when they were read. A later copy may have been applied.
+    /// Entries that could not be applied because a dependency was missing. Another copy of one may have been applied
+    /// since.
     private var blocked: [(log: ReplicaID, sequence: UInt64, bytes: [UInt8])] = []
     private var remembered: [Member] = []
     /// The number of the last commit read.
@@ -63,7 +65,7 @@ struct Recovery: ~Copyable {
     private var seal: RecordSeal?
     /// Set if there are sealed records but no key. Entries then only appear to be missing.
     private var lacksKey = false
-    /// Bytes to read in all, and read so far.
+    /// The total number of bytes to read, and the number read so far.
     private var total: UInt64 = 0
     private var done: UInt64 = 0
     private let now: Instant
@@ -173,7 +175,7 @@ struct Recovery: ~Copyable {
                 continue
             }
             first = file.number
-            // The entries that the snapshot's node held are read next. Earlier positions are those of dropped entries.
+            // The entries that were in memory when the snapshot was taken are restored next, starting at this position.
             let start = engine.cluster.log.end
             found.saved.insert(Journal.Saved(number: file.number, start: start, bytes: Int(size)), at: 0)
         }
@@ -192,7 +194,7 @@ struct Recovery: ~Copyable {
         try Self.checkVersion(preamble, file)
         guard preamble == .ours else { return "its header cannot be read" }
         var records = 0
-        // The parts are merged as they are read, so the context comes later.
+        // The parts are merged as they are read. The version vector that they cover follows in the `merged` record.
         var merge = Merge(own: [], gaps: .block)
         while true {
             switch try reader.next(&directory) {
@@ -243,7 +245,7 @@ struct Recovery: ~Copyable {
         _ at: Int, _ directory: inout some DataDirectory, _ progress: (UInt64, UInt64) -> Void
     ) throws(StoreError) {
         let segment = segments[at]
-        // Commits after the next segment's `follows` had been found torn when that segment was created.
+        // The next segment's head records the last valid commit before it. Any later commit in this segment was torn.
         let limit = segments[(at + 1)...].lazy.compactMap(\.head?.follows).first
         if let head = segment.head {
             if lastCommit == nil { lastCommit = head.follows }
@@ -318,7 +320,7 @@ struct Recovery: ~Copyable {
             ))
     }
 
-    /// Records a loss.
+    /// Adds a description of lost data to `damage`.
     private mutating func lose(_ what: String, _ file: DataFile?) {
         if let file { damagedFiles.insert(file) }
         guard damage.count < Self.maximumDamage else { return }
@@ -353,7 +355,8 @@ struct Recovery: ~Copyable {
         }
     }
 
-    /// The records of the requests that touch a hole. They are skipped, because they may have lost an entry.
+    /// The records of the requests on both sides of a damaged range. They are skipped to keep requests atomic, because
+    /// the damage may have destroyed one of their entries.
     private mutating func incompleteRequests(around hole: Int, in batch: Batch, _ reader: RecordReader) -> Range<Int> {
         func entry(_ index: Int) -> LogEntry? {
             guard batch.records.indices.contains(index) else { return nil }
@@ -408,7 +411,7 @@ struct Recovery: ~Copyable {
             // Merging a snapshot without one of its parts would delete the contents of that part.
             guard try cursor.varint(bytes) == UInt64(parts.count) else { throw .badValue(field: "number of parts") }
             var merge = Merge(exchange(&parts, with: []), try Heads(&cursor, bytes), into: engine.cluster.log)
-            // A malformed part was left out the first time, too.
+            // Skip malformed parts, as the original merge did.
             while (try? engine.step(&merge, now: now) { _ in }) != true {}
         case .settled:
             // All history was on the disk when this record was written, so missing history is damage. Placeholders made
@@ -462,8 +465,9 @@ struct Recovery: ~Copyable {
                     + ". Start the node with --join and the address of a peer that has the data, or continue with "
                     + "the remaining data: \(opening.commandToAcceptLoss)")
         }
-        // A node that may have lost writes of its own must not spend its shares of credits again. Under another name or
-        // address it does not replace its old id, whose node may still be running.
+        // Take a new id: a node that may have lost its own writes could otherwise spend its share of a counter twice.
+        // If its name or address has changed, it keeps the old id among the members, because that node may still be
+        // running.
         if opening.renewsReplica || isDamaged {
             remembered.removeAll(where: isEarlierSelf)
             (node, epoch) = (opening.freshReplica, 0)

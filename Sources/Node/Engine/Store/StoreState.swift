@@ -4,14 +4,14 @@ struct StoreState: Sendable {
     var recordSeal: RecordSeal?
     /// Effects that must not leave before their causes are on the disk.
     var barrier = CommitBarrier()
-    /// The digest of the logs when the commit in flight was submitted.
+    /// The digest of the logs at the time when the commit in flight was submitted.
     var launchedDigest: UInt64?
-    /// The same for the hash of the roster.
+    /// The hash of the roster at the time when the commit in flight was submitted.
     var launchedRoster: UInt64?
     /// The snapshot that is being written.
     var saving: Engine.SavingState?
     /// Log lines about opening the data directory, written with the first effects.
     var openingLog: [(LogLevel, String)] = []
-    /// Damaged snapshots that newer ones have replaced.
+    /// Damaged snapshots, to be deleted once the first segment of this run is on the disk.
     var leftovers: [DataFile] = []
 }

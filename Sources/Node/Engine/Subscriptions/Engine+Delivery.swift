@@ -5,27 +5,27 @@ import JSON
 struct DeliveryState: Sendable {
     /// The cursor of clients that are fully caught up, and the log digest that it was made for.
     var latestCursor: (digest: UInt64, text: [UInt8]) = (0, [])
-    /// When quiet clients get their next cursor.
+    /// When idle clients are next sent their cursor as a heartbeat.
     var heartbeatDue: Instant?
     /// The channels that match the current event.
     var channelScratch: [ChannelID] = []
 }
 import Gossip
 
-/// The state of delivery to subscribers.
+/// Limits the work of delivering events to subscribers.
 ///
-/// Subscribers normally get an event in the input that applies it. That work is the product of events and
+/// Subscribers normally get an event in the input that applies it. That work grows with the product of events and
 /// subscriptions, so it has a limit. At the limit, delivery stops for the rest of the input, and all subscribers
-/// continue from that position as resuming clients do: they read the log in turns, and return to their channels when
+/// continue from that position as resuming clients: they take turns reading the log, and return to their channels when
 /// they have caught up.
 struct FanOut: Sendable {
-    /// The most steps of the `Meter` for delivery in one input.
+    /// The budget for delivery in one input, in `Meter` steps.
     static let stepsPerInput = Meter.stepsPerUnit / 2
 
     var steps = 0
     /// The position of the first event that was not delivered in this input.
     var stoppedAt: Int?
-    /// The last turn in which resuming clients were served, and the steps of the meter that they may still use in it.
+    /// The last event loop iteration in which resuming clients were served, and the budget that they have left in it.
     var resuming: (turn: Instant?, slice: Meter.Slice) = (nil, .empty)
     /// When to continue with clients that were not served for lack of steps.
     var wake: Instant?
@@ -63,7 +63,7 @@ extension Engine {
     /// this input; the subscribers will then read the event from the log.
     private mutating func mayDeliver(_ position: Int, to channels: Int, steps: Int) -> Bool {
         let bytes = Int(cluster.log.record(at: position).length)
-        // The event itself is paid for by its publisher, so only further copies count.
+        // The publisher's request is charged for the first copy of the event, so only further copies count here.
         fanOut.steps += steps + max(0, channels - 1) * (2 + bytes / Meter.bytesPerStep / 4)
         if fanOut.steps > FanOut.stepsPerInput { fanOut.stoppedAt = position }
         return fanOut.stoppedAt == nil
@@ -162,7 +162,8 @@ extension Engine {
             frames[form] = frame
             reaction.effects.append(.broadcast(channel, frame, mark: mark))
         }
-        // A session can stay off its channel for a long time if it has seen more than this node.
+        // Resuming sessions are on no channel and need their own heartbeat. They can stay in that state for long if
+        // their cursor is ahead of this node.
         for session in sessions.resuming.sorted() {
             guard let state = sessions[session], state.wantsCursors, state.resume?.isWaiting == false else { continue }
             let frame = EventFrame.append(cursor: cursorText(of: session), state.form, into: &reaction.bytes)
@@ -172,7 +173,7 @@ extension Engine {
 
     // MARK: - Slow clients
 
-    /// A client reads too slowly. It is sent the cursor to resume from, and its connection ends.
+    /// Disconnects a client that reads too slowly, after sending it the cursor to resume from.
     package mutating func overran(_ session: SessionID, mark: UInt64?, _ reaction: inout Reaction) {
         guard let state = sessions[session] else { return }
         notifications.occurrences.append(.overran(session))

@@ -8,7 +8,7 @@ extension Engine {
             presence.expire(now: reaction.now)
             for agent in presence.takeDeparted() { notifications.occurrences.append(.departed(agent: agent)) }
         }
-        // The id changes if the node turns out to be a copy. No client is connected then.
+        // The node's id changes if it detects that it is a clone of another node. No client is connected at that point.
         presence.me = replica
         guard presence.seenMembers != cluster.memberChanges else { return }
         presence.seenMembers = cluster.memberChanges

@@ -6,7 +6,7 @@ import JSON
 extension Engine {
     // MARK: - Connecting and disconnecting
 
-    /// The caller connected to `/ws`, or to an event stream.
+    /// Registers a new connection to `/ws` or to an event stream, for the current caller.
     package mutating func opened(
         _ session: SessionID, _ form: Sessions.Form, agent: Name?, _ reaction: inout Reaction
     ) {
@@ -16,7 +16,7 @@ extension Engine {
         notifications.occurrences.append(.opened(session, agent: agent))
     }
 
-    /// A client's connection is gone. Ignored for a session that has ended.
+    /// Removes the session of a client that has disconnected. Does nothing if the session has already ended.
     package mutating func closed(_ session: SessionID, _ reaction: inout Reaction) {
         acks.remove(session)
         guard let state = sessions[session] else { return }
@@ -25,10 +25,11 @@ extension Engine {
         presence.close(session)
     }
 
-    /// The client of a request may be gone.
+    /// Notifies the services that a request's client has stopped sending and may be gone.
     package mutating func noteClosing(_ id: RequestID) { notifications.occurrences.append(.closing(id)) }
 
-    /// The client of a request is gone. The request may have become a stream whose response is not sent yet.
+    /// Cleans up after a request whose client has disconnected. If the request had just become a stream, that session
+    /// is closed too.
     package mutating func abandoned(_ id: RequestID, _ reaction: inout Reaction) {
         waits.remove(id)
         acks.remove(id)
@@ -37,7 +38,7 @@ extension Engine {
         closed(SessionID(id.rawValue), &reaction)
     }
 
-    /// All output for a session has left this process.
+    /// Continues sending to a session once all of its earlier output has left this process.
     package mutating func emptied(_ session: SessionID, _ reaction: inout Reaction) {
         guard let state = sessions[session] else { return }
         notifications.occurrences.append(.emptied(session))

@@ -10,7 +10,7 @@ package enum EventFrame {
     package static func open(_ form: Sessions.Form, _ cursor: @autoclosure () -> [UInt8], into out: inout [UInt8]) {
         switch form {
         case .webSocket: out.append(constant: opening)
-        // An adapter stream receives events only from queue groups.
+        // Adapter streams use the same framing. They receive events only through queue groups.
         case .eventStream, .adapterStream:
             out.append(constant: "id: ")
             out += cursor()

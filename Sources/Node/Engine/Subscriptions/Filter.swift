@@ -8,7 +8,7 @@ import CRDT
 package struct Filter: Hashable, Sendable {
     /// The most entries of `types` or `agents`.
     static let maximumChoices = 64
-    /// The most pairs of a type and an agent: each is an entry of the index.
+    /// The limit on `types.count * agents.count`, because each combination takes an entry in `FilterIndex`.
     static let maximumPairs = 1_024
 
     package var kind = EventKind.semp
@@ -21,7 +21,7 @@ package struct Filter: Hashable, Sendable {
     /// The required fields of the payload: of `data` in bus events, of `content` in messages.
     var payload: PayloadTests?
 
-    /// Fields that must have given values.
+    /// Conditions that require fields of the payload to have given values.
     struct PayloadTests: Hashable, Sendable {
         /// A JSON object of paths and values, sorted by path.
         let json: [UInt8]
@@ -36,7 +36,8 @@ package struct Filter: Hashable, Sendable {
         return matches(event, json, &fields)
     }
 
-    /// The same for one of several filters, which share `fields` so that the payload is scanned only once.
+    /// Like `matches(_:_:)`, for testing several filters on one event. They share `fields`, so the payload is scanned
+    /// only once.
     package func matches(_ event: EventView, _ json: RawSpan, _ fields: inout PayloadFingerprints) -> Bool {
         guard event.kind == kind else { return false }
         if let types {

@@ -35,7 +35,8 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         var isUnused: Bool { children == 0 && any < 0 && here == nil && tail == nil }
     }
 
-    /// The roots come first. Chat messages have no trie, because their recipients are determined elsewhere.
+    /// The trie's nodes, starting with one root per kind of event. Chat messages have no root, because the chat service
+    /// selects their recipients.
     private var nodes = Array(repeating: Node(parent: -1, segment: []), count: 3)
     /// Filters without a pattern, by kind of event.
     private var everywhere: [Bucket?] = [nil, nil, nil]
@@ -79,7 +80,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
 
     private mutating func change(_ filter: Filter, isInsertion: Bool, _ body: (inout Bucket) -> Void) {
         func apply(_ bucket: inout Bucket?) {
-            // Taken out, so that changing it does not copy its entries.
+            // Move the bucket out, so that mutating it does not trigger copy-on-write.
             var changed = bucket.take() ?? Bucket()
             body(&changed)
             changed.namesAgents += filter.agents == nil ? 0 : isInsertion ? 1 : -1
@@ -211,7 +212,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         let isSure = key.agent == 0 && key.type == 0
         for (target, filters) in entries {
             search.steps += 1 + filters.count
-            // Another text may have the same hash.
+            // Keys are hashes and can collide, so check the filter itself unless it has no further criteria.
             if filters.contains(where: { isSure && $0.payload == nil || $0.matches(event, json, &search.fields) }) {
                 targets.append(target)
             }

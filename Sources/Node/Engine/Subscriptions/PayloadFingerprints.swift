@@ -14,7 +14,6 @@ import JSON
 package struct PayloadFingerprints {
     private var fingerprints: Set<UInt64>?
 
-    /// For an event that was not scanned yet. Use a new value for each event.
     package init() {}
 
     /// Whether the payload of the event has all of these fingerprints.
@@ -24,7 +23,7 @@ package struct PayloadFingerprints {
         return required.allSatisfy { found.contains($0) }
     }
 
-    /// The fingerprints that a filter's object of paths and values requires.
+    /// The fingerprints that a filter requires, computed from its JSON object of paths and values.
     static func required(by object: RawSpan) -> [UInt64] {
         var found: [UInt64] = []
         var scanner = JSONScanner(object)
@@ -85,7 +84,7 @@ package struct PayloadFingerprints {
         JSONText.withCanonical(string, bytes) { XXH64.hash($0) }
     }
 
-    /// The hash of a path that continues with the segments of a key.
+    /// Extends the hash of a path with the dot-separated segments of a key.
     private static func path(_ parent: UInt64, _ key: JSONScanner.Value, _ bytes: RawSpan) -> UInt64 {
         JSONText.withCanonical(key, bytes) { text -> UInt64 in
             var (hash, start) = (parent, 0)

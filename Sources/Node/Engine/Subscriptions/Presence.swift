@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 import JSON
 
-/// One session at one node.
+/// Identifies a session across the cluster.
 package struct ConsumerID: Hashable, Comparable, Sendable {
     package let node: ReplicaID
     package let session: SessionID
@@ -20,12 +20,13 @@ package struct ConsumerID: Hashable, Comparable, Sendable {
 package struct Presence: Sendable {
     /// The most sessions that are kept per peer.
     static let maximumSessions = 65_536
-    /// The most sessions shown although their node is gone.
+    /// The maximum number of sessions that stay visible after their node is gone.
     static let maximumLingering = 65_536
-    /// The most bytes of an agent's name, and the most groups of one session.
+    /// Limits on one session: the length of its agent's name in bytes, and the number of its queue groups.
     static let maximumAgentBytes = 1_024
     package static let maximumGroups = 64
-    /// The most bytes of a queue group's name, and the most events of one group that a session can hold at once.
+    /// The maximum length of a queue group's name in bytes, and the highest limit that a consumer may set on its
+    /// in-flight events.
     package static let maximumGroupBytes = 128
     package static let maximumLimit = 10_000
 
@@ -35,10 +36,10 @@ package struct Presence: Sendable {
         package var isStream = false
         /// The time of connection, in milliseconds since the Unix epoch by its node's clock.
         package var sinceMs: UInt64 = 0
-        /// The queue groups that it consumes, each with the most events that it takes at once.
+        /// The queue groups that the session consumes, each with its limit on in-flight events.
         package var groups: [String: Int] = [:]
 
-        /// Whether it is reported to peers.
+        /// Whether the session has an agent or a queue group. Only such sessions are reported to peers.
         package var isNamed: Bool { agent != nil || !groups.isEmpty }
     }
 
@@ -92,7 +93,7 @@ package struct Presence: Sendable {
     /// When `expire` is due.
     package private(set) var wake: Instant?
     package var counters = Counters()
-    /// `Cluster.memberChanges` at the last call of `follow`.
+    /// The value of `Cluster.memberChanges` at the last call of `follow`.
     package var seenMembers = -1
 
     package init(me: ReplicaID, profile: Profile) {
@@ -103,7 +104,7 @@ package struct Presence: Sendable {
 
     /// Whether peers have to be sent changes of this node's sessions.
     var hasDelta: Bool { !changed.isEmpty }
-    /// Whether queue groups have to follow changes.
+    /// Whether there are changes that the queue groups have not taken yet.
     package var hasChanges: Bool { !changes.isEmpty }
     /// The number of local sessions that are reported to peers.
     var namedCount: Int { mine.values.count(where: \.isNamed) }
@@ -243,9 +244,11 @@ package struct Presence: Sendable {
         }
     }
 
-    /// In a large cluster, a new link replays a peer's session lists from the last complete one on. A consumer that
-    /// appears only in a later list has not left in between, and keeps its events. Changes from before the link concern
-    /// an earlier start of the peer.
+    /// Cancels a pending `left` change for a consumer that has reappeared.
+    ///
+    /// In a large cluster, a new link replays a peer's session lists, starting with the last complete one. A consumer
+    /// that appears only in a later list never left, and keeps its events. The search stops at the link's own change,
+    /// because anything before it concerns an earlier run of the peer.
     private mutating func cancelLeaving(_ seat: ConsumerID, _ group: String) {
         for at in changes.indices.reversed() {
             switch changes[at] {
@@ -371,7 +374,7 @@ package struct Presence: Sendable {
 
     // MARK: - Reading
 
-    /// The consumers of a group, each with the most events that it takes at once.
+    /// The consumers of a group on all nodes, each with its limit on in-flight events.
     package func consumers(of group: String) -> [(seat: ConsumerID, limit: Int)] {
         var found: [(seat: ConsumerID, limit: Int)] = []
         for (id, session) in mine {

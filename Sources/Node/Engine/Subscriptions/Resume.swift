@@ -8,7 +8,8 @@ package struct Resume: Sendable {
     package let seen: CompactVector
     /// When the client sent the cursor.
     package let since: Instant
-    /// `seen` for the logs that are known here, plus the entries sent until the replay was last suspended.
+    /// The entries that the client has: `seen` resolved to the logs known here, plus the entries sent until the replay
+    /// was last suspended.
     package var covered: VersionVector
     /// Every entry before this position has been seen by the client or is not held.
     package let first: Int
@@ -17,17 +18,17 @@ package struct Resume: Sendable {
     /// The scanned positions to send, in order. `at` is the index of the next one.
     package var positions: [Int] = []
     package var at = 0
-    /// The replay has reached its limit for one turn, and waits for the client to drain its output.
+    /// Whether the replay has used up its budget and waits for the client to drain its output.
     var isWaiting = false
     /// Bytes sent since the client last drained its output.
     var sentBytes = 0
-    /// Steps of the meter that were spent on finding its events since then.
+    /// `Meter` steps spent on this replay since the client last drained its output.
     package var steps = 0
     /// Entries that retention dropped before the client saw them. The client has been notified.
     package var gaps: [Gap] = []
     /// Logs in the cursor that no node knows any more. Their later entries are lost.
     package var lost: [CompactVector.Entry] = []
-    /// Since when further logs have seemed lost. The peers are polled before the client is notified.
+    /// When further logs first appeared to be lost. The peers are polled before the client is notified.
     var seemsLostSince: Instant?
 
     /// Entries of one log that are no longer kept.
@@ -44,8 +45,8 @@ package struct Resume: Sendable {
     func cursorText(_ log: borrowing ReplicatedLog) -> [UInt8] {
         var text: [UInt8] = []
         var shown = log.seen(through: next - 1)
-        // The client's old cursor may name a log that is retired by now. That number must rise, too: a node without the
-        // retirement would repeat the rest of the log.
+        // The client's old cursor may name a log that has been retired since. Advance that component too, or a node
+        // that does not know of the retirement would send the rest of the log again.
         if seen.entries.contains(where: { !$0.isNamed(in: shown) }) {
             for entry in log.expanded(shown).entries where seen.entries.contains(where: { $0.matches(entry.replica) }) {
                 shown.advance(entry.replica, to: entry.sequence)
@@ -58,7 +59,7 @@ package struct Resume: Sendable {
     }
 }
 
-/// Resuming: `docs/reference/events.md#cursors` has the rules.
+/// Replays missed events to clients that resume from a cursor. `docs/reference/events.md#cursors` has the rules.
 extension Engine {
     /// The most bytes that are sent before waiting for the client to drain its output.
     private static let resumeBytes = 256 << 10
@@ -67,7 +68,7 @@ extension Engine {
     mutating func begin(_ seen: CompactVector?, now: Instant) throws(NodeError) -> Resume {
         guard !isCatchingUp else { throw .catchingUp }
         counters.resumes += 1
-        // Peers that know a log may not have found this node yet.
+        // Right after a start, an unknown log may belong to a peer that this node has not found yet.
         if now < settledAt, let seen, !unknownLogs(seen).isEmpty { throw .catchingUp }
         let log = cluster.log
         let covered = log.known(of: seen ?? CompactVector())
@@ -94,8 +95,7 @@ extension Engine {
     private func seeminglyLost(_ resume: Resume, now: Instant) -> [CompactVector.Entry] {
         let unknown = unknownLogs(resume.seen).filter { !resume.lost.contains($0) }
         guard !unknown.isEmpty, hasJoined, cluster.membership.isWhole else { return [] }
-        // A member that is forgotten or has stopped may never return, so it delays the gap only as long as the client
-        // waits.
+        // An absent member may never return, so it delays the report of a gap only until the replay's wait times out.
         guard hasWaited(resume, now: now) || cluster.roster.members.allSatisfy(\.isPresent) else { return [] }
         let peers = peerKnowledge(now: now)
         return unknown.filter { peers.isUnknownEverywhere(of: $0) }
@@ -149,8 +149,8 @@ extension Engine {
         }
     }
 
-    /// Serves resuming clients round-robin, within the steps of this turn. Clients that subscribe to private events are
-    /// left to the service that delivers those, which calls `nextMissed`.
+    /// Serves resuming clients round-robin, within the budget of this event loop iteration. Clients that subscribe to
+    /// private events are left to the service that delivers those, which calls `nextMissed`.
     mutating func advanceResumes(_ reaction: inout Reaction) {
         if fanOut.resuming.turn != reaction.now { fanOut.resuming = (reaction.now, meter.slice()) }
         for _ in 0..<sessions.readyToResume.count {
@@ -164,7 +164,7 @@ extension Engine {
                 _ = nextMissed(session, &reaction)
                 continue
             }
-            // The service works after this loop, so its steps are estimated.
+            // The service does its work after this loop, so charge an estimate now.
             let events = index.end - resume.next
             meter.charge(steps: min(Meter.backgroundStepsPerTurn, events * (64 + (state.filters?.count ?? 0))))
             notifications.occurrences.append(.resuming(session))
@@ -175,7 +175,7 @@ extension Engine {
     mutating func nextMissed(_ session: SessionID, _ reaction: inout Reaction) -> ResumeStep {
         guard let state = sessions[session], var resume = state.resume, !resume.isWaiting else { return .done }
         let filters = (state.filters ?? [.everySEMPEvent]).map { $0 }
-        // Logs may have become known since.
+        // This node may have learned of more of the cursor's logs since the last call.
         resume.covered.merge(cluster.log.known(of: resume.seen))
         if resume.next < cluster.log.start { sendDropped(session, &resume, &reaction) }
         sendLost(session, &resume, &reaction)
@@ -192,7 +192,7 @@ extension Engine {
                 sessions.setResume(session, resume)
                 return .needsPositions(from: from)
             }
-            // Events that its filters reject take work, too.
+            // Limit the steps as well as the bytes, because events that the filters reject also cost work.
             guard resume.sentBytes < Self.resumeBytes, resume.steps < Meter.backgroundStepsPerTurn else {
                 resume.isWaiting = true
                 reaction.effects.append(.notify(session))
@@ -223,9 +223,11 @@ extension Engine {
         return .done
     }
 
-    /// Whether a log may look new to a client only because its cursor leaves out retired logs, and this node has not
-    /// read the retirement yet. A node retires its logs in a later one. So the cursor then names an unknown log, and
-    /// covers no log of that node. The doubt ends when this node has caught up and the writer cannot have a later log.
+    /// Whether the replay must wait because this node may not know yet that a log was retired.
+    ///
+    /// Cursors omit retired logs, so such a log would look new to the client and be sent again. A node records the
+    /// retirement of a log in one of its later logs. The cursor therefore names a log that is unknown here, and covers
+    /// no known log of that writer. The wait ends once this node has caught up and the writer cannot have a later log.
     private func mayLackRetirement(_ resume: Resume, now: Instant) -> Bool {
         if settings.epoch == 1, cluster.replication.isJoining { return true }
         let (log, known) = (cluster.log, cluster.log.everKnown)
@@ -243,7 +245,7 @@ extension Engine {
         }
     }
 
-    /// Stores a waiting resume, including the events and gaps that its client has received.
+    /// Saves the progress of a replay that has to wait.
     private mutating func suspend(_ resume: Resume, of session: SessionID) -> ResumeStep {
         var resume = resume
         resume.covered.merge(cluster.log.expanded(cluster.log.seen(through: resume.next - 1)))

@@ -23,7 +23,7 @@ enum SessionList {
     /// The approximate size of a frame.
     static let frameBytes = 64 << 10
 
-    /// Returns at least one frame.
+    /// Encodes sessions into one or more frames. A nil session is one that has closed.
     static func encode(_ sessions: [(SessionID, Presence.Session?)], isWhole: Bool) -> [[UInt8]] {
         var frames: [[UInt8]] = []
         var frame: [UInt8] = [0]

@@ -7,7 +7,7 @@ import Gossip
 package struct Sessions: Sendable {
     /// The most filters of one session.
     package static let maximumFilters = 64
-    /// The most segments in all patterns of one connection. Each is a node of the index.
+    /// The maximum number of segments in all patterns of one connection. Each segment takes a node in the filter index.
     private static let maximumSegments = 1_024
 
     /// How events reach a client.
@@ -66,8 +66,8 @@ package struct Sessions: Sendable {
     private var index = FilterIndex<ChannelID>()
     /// Sessions that are replaying missed events.
     package private(set) var resuming: Set<SessionID> = []
-    /// The resuming sessions that can take more events, in the order in which they are served. It may also hold
-    /// sessions that have ended or caught up.
+    /// The resuming sessions that are ready for more events, in the order in which they are served. The queue may also
+    /// hold sessions that have since ended or caught up.
     var readyToResume = UniqueQueue<SessionID>()
     /// Sessions that subscribe to signals.
     package private(set) var watchers: Set<SessionID> = []
@@ -81,14 +81,14 @@ package struct Sessions: Sendable {
 
     package var count: Int { sessions.count }
     package func count(of form: Form) -> Int { sessions.values.count { $0.form == form } }
-    /// Every connected client, in order.
+    /// The ids of all sessions, sorted.
     package var ids: [SessionID] { sessions.keys.sorted() }
     /// The number of distinct subscriptions.
     var channelCount: Int { numbers.count + 1 }
     var filterCount: Int { index.count }
-    /// Whether there is no indexed filter and no session on the standard channel.
+    /// Whether no session at this node subscribes to any public event, so that delivery can be skipped.
     package var isSilent: Bool { index.isEmpty && channels[0]?.listeners == 0 }
-    /// Channels whose sessions get cursors, in order.
+    /// The channels whose sessions get cursors, sorted.
     var channelsWithCursors: [ChannelID] { cursorChannels.sorted() }
     /// Whether any session needs periodic cursors.
     var needsHeartbeat: Bool { !cursorChannels.isEmpty || !resuming.isEmpty }
@@ -97,17 +97,17 @@ package struct Sessions: Sendable {
 
     /// Whether any client has identified its agent.
     package var hasAgents: Bool { !agents.isEmpty }
-    /// The agents that are connected here, in order.
+    /// The agents that are connected to this node, sorted.
     package var agentNames: [Name] { agents.keys.sorted() }
 
-    /// The sessions of an agent here, in order.
+    /// An agent's sessions at this node, sorted.
     package func ids(of agent: Name) -> [SessionID] { agents[agent]?.sorted() ?? [] }
 
     package func subscription(of channel: ChannelID) -> Subscription {
         channels[Int(channel.rawValue)]?.subscription ?? .standard
     }
 
-    /// Adds the channels that get an event, in order. Returns the work in steps of the `Meter`.
+    /// Appends the channels that match an event, sorted. Returns the cost in `Meter` steps.
     package func channels(for event: EventView, _ json: RawSpan, into found: inout [ChannelID]) -> Int {
         if event.kind == .semp, let standard = channels[0], standard.listeners > 0 { found.append(ChannelID(0)) }
         return index.match(event, json, into: &found)
@@ -139,7 +139,7 @@ package struct Sessions: Sendable {
 
     // MARK: - Changing
 
-    /// A client connected; on `/ws` it gets every SEMP event until it subscribes.
+    /// Adds a session. On `/ws` it receives every SEMP event until it first subscribes.
     package mutating func open(
         _ id: SessionID, _ form: Form, agent: Name?, by caller: Caller, into effects: inout [Effect]
     ) {

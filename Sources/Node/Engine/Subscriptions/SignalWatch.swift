@@ -25,7 +25,7 @@ package struct SignalWatch: Sendable {
     /// The most pending signals of one client. Beyond that, it is disconnected as too slow.
     static let maximumPending = 65_536
 
-    /// Empty for all scopes.
+    /// The scopes to watch; empty means all scopes.
     package var scopes: Set<AddressPattern>
     /// Signals whose changes have not been sent yet.
     var pending = UniqueQueue<Key>()
@@ -39,8 +39,8 @@ package struct SignalWatch: Sendable {
     }
 }
 
-/// Brings changes of signals to their watchers. The work is the product of both, so it is done in batches, and
-/// continues in later turns.
+/// Distributes signal changes to the sessions that watch them. The work grows with changes times watchers, so it is
+/// done in batches across several event loop iterations.
 struct SignalFeed: Sendable {
     /// The most signals that are queued for a watcher, or sent to it, at once.
     static let batchSize = 1_024
@@ -52,7 +52,7 @@ struct SignalFeed: Sendable {
     var watchers: [SessionID] = []
     /// Watchers that have drained their output.
     var drained = UniqueQueue<SessionID>()
-    /// The last turn in which watchers were served, and the steps of the meter that they may still use in it.
+    /// The last event loop iteration in which watchers were served, and the budget that they have left in it.
     var share: (turn: Instant?, slice: Meter.Slice) = (nil, .empty)
 
     var hasWork: Bool { !changed.isEmpty || !watchers.isEmpty || !drained.isEmpty }
@@ -61,7 +61,7 @@ struct SignalFeed: Sendable {
 /// Delivery for `{"type":"subscribe","signals":true}`.
 extension Engine {
 
-    /// Sends changed signals to the watchers that can take them, as far as the steps of this turn allow.
+    /// Sends changed signals to the watchers that are ready for them, within the budget of this event loop iteration.
     mutating func sendSignals(_ reaction: inout Reaction) {
         if signalFeed.share.turn != reaction.now { signalFeed.share = (reaction.now, meter.slice()) }
         while signalFeed.hasWork {
@@ -83,7 +83,7 @@ extension Engine {
     private mutating func update(
         watcher session: SessionID, hasDrained: Bool, changes: [SignalWatch.Key], _ reaction: inout Reaction
     ) {
-        // Taken out, so that changing it does not copy its queue.
+        // Move the watch out, so that mutating its queue does not trigger copy-on-write.
         guard var watch = sessions.takeSignals(session) else { return }
         let reader = caller(of: session)
         meter.charge(steps: 4 + changes.count * (4 + watch.scopes.count / 2))

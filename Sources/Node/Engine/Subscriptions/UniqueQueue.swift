@@ -1,6 +1,6 @@
 /// A first-in, first-out queue that holds each element at most once. All operations take amortized constant time.
 struct UniqueQueue<Element: Hashable & Sendable>: Sendable {
-    /// The oldest elements, the next one last.
+    /// The older elements in reverse order, so that the next one can be popped from the end.
     private var front: [Element] = []
     private var back: [Element] = []
     private var members: Set<Element> = []

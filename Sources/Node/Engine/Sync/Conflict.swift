@@ -25,9 +25,9 @@ package struct Conflict: Equatable, Sendable {
     }
 
     package let kind: Kind
-    /// The document, or the queue group.
+    /// The name of the affected document or queue group.
     package let subject: String
-    /// The field, the agent or the event.
+    /// The affected field, agent or event within `subject`.
     package let detail: String
     /// Lists two agents in sorted order, or one if they are the same.
     package static func both(_ a: String, _ b: String) -> String {

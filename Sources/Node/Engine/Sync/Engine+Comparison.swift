@@ -1,13 +1,15 @@
 import CRDT
 import Gossip
 
-/// Compares states. Peers with equal logs must have the same documents and signals. They can differ after a write that
-/// arrived once its tombstone was collected, after data loss on a disk, or because of a bug. Each then merges the
-/// other's snapshot.
+/// Anti-entropy for derived state. Peers with equal logs must have the same documents and signals. They can differ
+/// after a write that arrived once its tombstone was collected, after data loss on a disk, or because of a bug. Peers
+/// therefore exchange hashes, and on a mismatch each merges the other's snapshot.
 ///
-/// A frame is a byte, 0 for hashes and 1 for "they differ". Hashes are 8 bytes of digest, 8 of the documents' hash, 8
-/// of the packed time up to which the sender has folded operations, a varint of the number of minutes, and for each a
-/// varint of the minute since the Unix epoch and 8 bytes of the hash of its operations.
+/// A frame starts with one byte: 1 reports a mismatch, and 0 is followed by these fields:
+/// - the digest of the logs (8 bytes) and the hash of the documents (8 bytes);
+/// - the hybrid clock value up to which the sender has folded signal operations (8 bytes);
+/// - a count (varint), and that many pairs of a minute since the Unix epoch (varint) and the hash of its operations (8
+///   bytes).
 extension Engine {
     /// Sends the hashes of this node's state to a peer whose logs are equal.
     mutating func compareState(with link: LinkID, _ reaction: inout Reaction) {
@@ -35,7 +37,7 @@ extension Engine {
         }
     }
 
-    /// Compares a peer's hashes with the state here, or learns that the peer has found a difference.
+    /// Handles a comparison frame: either a peer's hashes, or its report of a mismatch.
     mutating func receiveHashes(_ link: LinkID, _ bytes: RawSpan, _ reaction: inout Reaction) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         guard try cursor.u8(bytes) == 0 else { return requestState(on: link, reaction) }
@@ -83,7 +85,7 @@ extension Engine {
         }
         var mine: [UInt64: UInt64] = [:]
         for entry in signals.hashes(after: folded) { mine[entry.minute] = entry.hash }
-        // A minute that straddles the horizon of either is left out by both.
+        // Skip the minute that contains the folding boundary, because it is only partly folded.
         let first = folded >> 16 / Signal.tickMs + 1
         return Set(mine.keys).union(theirs.keys).filter { $0 >= first && mine[$0] != theirs[$0] }.sorted()
     }

@@ -25,7 +25,7 @@ extension Engine {
                 "there is no link to \(unlinked.name) at the moment, so it would be evicted too; try again in a moment"
             )
         }
-        // The entry reaches the member before its link closes, so it learns the reason.
+        // Remove the member first, so that it receives the entry and learns the reason before its link closes.
         if let member { try removeFromRoster(member, &reaction) }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(to: key, evicting: evicted, now: reaction.now, into: &clusterEffects, &reaction.bytes)
@@ -87,7 +87,7 @@ extension Engine {
                 + "with --key-file")
     }
 
-    /// The one member with a name or id.
+    /// Finds another member by name or id. Throws if there is none, or if the name is ambiguous.
     private func member(named name: String) throws(NodeError) -> Member {
         let named = others(named: name)
         guard let member = named.first else {

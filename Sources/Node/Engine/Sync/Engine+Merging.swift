@@ -4,8 +4,9 @@ import JSON
 
 /// A complete snapshot that is being joined with this node's state (docs/internals/replication.md, "Merging states").
 ///
-/// It needs nothing more from its sender, so it always ends. A large one takes several turns, during which requests and
-/// entries of peers wait. The state comes first, then the context, then the history.
+/// A merge needs nothing more from the sender, so it always finishes. A large one takes several event loop iterations,
+/// during which requests and peers' entries wait. It applies the documents and signals first, then the causal context
+/// (`Heads`), and finally the history: the log entries whose effects the snapshot includes.
 struct Merge: Sendable {
     /// The parts still to be applied, in reverse order.
     var parts: [SnapshotPart]
@@ -15,7 +16,7 @@ struct Merge: Sendable {
     var signals: SignalMap.Join
     let gaps: Cluster.Gaps
 
-    /// Merges a snapshot into the state that results from these logs.
+    /// Prepares the merge of a peer's snapshot. `log` provides this node's causal context.
     init(_ parts: [SnapshotPart], _ heads: Heads, into log: ReplicatedLog) {
         (self.parts, self.heads, gaps) = (parts.reversed(), heads, .block)
         let own = log.heads
@@ -25,7 +26,7 @@ struct Merge: Sendable {
         )
     }
 
-    /// Applies parts from this node's own disk, which deletes nothing.
+    /// Prepares a merge of parts from this node's own disk. Such a merge never deletes anything.
     init(own parts: [SnapshotPart], gaps: Cluster.Gaps) {
         (self.parts, self.gaps) = (parts.reversed(), gaps)
         (documents, signals) = (DocumentMap.Join(), SignalMap.Join())
@@ -36,7 +37,7 @@ extension Engine {
     /// The most fields that one step of a merge checks for deletions.
     private static let fieldsPerStep = 16_384
 
-    /// Continues the merge for a share of a turn.
+    /// Continues the merge until its budget for this event loop iteration is used up.
     mutating func advanceMerge(_ reaction: inout Reaction) {
         let slice = meter.slice(steps: Meter.stepsPerPage / 2)
         while !meter.isOver(slice), journal?.takesMore ?? true, var current = transfers.merge.take() {
@@ -96,7 +97,7 @@ extension Engine {
         }
     }
 
-    /// Counts all history as read, and lets the services read the new state.
+    /// Marks the history of a snapshot as complete, and makes the services reload their state.
     mutating func settleHistory() {
         cluster.settleHistory()
         documents.leads = cluster.log.leads

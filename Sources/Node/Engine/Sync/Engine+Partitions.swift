@@ -2,10 +2,10 @@ import CRDT
 import JSON
 import Gossip
 
-/// Conflict reports (docs/reference/conflicts.md). Once lost members are back and all their writes have been read,
-/// one node publishes the conflicts between the sides in a `cluster.healed` event.
+/// Conflict reports (docs/reference/conflicts.md). A partition has *healed* once the lost members are back and all
+/// their writes have been applied. One node then publishes the conflicts between the sides in a `cluster.healed` event.
 extension Engine {
-    /// The most bytes of a value that a conflict shows.
+    /// Values in a conflict are truncated to this many bytes.
     private static let maximumShownBytes = 256
 
     /// Records a conflict between two sides of a partition. Outside a partition it is an ordinary race, and is not
@@ -14,7 +14,7 @@ extension Engine {
         if partitions.isWatching { partitions.note(conflict) }
     }
 
-    /// Marks the report of the current heal as incomplete.
+    /// Marks the pending conflict report as incomplete.
     mutating func notePartialHeal() { partitions.isPartial = true }
 
     /// Whether retention has dropped entries that were written since a member was lost.
@@ -100,7 +100,7 @@ extension Engine {
         return value.count > maximumShownBytes ? text + "…" : text
     }
 
-    /// Tracks membership changes, and publishes the report of a heal when it is due.
+    /// Tracks membership changes, and publishes the conflict report of a healed partition when it is due.
     mutating func advancePartitions(_ reaction: inout Reaction) {
         if partitions.seenMembers != cluster.memberChanges {
             partitions.seenMembers = cluster.memberChanges
@@ -121,7 +121,7 @@ extension Engine {
             replication.vector(of: peer).map { log.hasRead($0) } ?? replication.isRelaying
         }
         guard let due = partitions.due, due <= reaction.now else { return }
-        // Services look for their conflicts only at a node that may decide.
+        // Services search for their conflicts only on a node that may make decisions, which a removed node may not.
         if isRemoved { notePartialHeal() }
         noteWritesOfRevoked()
         if let report = partitions.takeReport() { publish(report, &reaction) }
@@ -168,7 +168,7 @@ extension Engine {
         }
     }
 
-    /// Cancels this node's report of a heal if the event is another report of it.
+    /// Cancels this node's pending conflict report if the event is another node's report of the same partition.
     mutating func noteHealed(_ position: Int, _ view: EventView) {
         let event = readEvent(at: position) { json -> JSONValue? in
             guard json.extracting(view.typeText).isEqual(to: Array("cluster.healed".utf8)),

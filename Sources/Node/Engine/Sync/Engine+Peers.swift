@@ -5,7 +5,8 @@ import JSON
 /// Peer frames other than log entries: session lists, leases, and messages between instances of a service. They are
 /// neither stored nor replicated.
 extension Engine {
-    /// A peer has become reachable. `nonce` identifies its start. Called again for each further link to it.
+    /// Handles a new link to a peer, including any further link to the same peer. `nonce` identifies the peer's current
+    /// run.
     mutating func linked(_ peer: ReplicaID, nonce: UInt64, _ reaction: inout Reaction) {
         presence.linked(peer, nonce: nonce, now: reaction.now)
         let presence = presence
@@ -14,7 +15,7 @@ extension Engine {
         notifications.occurrences.append(.linked(peer, nonce: nonce))
     }
 
-    /// A peer has become unreachable. The last frames sent to it may be lost.
+    /// Handles the loss of the last link to a peer. The most recent frames may not have arrived.
     mutating func unlinked(_ peer: ReplicaID) {
         presence.unlinked(peer)
         notifications.occurrences.append(.unlinked(peer))
@@ -37,7 +38,8 @@ extension Engine {
         }
     }
 
-    /// Sends all members a change of this node's state, or the whole state, in frames of this type.
+    /// Broadcasts soft state, such as the list of sessions, to all members: either a delta or, with `isWhole`, all of
+    /// it.
     mutating func announce(
         _ type: Frame.FrameType, _ bodies: [[UInt8]], isWhole: Bool, _ reaction: inout Reaction
     ) {
@@ -45,7 +47,7 @@ extension Engine {
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Sends the whole state to a newly linked peer.
+    /// Sends the complete soft state of this frame type to a newly linked peer.
     mutating func introduce(
         _ type: Frame.FrameType, to peer: ReplicaID, _ reaction: inout Reaction, _ state: () -> [[UInt8]]
     ) {

@@ -14,7 +14,7 @@ import JSON
 struct SnapshotPart: Sendable {
     enum Kind: UInt8, Sendable { case begin, documents, signals, ids, entries }
 
-    /// The usual size of a part, in bytes.
+    /// The target size of a part, in bytes.
     static let byteCount = 64 << 10
 
     let kind: Kind
@@ -45,7 +45,7 @@ struct Snapshot: Sendable {
     private let log: ReplicatedLog
     /// The next positions to scan for ids and for entries.
     private var next: (id: Int, entry: Int)
-    /// How far the receiver has read; nil for the disk, whose segments hold the entries.
+    /// The receiver's version vector; nil for a snapshot on the disk, whose segments already hold the entries.
     private let base: VersionVector?
 
     init(_ engine: borrowing Engine, for base: VersionVector?) {
@@ -57,7 +57,7 @@ struct Snapshot: Sendable {
     /// The most log positions that are scanned for one part.
     private static let positionsPerPart = 65_536
 
-    /// The next part; nil at the end. `index` is the engine's.
+    /// Encodes the next part; nil at the end. `index` is the engine's event index.
     mutating func nextPart(_ index: borrowing EventIndex) -> SnapshotPart? {
         var out: [UInt8] = []
         if let (map, start) = documents.take() {
@@ -115,7 +115,7 @@ extension Engine {
     /// A snapshot that is being received. It changes nothing until it is complete.
     struct IncomingSnapshot: Sendable {
         let link: LinkID
-        /// This node has no state of its own to serve meanwhile.
+        /// Whether this node's log was empty when the transfer began, so that it has no state to serve meanwhile.
         let isFirst: Bool
         var parts: [SnapshotPart] = []
     }
@@ -157,7 +157,7 @@ extension Engine {
     mutating func receivePart(_ link: LinkID, _ bytes: RawSpan, _ reaction: inout Reaction) throws(DecodeError) {
         let part = try SnapshotPart(bytes)
         if part.kind == .begin {
-            // Closing the link is the only way to stop its sender.
+            // There is no frame to decline a snapshot, so close the link to stop the sender.
             guard cluster.acceptSnapshot(on: link, now: reaction.now) else { return close(link, &reaction) }
             transfers.incoming = IncomingSnapshot(link: link, isFirst: cluster.log.vector.entries.isEmpty)
             reaction.log(

@@ -6,11 +6,11 @@ import Gossip
 /// or the schedule deleted. So it decides nothing by itself until it has caught up with its first peers. If it finds no
 /// peer in a few seconds, it is in a partition and continues alone.
 struct Staleness: Sendable {
-    /// After an absence of this length, in milliseconds, a node also refuses reads while it looks for its peers. It may
-    /// hold tokens that were revoked long ago.
+    /// After an absence of this many milliseconds, a node also refuses reads while it looks for its peers, because it
+    /// might accept tokens that were revoked long ago.
     static let longAbsenceMs: UInt64 = 300_000
 
-    /// The end of the search for peers; nil once the node has caught up after that.
+    /// When the search for peers ends. Nil once the search is over and the node has caught up.
     var until: Instant?
     /// After a stall: the moment until which the node stays stale, even if its old links look current.
     var heldUntil: Instant?
@@ -24,7 +24,8 @@ extension Engine {
     /// Whether this node still lacks the entries written during its absence.
     package var isStale: Bool { staleness.isStale }
 
-    /// Whether this node returns from a long absence, and is still reading a peer's writes. Those may revoke any token.
+    /// Whether this node has returned from a long absence and is still catching up. The missing entries may revoke any
+    /// token.
     var mayLackRevocations: Bool { staleness.wasLongAway && cluster.replication.hasReadHandshakes == false }
 
     /// Makes the node stale if this input comes so late that its peers may have declared it dead and taken over its

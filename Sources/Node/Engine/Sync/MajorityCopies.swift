@@ -2,10 +2,11 @@ import CRDT
 import Gossip
 import JSON
 
-/// Tracks which writes a majority of the roster has stored, for the proposals of strict work (`FencedDecision`).
+/// Tracks which writes a majority of the roster has stored. Strict decisions, which require a majority, wait for this
+/// (`FencedDecision`).
 ///
-/// A field names its write by a stamp, while peers report sequence numbers. Both rise within a log, so a write is
-/// stored once a majority has reported the number at which its log ended when the wait began.
+/// A field identifies its write by a stamp, while peers report sequence numbers. Both increase within a log, so a write
+/// is stored once a majority has reported the sequence number at which its log ended when the wait began.
 struct MajorityCopies: Sendable {
     struct Wait: Sendable {
         let kind: DocumentKind
@@ -15,7 +16,8 @@ struct MajorityCopies: Sendable {
 
     /// For each log: the time of the latest stamp that is known to be stored.
     var stored: [ReplicaID: UInt64] = [:]
-    /// Only a coordinator with the lease makes proposals, so a minority stops adding to these within seconds.
+    /// The writes that wait for a majority. This cannot grow without limit in a partition, because only a coordinator
+    /// with the lease makes proposals.
     var awaited: [HybridTimestamp: Wait] = [:]
     /// `Replication.reportCount` when `awaited` was last checked.
     var checkedReports: UInt64?

@@ -2,16 +2,14 @@ import CRDT
 import Gossip
 import JSON
 
-/// Whether this side of a partition is the larger.
+/// The result of a quorum check: how many voters this node reaches, and how many a majority needs.
 package struct Majority: Equatable, Sendable {
-    /// The voters that this side reaches.
     package let reachable: Int
-    /// More than half of the voters of the roster.
     package let needed: Int
 
     package init(reachable: Int, needed: Int) { (self.reachable, self.needed) = (reachable, needed) }
 
-    /// Throws 503 on the minority side.
+    /// Throws 503 unless this node reaches a majority. `what` names the request in the error message.
     package func check(_ what: String) throws(NodeError) {
         guard reachable >= needed else {
             throw NodeError(
@@ -24,29 +22,31 @@ package struct Majority: Equatable, Sendable {
     package var isHere: Bool { reachable >= needed }
 }
 
-/// Confirms by round trips that a node with strict work still reaches a majority (Gray and Cheriton, "Leases", 1989).
+/// A lease that confirms that this node still reaches a majority. Strict decisions need it (Gray and Cheriton,
+/// "Leases", 1989).
 ///
-/// The failure detector is not enough: a minority may need much longer to suspect its peers than they need to declare
-/// it dead, and one late datagram revives a member. So a node asks the members for a lease. A member grants it only
-/// while it regards the node as alive, and then needs at least four probe intervals to declare it dead. A grant lasts
-/// three intervals from the request, by the clock of the requester, so a delay can only shorten it. It counts once the
-/// requester has read everything that the member has reported, so a new coordinator knows each decision that a majority
-/// has stored.
+/// The failure detector is not enough: a minority may take much longer to suspect its peers than they take to declare
+/// it dead, and one late datagram revives a member. So a node requests a lease from each member. A member grants it
+/// only while it considers the node alive, and from then on needs at least four probe intervals to declare it dead. A
+/// grant lasts three intervals from the request, by the requester's clock, so a delay can only shorten it. A grant
+/// counts once the requester has applied every entry that the member has reported. A new coordinator therefore knows
+/// each decision that a majority has stored.
 ///
 /// A frame is a byte, 0 for a request and 1 for a grant, and 8 bytes of the requester's monotonic time in microseconds.
 struct MajorityLease: Sendable {
     static let frame = Frame.FrameType(rawValue: 25)
-    /// The probe intervals for which a grant lasts.
+    /// The duration of a grant, in probe intervals.
     static let durationIntervals: UInt64 = 3
-    /// The probe intervals without strict work after which the lease is no longer renewed.
+    /// The lease is no longer renewed after it has been unused for this many probe intervals.
     static let idleIntervals: UInt64 = 60
 
-    /// For each member: the send time of the last request that it granted, and its report at the time of the grant.
+    /// For each member: when the last request that it granted was sent, and the member's version vector at the time of
+    /// the grant.
     var grants: [ReplicaID: (requestedAt: Instant, reported: VersionVector)] = [:]
     var copies = MajorityCopies()
-    /// The time of the last strict work; nil while the lease is not renewed.
+    /// When a strict decision last needed the lease; nil while the lease is not being renewed.
     var lastUse: Instant?
-    /// Since when strict work has been waiting for the lease; nil if none is.
+    /// When a strict decision began to wait for the lease; nil if none is waiting.
     var awaitedSince: Instant?
     var nextRenewal = Instant(microseconds: 0)
 
@@ -54,10 +54,11 @@ struct MajorityLease: Sendable {
 }
 
 extension Engine {
-    /// The majority by the failure detector. A suspect does not count.
+    /// The quorum according to the failure detector. Suspect members do not count as reachable.
     var majority: Majority { majority { $0.state == .alive || $0.replica == settings.replica } }
 
-    /// The votes of these members, or their number if they are too few for `--cluster-size`.
+    /// Checks whether the members that satisfy `isReachable` form a majority, both of the roster's voters and of
+    /// `--cluster-size`. If they do not, the result has the counts of a check that failed.
     func majority(of isReachable: (Member) -> Bool) -> Majority {
         let roster = cluster.roster
         let (reachable, needed) = roster.votes(where: isReachable)
@@ -66,8 +67,8 @@ extension Engine {
             ? Majority(reachable: reachable, needed: needed) : nodes
     }
 
-    /// The majority for a strict decision, which counts only members that have granted the lease. If they are too few,
-    /// `Occurrence.membersChanged` follows once there are enough.
+    /// The quorum for a strict decision, in which only members that have granted the lease count as reachable. If they
+    /// are too few, `Occurrence.membersChanged` follows once there are enough.
     mutating func leasedMajority(at now: Instant) -> Majority {
         let leased = grantedMajority(at: now)
         lease.lastUse = now
@@ -90,7 +91,7 @@ extension Engine {
         }
     }
 
-    /// Requests the lease once in each probe interval, for as long as there is strict work.
+    /// Renews the lease once per probe interval, for as long as it is in use.
     mutating func renewLease(_ reaction: inout Reaction) {
         guard let lastUse = lease.lastUse, reaction.now >= lease.nextRenewal else { return }
         let intervalMs = settings.profile.probeIntervalMs
@@ -105,7 +106,7 @@ extension Engine {
         }
     }
 
-    /// Requests the lease from a peer with a new link, so that strict work resumes right after a partition.
+    /// Requests the lease from a newly linked peer, so that strict decisions resume right after a partition.
     mutating func requestLease(from peer: ReplicaID, _ reaction: inout Reaction) {
         guard lease.lastUse != nil, cluster.mesh.link(to: peer) != nil else { return }
         if lease.awaitedSince != nil { lease.awaitedSince = reaction.now }
@@ -119,13 +120,14 @@ extension Engine {
             guard cluster.membership.member(peer)?.state == .alive else { return }
             return sendLease(isGrant: true, requestedAt: requestedAt, to: peer, &reaction)
         }
-        // In a large cluster, a grant for an earlier start of this node may have waited for a link.
+        // Ignore a grant for an earlier run of this node. In a large cluster, frames can be queued until a link opens.
         guard lease.lastUse != nil, (startedAt...reaction.now).contains(requestedAt) else { return }
         guard requestedAt >= lease.grants[peer]?.requestedAt ?? requestedAt else { return }
         lease.grants[peer] = (requestedAt, cluster.replication.lastRead(by: peer) ?? VersionVector())
     }
 
-    /// Wakes the strict work that waits for the lease or for copies. Called for every input while there is strict work.
+    /// Resumes strict decisions that wait for the lease or for replication. Called for every input while the lease is
+    /// in use.
     mutating func advanceLease(at now: Instant) {
         if !lease.copies.awaited.isEmpty { advanceCopies() }
         guard lease.awaitedSince != nil, grantedMajority(at: now).isHere else { return }

@@ -13,14 +13,15 @@ struct PartitionTracker: Sendable {
     /// A member that was declared dead, until it has returned and all its writes have been read.
     struct Separation: Sendable {
         let name: String
-        /// Nil for a member that this node remembers from before its own start, and has not lost since.
+        /// The member's epoch when it was lost; nil if it was already dead when this node started.
         let epoch: UInt64?
         let sinceMs: UInt64
         /// This node's version vector when the member was lost.
         let known: VersionVector
-        /// How far the member has read, by its last report and by the dependencies of its later entries.
+        /// The entries that the member has applied, according to its last report and the dependencies of its later
+        /// entries.
         var read: VersionVector
-        /// When the member became present again.
+        /// When the member rejoined; nil while it is still lost.
         var returned: Instant?
         /// The member or this node has restarted meanwhile, so this may have been an outage and not a partition.
         var wasRestarted = false
@@ -44,7 +45,7 @@ struct PartitionTracker: Sendable {
     /// `Cluster.memberChanges` at the last call of `follow`.
     var seenMembers = -1
     private var hasFollowed = false
-    /// Some conflicts may have gone undetected.
+    /// Whether some conflicts may have gone undetected, so that the report is marked as incomplete.
     var isPartial = false
     var counters = Counters()
 
@@ -136,7 +137,7 @@ struct PartitionTracker: Sendable {
         finish(told)
     }
 
-    /// Ends the heal and returns its report; nil if there is nothing to report.
+    /// Stops tracking the returned members and returns the report; nil if there is nothing to report.
     mutating func takeReport() -> Report? {
         let told = returned
         guard !told.isEmpty else { return nil }
@@ -157,7 +158,7 @@ struct PartitionTracker: Sendable {
         (conflicts, places, excess, due, isPartial) = ([], [:], 0, nil, false)
     }
 
-    /// One node's findings about a heal.
+    /// The conflicts that this node found after a partition healed.
     struct Report: Sendable {
         struct Returned: Sendable {
             let replica: ReplicaID

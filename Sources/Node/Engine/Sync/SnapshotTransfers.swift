@@ -8,9 +8,9 @@ struct SnapshotTransfers: Sendable {
     var outgoing: [LinkID: Snapshot] = [:]
     var incoming: Engine.IncomingSnapshot?
     var merge: Merge?
-    /// Set while a peer's snapshot is merged into a state that this node was serving.
+    /// Whether the current merge interrupts a node that was serving clients, as opposed to a new or recovering node.
     var isMergingIntoState = false
-    /// The last turn in which the merge was continued.
+    /// The last event loop iteration in which the merge made progress.
     var mergeTurn: Instant?
     /// When a peer's state last differed, and the number of merges before the current series of mismatches.
     var mismatches = (last: Instant(microseconds: 0), mergesBefore: 0)

@@ -4,7 +4,7 @@ import JSON
 extension DocumentKind {
     /// An agent, by agent id: its manifest, and its data for other protocols.
     package static let agent = DocumentKind(rawValue: "agent")
-    /// A capability that others include, by name: the field `within/<other>` for each of those.
+    /// One document per capability that other capabilities include. It has a field `within/<other>` for each of them.
     package static let capability = DocumentKind(rawValue: "capability")
 }
 
@@ -41,15 +41,15 @@ final class SkillCache: @unchecked Sendable {
 package struct AgentDirectory: ~Copyable, EngineView {
     let scope: Transaction.Scope
 
-    /// Whether an agent was introduced through any protocol, and has not retired.
+    /// Whether an agent has registered, through any protocol, and has not retired.
     package func exists(_ id: Name) -> Bool { engine.documents.exists(DocumentKind.agent.name(id)) }
 
-    /// The capability that announces a model gateway. Nodes send a gateway other agents' prompts and private memory, so
-    /// announcing it and taking work under that agent's name both need `write cluster gateway`.
+    /// The capability that marks an agent as a model gateway. A gateway receives other agents' prompts and private
+    /// memory, so both announcing it and taking work under that agent's name need `write cluster gateway`.
     package static let gatewaySkill: Name = "llm"
 
-    /// Whether an agent has announced itself as a gateway. Resources and including capabilities do not count, because
-    /// any agent may write them.
+    /// Whether an agent has the gateway capability itself. A resource of that name, or a capability that includes it,
+    /// does not count, because any agent may write those.
     package func isGateway(_ agent: Name) -> Bool {
         engine.documents.value(of: "\(SkillField.capability)\(Self.gatewaySkill)", in: DocumentKind.agent.name(agent))
             != nil
@@ -134,12 +134,12 @@ package struct AgentDirectory: ~Copyable, EngineView {
 
     private static let maximumIncluding = 100
 
-    /// Refuses agents that were never introduced.
+    /// Throws 404 unless the agent is registered.
     package func check(_ id: Name) throws(NodeError) { guard exists(id) else { throw .unknownAgent(id) } }
 }
 
 extension NodeError {
-    /// The agent was never introduced, or its introduction has not reached this node.
+    /// The agent is not registered, or its registration has not reached this node yet.
     package static func unknownAgent(_ id: Name) -> NodeError {
         .notFound(
             "unknown agent \(id.shown): register it with PUT /api/agents/{agent_id}; if it was registered at another "

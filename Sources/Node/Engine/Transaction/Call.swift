@@ -11,7 +11,7 @@ package struct Call: Sendable {
         case request(RequestID)
         /// A command on `/ws`. `ref` is the client's correlation value, as JSON.
         case command(SessionID, ref: [UInt8]?)
-        /// Another node has forwarded the request to this one, under a number of its own.
+        /// A request that another node has forwarded. `number` is that node's id for it.
         case peer(ReplicaID, number: UInt64)
     }
 
@@ -24,15 +24,16 @@ package struct Call: Sendable {
     package var canWait = true
     /// The `id` in the body comes from the header `Idempotency-Key`, and not from the client.
     package var hasIdempotencyKey = false
-    /// A value that accompanies the request: one that only the server has (`Operation.attachment`), or the `JSONValue`
-    /// of a `Coordinator`.
+    /// Extra data for the handler: a value that only the server has (`Operation.attachment`), or the `JSONValue` that a
+    /// `Coordinator` supplies.
     package var attachment: (any Sendable)? {
         get { box?.value }
         set { box = newValue.map(Box.init) }
     }
     private var box: Box?
 
-    /// An existential in place would make every copy of a call a library call.
+    /// Keeps the attachment on the heap. An inline existential would make every copy of a `Call` go through the Swift
+    /// runtime.
     private final class Box: Sendable {
         let value: any Sendable
 
@@ -61,7 +62,7 @@ package enum WaitKey: Hashable, Sendable {
     case condition(String, Name)
 }
 
-/// The services of a node by their types, for `Transaction.with`. The engine stores them and never calls one.
+/// A registry of the node's services by type, for `Transaction.with`. The engine stores them but never calls one.
 package final class ServiceDirectory: @unchecked Sendable {
     package final class Entry<Service>: @unchecked Sendable {
         package var service: Service

@@ -32,7 +32,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Whether the disk is so far behind that optional writes should wait.
     package var isDiskBehind: Bool { engine.journal?.takesMore == false }
 
-    /// Whether this node is up to date, is not leaving, and has room in its journal.
+    /// Whether this node is up to date, is not leaving, and its journal accepts writes.
     package var canServe: Bool { engine.canServe }
 
     /// Whether this node may make decisions now. It must not while it is catching up, stale, unable to write, leaving
@@ -99,15 +99,16 @@ package struct ClusterState: ~Copyable, EngineView {
             hasMajority: engine.majority { reachable.contains($0.replica) }.isHere)
     }
 
-    /// Whether a node is absent, and none of the entries of its logs is held.
+    /// Whether a node is absent, all its logs have ended, and retention has dropped all their entries.
     package func isAbsentWithoutEntries(_ node: ReplicaID) -> Bool {
         node != me && !isPresent(node) && engine.cluster.log.allLogs(of: node).allSatisfy(engine.cluster.log.isFreed)
     }
 
-    /// The holders of shares in a document that have left the roster, and the one member that inherits their shares;
-    /// nil if there are none. A node that is only absent keeps its share.
+    /// Decides who inherits the shares of a counter whose holders have left the roster. Returns those holders (possibly
+    /// none) and the one member that inherits from them, or nil if no inheritance is possible now. A node that is
+    /// merely absent keeps its share.
     ///
-    /// - Parameter needsRemoval: Only an operator's removal counts, not the replacement of a node.
+    /// - Parameter needsRemoval: If true, a holder must have been removed by an operator; being replaced is not enough.
     package func succession(
         of holders: [ReplicaID], in document: String, needsRemoval: @autoclosure () -> Bool
     ) -> (gone: [ReplicaID], heir: ReplicaID)? {
@@ -115,22 +116,22 @@ package struct ClusterState: ~Copyable, EngineView {
         var gone = holders.filter { node in
             node != me && (removed.contains(node) || !isPresent(node) && engine.cluster.log.hasEnded(node: node))
         }
-        // Until a restored node meets its cluster, it misses the spending since the backup.
+        // Until a restored node meets its cluster, it does not know how much was spent since the backup.
         guard !gone.isEmpty, !engine.isAwaitingJoin else { return nil }
         let (roster, needsRemoval) = (engine.cluster.roster, needsRemoval())
         gone.removeAll { roster.contains($0) || needsRemoval && !removed.contains($0) || !knowsAll(of: $0, roster) }
-        // Not the coordinator: that changes with the health of members, which two nodes may see differently for a
-        // moment.
+        // Choose the heir by rendezvous hashing over the roster. The coordinator would be unsafe: it depends on the
+        // health of members, on which two nodes may briefly disagree.
         let hash = XXH64.hash(Array(document.utf8).span.bytes)
         let heirs = roster.members.map { (XXH64.avalanche(hash ^ $0.replica.rawValue), $0.replica) }
         return heirs.max(by: <).map { (gone, $0.1) }
     }
 
-    /// Whether no member can hold an unread write of a node that has left the roster: all are present, and have read no
-    /// more.
+    /// Whether this node has every write of a node that has left the roster: all members are present, and none has
+    /// applied more of them.
     ///
-    /// Vectors omit retired logs. An unread retirement was written before the link opened, so the handshakes cover
-    /// those.
+    /// Version vectors omit retired logs. A retirement that this node lacks was written before the link opened, so
+    /// catching up with the peers' handshakes covers it.
     private func knowsAll(of node: ReplicaID, _ roster: Roster) -> Bool {
         guard engine.cluster.replication.hasReadHandshakes != false else { return false }
         let isSettled = engine.cluster.replication.isRelaying && engine.cluster.replication.isReadByEverybody(node)
@@ -149,8 +150,8 @@ package struct ClusterState: ~Copyable, EngineView {
 
     // MARK: - Partitions
 
-    /// Whether a member may be serving clients without this node knowing: it was lost, and has been neither removed nor
-    /// read since.
+    /// Whether a member may be serving clients on the other side of a partition: it was declared dead, was not removed,
+    /// and this node has not caught up with its writes since.
     package var mayBePartitioned: Bool {
         engine.partitions.isWatching
             || engine.cluster.membership.absentMembers.contains {
@@ -161,29 +162,31 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The start of the partition whose conflicts are being collected, in milliseconds since the Unix epoch.
     package var partitionedSinceMs: UInt64? { engine.partitions.sinceMs }
 
-    /// Adds a conflict to the report of the current heal.
+    /// Adds a conflict to the report that is published when the current partition has healed.
     package mutating func noteConflict(_ conflict: Conflict) { engine.noteConflict(conflict) }
 
     // MARK: - Coordinators
 
-    /// The node that decides about a key: the preferred node, or the writer of the preferred log, while that is present
-    /// and healthy. Otherwise all nodes that see the same members choose the same one.
+    /// The node that makes exclusive decisions for a key: the preferred node, or the writer of the preferred log, while
+    /// that is present and healthy. Otherwise all nodes that see the same members choose the same one.
     package func coordinator(of key: String, preferred: ReplicaID?) -> ReplicaID {
         engine.coordinator(of: Array(key.utf8), preferred: preferred)
     }
 
-    /// The names of the documents about which no service may decide, in order. The service `Quarantine` sets them.
+    /// The names of the documents that services must not process because they have crashed nodes, sorted. The
+    /// `Quarantine` service sets them.
     package var quarantined: [Name] {
         get { engine.quarantined.map { Name(bytes: $0) }.sorted() }
         set { engine.quarantined = Set(newValue.map(\.bytes)) }
     }
 
-    /// Whether no service may decide about a document, because doing so has crashed a node.
+    /// Whether services must not process a document, because doing so has crashed a node.
     package func isQuarantined(_ kind: DocumentKind, _ key: Name) -> Bool {
         !engine.quarantined.isEmpty && engine.quarantined.contains(Array(kind.name(key).utf8))
     }
 
-    /// The majority for a strict decision, which counts only members that have granted this node the lease.
+    /// The quorum for a strict decision, in which only members that have granted this node the `MajorityLease` count as
+    /// reachable.
     package mutating func leasedMajority() -> Majority { engine.leasedMajority(at: reaction.now) }
 
     /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once,
@@ -197,7 +200,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The time on the clock that stamps are taken from, in milliseconds. It can be ahead of the wall clock.
     package var stampMs: UInt64 { engine.cluster.stampMs(reaction.now) }
 
-    /// A packed time that is not later than the stamp of this node's next write.
+    /// A lower limit for the hybrid clock value (`HybridTimestamp.time`) of this node's next write.
     package var earliestStampTime: UInt64 {
         max((engine.nowMs(reaction) + engine.cluster.leadMs) << 16, engine.cluster.hybrid.last)
     }
@@ -207,19 +210,21 @@ package struct ClusterState: ~Copyable, EngineView {
 
     // MARK: - Deleting by age
 
-    /// When to try again if this node's clock is in doubt, in milliseconds since the Unix epoch; nil if it is not.
-    /// Deletion by age reaches every node and cannot be undone, so one wrong clock must not cause it.
+    /// Nil if this node trusts its clock. Otherwise the time at which to check again, in milliseconds since the Unix
+    /// epoch. Deletion by age reaches every node and cannot be undone, so one wrong clock must not cause it.
     package var clockDoubtMs: UInt64? { engine.cluster.trustsClock ? nil : engine.nowMs(reaction) + 10_000 }
 
-    /// How far all members of the roster have read.
+    /// The point up to which all members of the roster have applied all writes. Data from before it can be deleted
+    /// safely.
     package struct Stability {
         /// Every member has read all writes up to this time on the stamp clock, in milliseconds.
         package let settledMs: UInt64
-        /// Whether a member that has been away for long holds `settledMs` back.
+        /// Whether a long-absent member keeps `settledMs` from advancing.
         package let awaitsAbsent: Bool
-        /// The memory that may be spent on waiting for absent members, in bytes.
+        /// How many bytes of data may be retained only for the sake of absent members.
         package let bytesForAbsent: Int
-        /// In a large cluster, an idle period is settled only up to the last write.
+        /// Whether the cluster relays entries instead of forming a full mesh. `settledMs` then advances only up to the
+        /// last write.
         package let isLargeCluster: Bool
     }
 
@@ -229,7 +234,8 @@ package struct ClusterState: ~Copyable, EngineView {
             bytesForAbsent: engine.bytesForAbsent, isLargeCluster: engine.cluster.replication.isRelaying)
     }
 
-    /// Deletes a finished task, vote or execution, and counts it if an absent member has not read its end.
+    /// Deletes a finished task, vote or execution. If an absent member has not seen it finish,
+    /// `Counters.compactedEarly` records that.
     @discardableResult
     package mutating func forgetFinished(_ document: String) throws(NodeError) -> HybridTimestamp {
         let isEarly =
@@ -264,7 +270,7 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.send(type, to: peer, &reaction, body)
     }
 
-    /// Sends all members a change of this node's state, or the whole state.
+    /// Broadcasts a service's soft state to all members: either a delta or, with `isWhole`, all of it.
     package mutating func announce(_ type: Frame.FrameType, _ bodies: [[UInt8]], isWhole: Bool) {
         engine.announce(type, bodies, isWhole: isWhole, &reaction)
     }
@@ -272,7 +278,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Whether the next `announce` of this type has to carry the whole state.
     package func isWholeDue(_ type: Frame.FrameType) -> Bool { engine.cluster.isWholeDue(type) }
 
-    /// Sends a peer the whole state, after `Occurrence.linked`.
+    /// Sends a service's complete soft state to one peer. Call it on `Occurrence.linked`.
     package mutating func introduce(_ type: Frame.FrameType, to peer: ReplicaID, _ state: () -> [[UInt8]]) {
         engine.introduce(type, to: peer, &reaction, state)
     }

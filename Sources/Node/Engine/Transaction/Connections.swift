@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 import JSON
 
-/// The clients that stay connected, on `/ws` or to an event stream.
+/// A service's access to the clients that are connected to `/ws` or to an event stream.
 package struct Connections: ~Copyable, EngineView {
     let scope: Transaction.Scope
 
@@ -29,7 +29,7 @@ package struct Connections: ~Copyable, EngineView {
         engine.notifications.occurrences.append(.opened(session, agent: agent))
     }
 
-    /// Gives a session other rights, or ends it if they do not cover its subscriptions.
+    /// Replaces the rights of a session. A consumer of a queue group is disconnected instead if its grants change.
     package mutating func change(_ session: SessionID, to caller: Caller) {
         _ = engine.change(session, to: caller, &reaction)
     }
@@ -139,7 +139,7 @@ package struct Connections: ~Copyable, EngineView {
         }
     }
 
-    /// Bytes that were written once for any number of clients.
+    /// A message in the output buffer. It is encoded once and can be sent to any number of clients.
     package struct Frame {
         let range: Range<Int>
 
@@ -199,7 +199,7 @@ package struct Connections: ~Copyable, EngineView {
         engine.nextMissed(session, &reaction)
     }
 
-    /// Adds private events to those that a resuming client is offered next.
+    /// Adds the positions of private events to a client's replay.
     package mutating func add(missed positions: [Int], to session: SessionID) {
         guard !positions.isEmpty, var resume = engine.sessions[session]?.resume else { return }
         resume.positions = (resume.positions + positions).sorted()

@@ -6,7 +6,7 @@ package struct EventWriter: ~Copyable, EngineView {
 
     // MARK: - Posting
 
-    /// The most events of one request.
+    /// The maximum number of events in one request.
     package static let maximumEvents = Engine.maximumListedEvents
 
     /// Accepts one SEMP or bus event.
@@ -16,7 +16,7 @@ package struct EventWriter: ~Copyable, EngineView {
         taking(try engine.postEvent(json, &reaction))
     }
 
-    /// The same for an event of any kind, whose draft was read from `json`.
+    /// Accepts one event of any kind, whose draft was parsed from `json`. The result is that of `post(_:)`.
     package mutating func post(
         _ draft: some EventDraft, _ json: RawSpan
     ) throws(NodeError) -> (status: UInt16, event: [UInt8]) { taking(try engine.post(draft, json, &reaction)) }
@@ -79,7 +79,7 @@ package struct EventWriter: ~Copyable, EngineView {
     /// Whether only nodes publish on a topic, given as canonical text.
     package func isReserved(topic: RawSpan) -> Bool { engine.declarations.isReserved(topic) }
 
-    /// Replaces the schemas that the data of bus events have to fit.
+    /// Replaces the schemas against which the `data` of bus events is validated.
     package mutating func enforce(_ rules: [PayloadRule: PayloadSchema]) { engine.payloadRules = rules }
 
     // MARK: - In the node's name

@@ -11,7 +11,8 @@ package struct LogReader: ~Copyable, EngineView {
 
     // MARK: - Events
 
-    /// Lends the JSON of an event. Returns nil if the log has dropped it, or if the reader's grants hide it.
+    /// Calls `body` with the JSON of an event. Returns nil if the log has dropped the event, or if the reader's grants
+    /// hide it.
     @discardableResult
     package func read<Result>(at position: Int, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
         engine.readEvent(at: position, for: reader, body)
@@ -31,7 +32,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// Refuses a filter that can match an address that the caller may not read.
     package func checkMayRead(all filter: Filter) throws(NodeError) { try engine.checkMayRead(all: filter) }
 
-    /// The grant that a reader lacks for a topic on which nodes report; nil if it lacks none.
+    /// The grant that a reader lacks for the resource on which a topic reports (`Report`); nil if none is missing.
     package func missingGrant(toRead topic: Name, _ reader: Caller) -> String? {
         engine.missingGrant(toRead: topic.text, reader)
     }
@@ -41,7 +42,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// Finds positions by kind, address, trace and id.
     package var index: EventIndex { _read { yield engine.index } }
 
-    /// The position of the event with an id; nil if it is not remembered.
+    /// The position of the event with an id; nil if the id is unknown. The entry itself may have been dropped.
     package func position(of id: UUID) -> Int? { engine.index.newest(id, log: engine.cluster.log) }
 
     /// The position of an event in a log; nil if it has not been read yet, or is no longer held.
@@ -57,8 +58,8 @@ package struct LogReader: ~Copyable, EngineView {
         engine.cluster.log.knownSlot(of: log).flatMap { engine.cluster.log.position(slot: $0, sequence: sequence) }
     }
 
-    /// The newest of the candidates that match and that the caller may see. Candidates from the index can fail to
-    /// match, because they may only share a hash with the wanted text.
+    /// Returns up to `most` of the candidates that satisfy `matches` and that the caller may read, newest first. The
+    /// candidates come from a hash index, so they can include unrelated events.
     package func page(
         _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
     ) -> EventPage { engine.page(candidates, before: before, most: most, where: matches) }
@@ -94,7 +95,7 @@ package struct LogReader: ~Copyable, EngineView {
 
     // MARK: - Entries
 
-    /// The positions that are held.
+    /// The range of positions that retention has not dropped.
     package var positions: Range<Int> { engine.cluster.log.start..<engine.cluster.log.end }
 
     /// The oldest position whose stamp is still known. It can be before `positions`.
@@ -114,7 +115,7 @@ package struct LogReader: ~Copyable, EngineView {
 
     package func byteCount(at position: Int) -> Int { Int(engine.cluster.log.record(at: position).length) }
 
-    /// The encoded size of the write to a document that has just been made, in bytes.
+    /// The encoded size in bytes of the latest document write. Valid only directly after that write.
     package var lastPutBytes: Int { engine.scratch.count }
 
     // MARK: - Logs
@@ -122,7 +123,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// How far this node has read each log.
     package var vector: VersionVector { engine.cluster.log.vector }
 
-    /// `vector`, and also the logs that have ended but are not forgotten.
+    /// Like `vector`, but includes the retired logs that this node still tracks.
     package var vectorWithEndedLogs: VersionVector {
         var read = vector
         for entry in engine.cluster.log.everKnown.entries where engine.cluster.log.knownSlot(of: entry.replica) != nil {
@@ -141,12 +142,12 @@ package struct LogReader: ~Copyable, EngineView {
         engine.cluster.log.knownSlot(of: log).map { engine.cluster.log.floor(of: $0) }
     }
 
-    /// The sequence number of a log's first entry from a packed time on.
+    /// The sequence number of a log's first entry at or after a hybrid clock value (`HybridTimestamp.time`).
     package func firstSequence(of log: ReplicaID, from time: UInt64) -> UInt64 {
         engine.cluster.log.first(of: log, from: time)
     }
 
-    /// For each log of which this node has dropped entries, the last of them.
+    /// The last dropped entry of each log from which retention has dropped any.
     package var lastDropped: [EntryName] {
         (0..<engine.cluster.log.slotCount).filter { engine.cluster.log.floor(of: $0) > 1 }.map {
             EntryName(log: engine.cluster.log.replica(in: $0), sequence: engine.cluster.log.floor(of: $0) - 1)
@@ -172,14 +173,14 @@ package struct LogReader: ~Copyable, EngineView {
 
     // MARK: - Cursors, with which a client resumes at any node
 
-    /// The cursor that follows these entries, or for nil all that this node has read.
+    /// The cursor that resumes after these entries. Pass nil for all entries that this node has applied.
     package func cursor(after entries: VersionVector?) -> String {
         var text: [UInt8] = []
         if let entries { CompactVector(entries).encode(into: &text) } else { text = engine.readingText() }
         return String(decoding: text, as: UTF8.self)
     }
 
-    /// The entries before a cursor, as far as their logs are known here.
+    /// Decodes a cursor into a version vector, omitting logs that this node does not know.
     package func vector(ofCursor cursor: String) throws(DecodeError) -> VersionVector {
         engine.cluster.log.known(of: try CompactVector(text: Array(cursor.utf8).span.bytes))
     }

@@ -34,7 +34,7 @@ package struct Transaction: ~Copyable {
 
     package var settings: NodeSettings { _read { yield engine.settings } }
 
-    /// Limits the work of one request and of one turn of the event loop.
+    /// Limits the work of one request and of one event loop iteration.
     package var meter: Meter { engine.meter }
 
     package mutating func log(_ level: LogLevel, _ text: String) { reaction.log(level, text) }
@@ -47,7 +47,7 @@ package struct Transaction: ~Copyable {
 
     // MARK: - The caller
 
-    /// The client during a request, and `Caller.nobody` outside one.
+    /// The identity whose grants are checked: the client during a request, and `Caller.nobody` otherwise.
     package var caller: Caller { engine.currentRequest.caller }
 
     /// The agent that sends the request. `named` is the agent that the body names in `field`, if any.
@@ -62,7 +62,7 @@ package struct Transaction: ~Copyable {
 
     package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name) -> Bool { engine.may(verb, kind, name.text) }
 
-    /// - Throws: 401 or 403 if the caller lacks the grant.
+    /// Throws 401 or 403 if the caller lacks the grant.
     package func check(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name) throws(NodeError) {
         try engine.check(verb, kind, name.text)
     }
@@ -70,7 +70,7 @@ package struct Transaction: ~Copyable {
     package func check(_ needs: [Need]) throws(NodeError) { try engine.check(needs) }
 
     /// Refuses an indirect effect if a `not` grant of the caller matches its target. No positive grant is required.
-    /// `name` is nil if the effect reaches all things of the kind.
+    /// `name` is nil if the effect applies to all resources of the kind.
     package func checkIsNotDenied(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name?) throws(NodeError) {
         try engine.checkIsNotDenied(verb, kind, name?.text)
     }
@@ -157,7 +157,8 @@ package struct Transaction: ~Copyable {
 
     // MARK: - Other services, and waiting requests
 
-    /// Lends another service. A service can name only those that its module imports, so calls cannot form a cycle.
+    /// Calls `work` with another service. A service can name only those that its module imports, so calls cannot form a
+    /// cycle.
     package mutating func with<Other, Result>(
         _ type: Other.Type, _ work: (inout Other, inout Transaction) throws -> Result
     ) throws(NodeError) -> Result {
@@ -222,7 +223,7 @@ extension EngineView where Self: ~Copyable {
     }
 }
 
-/// A handler on the hot path. It responds itself, and uses no service.
+/// A handler on the hot path. It sends its own response and has no access to a service's state.
 package typealias DirectHandler =
     @Sendable (RequestParameters, _ body: RawSpan, inout Transaction) throws(NodeError) -> Void
 
@@ -240,7 +241,7 @@ extension Engine {
         }
     }
 
-    /// Lends the engine to a service.
+    /// Calls `work` with a transaction that borrows this engine.
     @inline(__always) package mutating func withTransaction<Result, Failure>(
         _ services: ServiceDirectory, call: Call? = nil, _ reaction: inout Reaction,
         _ work: (inout Transaction) throws(Failure) -> Result

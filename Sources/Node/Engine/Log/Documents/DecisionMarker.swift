@@ -1,18 +1,18 @@
-/// Records which document a node is deciding, in a place that survives the death of its process.
+/// Records which document a service is processing, in a place that survives a crash of the process.
 ///
-/// A document whose decision crashes a node would crash each node that takes over, and each restart. The server
-/// implements this protocol and reports a marker that was left set as a `Death` at the next start. The service
-/// `Quarantine` then isolates the document.
+/// A document that crashes one node would also crash every node that takes over, and every restart. The server
+/// implements this protocol. If it finds the marker still set at the next start, it reports a `Death`, and the
+/// `Quarantine` service isolates the document.
 package protocol DecisionMarker: AnyObject, Sendable {
-    /// Marks the start of a decision. It replaces the previous mark.
+    /// Records that processing of a document begins, replacing the previous mark.
     func begin(_ kind: DocumentKind, key: [UInt8])
-    /// Marks that no decision is in progress.
+    /// Clears the mark.
     func end()
 }
 
-/// A process crash that occurred while a document was being decided.
+/// A crash of the process while a service was processing a document.
 package struct Death: Hashable, Sendable {
-    /// A random number, so that a death counts once however often it is reported.
+    /// A random id, so that a crash is counted once even if it is reported several times.
     package let id: UInt64
     package let document: String
 
@@ -20,6 +20,6 @@ package struct Death: Hashable, Sendable {
 }
 
 extension DocumentKind {
-    /// Records the crashes that occurred while another document was being decided. The key is that document's name.
+    /// The crash records of documents. The key is the name of the document that was being processed.
     package static let quarantine = DocumentKind(rawValue: "quarantine")
 }

@@ -31,13 +31,14 @@ package struct DecodedDocuments<Value: Sendable>: Sendable {
 }
 
 extension [DocumentMap.Field] {
-    /// The wall time of a put that has written one of these fields, such as the one that created their document.
+    /// The wall time in milliseconds of the put with this stamp. Falls back to the stamp's own time if the put wrote
+    /// none of these fields.
     package func wallMs(of stamp: HybridTimestamp) -> UInt64 {
         first { $0.stamp == stamp }?.wallMs ?? stamp.milliseconds
     }
 
-    /// The steps of the `Meter` for parsing all values.
+    /// The cost in `Meter` steps of parsing all values.
     package var parseSteps: Int { reduce(0) { $0 + Meter.steps(toParse: $1.value.span.bytes) } }
-    /// The bytes of all names and values.
+    /// The total size of all names and values.
     package var byteCount: Int { reduce(0) { $0 + $1.name.utf8.count + $1.value.count } }
 }

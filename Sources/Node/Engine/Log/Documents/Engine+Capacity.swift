@@ -2,18 +2,20 @@ import CRDT
 import Gossip
 import JSON
 
-/// Limits the memory of documents and signals, in total and for each caller.
+/// Limits the memory that documents and signals use, in total and per caller.
 ///
-/// Each field records the account that wrote it (`DocumentMap.Owner`), so a caller's share is the same at every node
-/// and after a restart. Signals have no single writer: each node estimates how much they grew by the events that it
-/// accepted from a caller.
+/// Each field records the account that wrote it (`DocumentMap.Owner`), so a caller's usage is the same on every node
+/// and after a restart. Signals have no single writer, so each node charges a caller for the growth caused by the
+/// events that it accepted from that caller.
 extension Engine {
     /// By default, a caller may fill `--documents-bytes` divided by this number. A role's `documents_bytes` overrides
     /// it.
     private static let defaultShare = 4
-    /// The divisor for the part that is reserved for operators, so that they can always act.
+    /// `--documents-bytes` divided by this number is reserved for operators, so that they can write when clients
+    /// cannot.
     private static let operatorsReserve = 16
-    /// Writes up to this size always succeed if they end something, such as a task or a token.
+    /// A put up to this size is exempt from the limits if it completes earlier work, such as finishing a task or
+    /// revoking a token.
     private static let smallWriteBytes = 1_024
 
     /// Refuses a request that would add documents or signals when a memory limit is reached.
@@ -25,7 +27,8 @@ extension Engine {
         try checkCapacity(for: currentRequest.caller, isEnding: false)
     }
 
-    /// The same for a put of this size. A put that completes a client's earlier work may exceed the limits somewhat.
+    /// Checks the memory limits for a put of `bytes`. A put that completes a client's earlier work may exceed the
+    /// node's limit by a quarter, and use twice the caller's quota.
     func checkCapacity(forPut bytes: Int) throws(NodeError) {
         guard !currentRequest.isHandlingClient else { return try checkCapacity() }
         guard bytes > Self.smallWriteBytes, !cluster.hasWrittenInRequest,
@@ -67,8 +70,8 @@ extension Engine {
     }
 }
 
-/// The bytes by which each caller's events have enlarged the signals at this node. An untouched signal is deleted
-/// within 90 minutes, so growth counts for the current window of that length and the previous one.
+/// Tracks how many bytes each caller's events have added to the signals on this node. A signal that is not updated is
+/// deleted within 90 minutes, so only the current and the previous 90-minute window count.
 struct SignalGrowth: Sendable {
     private static let windowMs: UInt64 = 90 * 60_000
     private var current: [DocumentMap.Owner: Int] = [:]

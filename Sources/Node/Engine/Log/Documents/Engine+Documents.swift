@@ -2,7 +2,6 @@ import CRDT
 import JSON
 import Gossip
 
-/// Writing documents.
 extension Engine {
     /// Writes and applies a put, and returns its stamp. All changes share that stamp, so only the last change of each
     /// field is written.
@@ -25,7 +24,7 @@ extension Engine {
                 "one write may change \(DocumentMap.maximumChanges) fields, and this one would change "
                     + "\(changes.count); change fewer fields at once")
         }
-        // No node could apply the put.
+        // No node could decode a put with a longer field name.
         for change in changes {
             guard let field = change.field, field.utf8.count > DocumentMap.maximumNameBytes else { continue }
             throw .invalid("\(field.shown)… is longer than \(DocumentMap.maximumNameBytes) bytes; use a shorter name")
@@ -137,7 +136,7 @@ extension Engine {
 }
 
 extension DocumentMap.Change {
-    /// The name of the field that it sets or removes.
+    /// The name of the field that the change affects; nil for the creation or removal of a document.
     fileprivate var field: String? {
         switch self {
         case .create, .remove: nil

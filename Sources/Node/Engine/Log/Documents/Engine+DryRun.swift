@@ -27,26 +27,25 @@ extension Engine {
         var bytes = 0
         /// The ids that clients gave to new events.
         var events: Set<UUID> = []
-        /// The patterns that new events touch.
+        /// The signal patterns that the new events update.
         var patterns: Set<[UInt8]> = []
         /// The writes so far; nil unless this is a transaction.
         var staged: [StagedWrite]?
     }
 
-    /// The limit on the log bytes of one request. They must fit into a frame (`Cluster.maximumRequestBytes`) even if
-    /// the first entry depends on every log that a vector can name.
+    /// The maximum size of one request's log entries. It leaves space in a frame (`Cluster.maximumRequestBytes`) for
+    /// the largest possible dependency vector of the first entry.
     private static let maximumRequestBytes = Cluster.maximumRequestBytes - (2 << 20)
     /// An allowance for an entry's header, excluding dependencies, and for the fields that a node adds to an event.
     private static let entryOverheadBytes = 512
 
-    /// Starts a dry run.
     mutating func beginDryRun() { dryRun = DryRun(documents: documents, counters: counters) }
 
     /// Ends a dry run and discards its changes.
     mutating func endDryRun() {
         guard let tried = dryRun.take() else { return }
         (documents, counters) = (tried.documents, tried.counters)
-        // The first stamp of a dry run may have started a log with a clock lead.
+        // Issuing a stamp during the dry run may have started a new log, so the restored clock offsets can be outdated.
         documents.leads = cluster.log.leads
     }
 

@@ -1,9 +1,8 @@
 import JSON
 
-/// The distinct scopes and topics of the held events. Together with `ChainIndex` they form an index by address, so a
-/// client that resumes with a pattern reads only matching events.
+/// The distinct addresses (scopes and topics) of the events in memory. Together with `ChainIndex` they form an index by
+/// address, so a client that resumes with a pattern reads only matching events.
 struct Addresses: Sendable {
-    /// One scope or topic.
     struct Address: Sendable {
         /// The hash of `kind` and `text`.
         let hash: UInt64
@@ -32,7 +31,7 @@ struct Addresses: Sendable {
     var isSweepDue: Bool { known.count >= sweepAt }
     var all: some Collection<Address> { known.values }
 
-    /// Forgets all but these.
+    /// Removes all addresses except `held`.
     mutating func keep(_ held: [Address]) {
         known = Dictionary(uniqueKeysWithValues: held.map { ($0.hash, $0) })
         recent = ContiguousArray(repeating: 0, count: recent.count)

@@ -68,7 +68,7 @@ package struct BusDraft: EventDraft {
     package let source: JSONScanner.Value
     package let correlation: JSONScanner.Value?
 
-    /// Reads and checks a request's body.
+    /// Parses and validates a request body.
     package init(_ bytes: RawSpan) throws(NodeError) { try self.init(BusFields(bytes), bytes) }
 
     init(_ fields: BusFields, _ bytes: RawSpan) throws(NodeError) {

@@ -9,7 +9,7 @@ import Gossip
 struct ChainIndex: Sendable {
     enum Chain { case id, address, trace }
 
-    /// One number for each chain: hashes, or distances.
+    /// One value per chain: either three hashes or three distances.
     struct Triple: BitwiseCopyable, Sendable {
         var id: UInt32 = 0
         var address: UInt32 = 0
@@ -83,12 +83,12 @@ struct ChainIndex: Sendable {
         if floor > links.end { links = ChunkedQueue(start: floor) } else { links.drop(before: floor) }
     }
 
-    /// The last position in the bucket of a hash; below the floor for none.
+    /// The latest position in the hash's bucket. The result is below the first indexed position if there is none.
     func last(_ chain: Chain, _ hash: UInt32) -> Int {
         end - 1 - Int(UInt32(truncatingIfNeeded: end - 1) &- buckets[Self.bucket(chain, hash, capacity)])
     }
 
-    /// The position before this one in its bucket; below the floor for none.
+    /// The previous position in the same bucket. The result is below the first indexed position if there is none.
     func previous(_ chain: Chain, _ position: Int) -> Int {
         let distance = links[position][chain]
         return distance == 0 ? -1 : position - Int(distance)

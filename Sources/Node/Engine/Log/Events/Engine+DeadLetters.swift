@@ -8,7 +8,7 @@ import JSON
 /// address. Services that check a pattern once, when a client subscribes, must check dead letters on each delivery.
 package struct EnclosedEvent {
     let view: EventView
-    /// The position of its JSON in the dead letter's `data`.
+    /// The range of the event's JSON within the dead letter's `data`.
     let range: Range<Int>
 
     /// Finds the event in the `data` of a dead letter. Returns nil if there is none, as in a client's own event of the

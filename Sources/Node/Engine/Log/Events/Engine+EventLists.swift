@@ -2,7 +2,6 @@ import CRDT
 import Gossip
 import JSON
 
-/// Accepting several events with one request.
 extension Engine {
     static let maximumListedEvents = 1_000
 
@@ -17,7 +16,7 @@ extension Engine {
         var hasIDs = false
         /// Whether a reward or penalty inherits the signals of its parents or its scope, which may make it too large.
         var takesSignals = false
-        /// Whether there may be signals to inherit.
+        /// Whether such an event could find signals to inherit, in this request or in the existing state.
         var findsSignals = false
     }
 
@@ -57,7 +56,7 @@ extension Engine {
         while start < bytes.byteCount, count < 10 * Self.maximumListedEvents {
             var end = Self.lineEnd(from: start, bytes)
             defer { start = end + 1 }
-            // Programs on Windows end their lines with a carriage return.
+            // Accept CRLF line endings.
             if end > start, bytes.unsafeLoad(fromByteOffset: end - 1, as: UInt8.self) == 0x0d { end -= 1 }
             guard end > start else { continue }
             count += 1
@@ -164,7 +163,7 @@ extension Engine {
         drafts.semp.append(draft)
     }
 
-    /// Writes the event with this number, and appends its result.
+    /// Writes the event at index `number` of the request, and appends its result to `out`.
     private mutating func accept(
         _ number: Int, of drafts: Drafts, _ bytes: RawSpan, into out: inout [UInt8], _ reaction: inout Reaction
     ) throws(NodeError) {
@@ -176,7 +175,7 @@ extension Engine {
         out.append(atMost: 64) { out in
             Self.beginResult(status, &out)
             out.append(UInt8(ascii: ","))
-            // The field `id`, without the opening brace.
+            // Copy the `id` field from the start of the rendered event, skipping the opening brace.
             out.append(copying: scratch.span.bytes.extracting(1..<EventView.contentStart))
             out.append(UInt8(ascii: "}"))
         }

@@ -8,7 +8,7 @@ package struct EventPage {
     static let searchSteps = Meter.stepsPerUnit * 3 / 4
 
     package var positions: [Int] = []
-    /// If the search stopped early: the stamp before which it continues.
+    /// Set if the search ran out of steps. The next page continues with the events before this stamp.
     package var next: HybridTimestamp?
 
     package init() {}
@@ -58,7 +58,7 @@ extension Engine {
         return fields.extras.contains { JSONText.matches($0.key, "topic", bytes) }
     }
 
-    /// Checks a bus event of a client.
+    /// Validates a client's bus event, including its topic and the schema of its data.
     func busDraft(_ fields: BusFields, _ bytes: RawSpan) throws(NodeError) -> BusDraft {
         let draft = try BusDraft(fields, bytes)
         guard !JSONText.withCanonical(draft.topic, bytes, { declarations.isReserved($0) }) else {
@@ -135,7 +135,8 @@ extension Engine {
             return nil
         }
         let (view, stamp) = render(draft, bytes, id: id, patterns: patterns, reaction)
-        // A message in a chat also holds names from the request's path and headers.
+        // The rendered event can be larger than the request body: a chat message also includes names from the path and
+        // headers.
         guard scratch.count <= LogEntry.maximumBodyBytes else { throw Self.eventTooLarge }
         return write(view, isNew: draft.id == nil, at: stamp, &reaction)
     }
@@ -175,12 +176,13 @@ extension Engine {
         return Acceptance(stamp: stamp, sequence: ownHead + 1, opening: opening!, signals: patterns)
     }
 
-    /// `isNew` means that the id was just generated, so the search for duplicates can be skipped.
+    /// Appends the event that was rendered into `scratch` to the log, indexes and applies it, and returns its position.
+    /// Pass `isNew` if the id was just generated, which skips the search for duplicates.
     private mutating func write(
         _ view: EventView, isNew: Bool, at stamp: HybridTimestamp, _ reaction: inout Reaction
     ) -> Int {
         let position = write(view.kind.entryKind, time: stamp.time, &reaction)
-        // The body ends the entry.
+        // The JSON is the last part of the entry, which gives its offset.
         let record = cluster.log.record(at: position)
         let json = exchange(&scratch, with: [])
         let offset = Int(record.length) - json.count
@@ -253,7 +255,7 @@ extension Engine {
 
     // MARK: - Which signals an event touches
 
-    /// The patterns of the signals that an event touches. The accepting node chooses them once and stores them in the
+    /// The patterns of the signals that an event updates. The accepting node chooses them once and stores them in the
     /// event (`docs/reference/signals.md`). A dry run returns an upper bound.
     private mutating func patterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
         let found = draft.ownPatterns(bytes) ?? otherPatterns(for: draft, bytes, now: now)
@@ -264,7 +266,7 @@ extension Engine {
     private func otherPatterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
         if let parents = draft.parents {
             let inherited = patterns(ofAncestors: SEMPFields.ids(in: parents, bytes))
-            // Earlier events of the request may be the ancestors that are missing.
+            // In a dry run, the missing ancestors may be earlier events of the same request, so assume the worst case.
             return dryRun != nil && inherited.isEmpty ? Self.maximumPatternList : inherited
         }
         let strongest = JSONText.withCanonical(draft.scope, bytes) { scope -> [[UInt8]] in
@@ -279,7 +281,7 @@ extension Engine {
         return possible.count < Self.maximumPatterns ? Array(possible) : Self.maximumPatternList
     }
 
-    /// The maximum number of patterns that one event touches.
+    /// The maximum number of signals that one event updates.
     private static let maximumPatterns = 256
     /// The largest possible pattern list, as an upper bound for dry runs.
     private static let maximumPatternList = (0..<maximumPatterns).map { number in
@@ -333,7 +335,7 @@ extension Engine {
         apply(view, at: position, outcome, &reaction)
     }
 
-    /// Applies an indexed event to the signals, delivers it to subscribers, and lists it for services.
+    /// Applies an indexed event to the signals, delivers it to subscribers, and reports it to the services.
     private mutating func apply(
         _ view: EventView, at position: Int, _ outcome: EventIndex.Outcome?, _ reaction: inout Reaction
     ) {
@@ -378,7 +380,7 @@ extension Engine {
         return found
     }
 
-    /// Static, so that the log is borrowed instead of copied.
+    /// The implementation of `insert`. It is static so that the log is borrowed instead of copied.
     private static func insert(
         _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, into index: inout EventIndex,
         of log: ReplicatedLog
@@ -419,7 +421,7 @@ extension Engine {
         if !index.isCanonical(copy) { retract(copy, mayBeAbsent: true) }
     }
 
-    /// Lists the other copies of a private event again, so that services that store messages learn which is canonical.
+    /// Reports the other copies of a private event to the services again, so that they learn which copy is canonical.
     private mutating func listCopies(of position: Int) {
         guard index.kind(at: position).isPrivate, let id = index.id(at: position) else { return }
         for copy in index.positions(of: id) where copy != position && cluster.log.holds(copy) {
@@ -468,7 +470,8 @@ extension Engine {
 
     // MARK: - Reading
 
-    /// Lends the JSON of a held event without checking any grant. Services use `LogReader.read`, which checks grants.
+    /// Calls `body` with the JSON of an event that is still in the log, without checking any grant. Services use
+    /// `LogReader.read`, which checks grants.
     func readEvent<R>(at position: Int, _ body: (RawSpan) -> R) -> R {
         let offset = index.jsonOffset(at: position) ?? 0
         return cluster.log.read(position) { body($0.extracting(offset..<$0.byteCount)) }
@@ -481,8 +484,8 @@ extension Engine {
         return (cluster.log.replica(in: Int(record.slot)), record.sequence)
     }
 
-    /// The newest candidates, by stamp, that match and that the caller may see. A candidate may fail to match because
-    /// of a hash collision.
+    /// Returns up to `most` of the candidates that satisfy `matches` and that the caller may read, newest first. The
+    /// candidates come from a hash index, so they can include unrelated events.
     package func page(
         _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
     ) -> EventPage {
@@ -528,7 +531,7 @@ extension Engine {
         return Array(found.prefix(most))
     }
 
-    /// The stamp that `before=` names: an event's id, a stamp, or a time.
+    /// Resolves the query parameter `before`, which may be an event id, a stamp or a time, to a stamp.
     package func stamp(before text: String?) throws(NodeError) -> HybridTimestamp? {
         guard let text else { return nil }
         if let id = UUID(text) {

@@ -3,8 +3,8 @@ import JSON
 
 extension Engine {
 
-    /// Appends a signal as JSON for clients. A signal without a reading has faded, and is shown with strength 0 at
-    /// `atMs`.
+    /// Appends a signal as JSON for clients. A nil reading means that the signal has decayed completely; it is shown
+    /// with strength 0 at `atMs`.
     package func append(
         signal pattern: [UInt8], in scope: [UInt8], _ reading: Signal.Reading?, atMs: UInt64, into out: inout [UInt8]
     ) {

@@ -4,11 +4,11 @@ import JSON
 /// An event as a client sent it: validated, not yet accepted.
 package protocol EventDraft: Sendable {
     static var kind: EventKind { get }
-    /// The id that the client gave it.
+    /// The id that the client chose, if any.
     var id: UUID? { get }
-    /// The kind and name of its destination, and the agent named as its sender. Names are canonical text.
+    /// The event's destination and its claimed sender, for the access check. Names are canonical text.
     func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8])
-    /// The reward factor configured on its signal, if the event specifies none.
+    /// For a reward that specifies no alpha: the reward factor that is configured on its signal.
     func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double?
     /// Writes the stored form of the event into an empty buffer, and returns the view that parsing it would produce.
     /// The client's fields come first and are contiguous, so that two copies can be compared as bytes.
@@ -20,8 +20,8 @@ extension EventDraft {
 }
 
 extension [UInt8] {
-    /// Writes a whole event: its id, the fields that `members` writes, and the node's metadata. `members` has space for
-    /// all fields of the request and an empty list of parents.
+    /// Writes a complete event: the id, the client's fields (written by `members`), and the node's metadata. The buffer
+    /// has space for all fields of the request plus an empty `parent_ids`.
     @inline(__always) mutating func appendEvent(
         _ view: inout EventView, from request: RawSpan, _ accepted: borrowing Acceptance,
         _ members: (inout ByteAppender, inout EventView) -> Void
@@ -44,7 +44,7 @@ package struct Acceptance {
     package let stamp: HybridTimestamp
     package let sequence: UInt64
     package let opening: Opening
-    /// The patterns of the signals that a SEMP event touches, as canonical JSON texts.
+    /// The patterns of the signals that a SEMP event updates, as canonical JSON text.
     package let signals: [[UInt8]]
     /// The reward factor configured on the signal, for a reward that specifies none.
     package var alpha: Double?
@@ -83,7 +83,8 @@ package struct Acceptance {
         out.append(atMost: maximumBytes) { _ = finish(kind, into: &$0) }
     }
 
-    /// Also returns the range of the `signals` array, which is empty for kinds without signals.
+    /// Like the overload for arrays, but returns the range of the `signals` array. The range is empty unless this is a
+    /// SEMP event.
     @inline(__always) fileprivate func finish(_ kind: EventKind, into out: inout ByteAppender) -> Range<Int> {
         out.append(copying: opening.text.span.bytes)
         out.append(json: sequence)

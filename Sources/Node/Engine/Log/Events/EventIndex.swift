@@ -2,12 +2,17 @@ import CRDT
 import JSON
 import Gossip
 
-/// Finds events by id, scope, trace and stamp, and decides which of several copies of an id is canonical.
+/// Finds events by id, address, trace and stamp, and deduplicates them.
 ///
-/// There is one record per log position, including entries that are not events. The canonical copy depends only on the
-/// set of copies, so nodes that hold the same copies agree regardless of arrival order.
+/// A client that retries at another node can write the same event id twice. Each such log entry is a *copy*, and the
+/// copy with the lowest stamp is *canonical*. The choice depends only on the set of copies, so nodes agree regardless
+/// of arrival order.
+///
+/// There is one record per log position, including entries that are not events. An event is *held* while its entry is
+/// in the log. After retention has dropped the entry, the event is *remembered* for a while: its id and stamp remain,
+/// so that duplicates are still recognized.
 package struct EventIndex: Sendable {
-    /// Copies stamped within this many milliseconds of the lowest stamp are one event.
+    /// The deduplication window. Copies stamped within this many milliseconds of the lowest stamp are the same event.
     static let sameEventMs: UInt64 = 600_000
 
     private struct Record: BitwiseCopyable, Sendable {
@@ -31,18 +36,17 @@ package struct EventIndex: Sendable {
     }
 
     private var records: ChunkedQueue<Record>
-    /// Covers all records but the last few, which wait for their batch.
+    /// The hash tables over the records. The newest records are not in them yet, because records are linked in batches.
     private var chains: ChainIndex
     /// A larger index that is being built to replace `chains`.
     private var larger: ChainIndex?
     private var order = StampOrder()
     private var addresses = Addresses()
-    /// The number of held canonical events.
+    /// The number of canonical events that are still in the log.
     private(set) var eventCount = 0
-    /// Before this position entries are only remembered, not held.
+    /// The first position whose entry is still in the log. Earlier records keep only the ids.
     private var heldStart: Int
 
-    /// An index whose first position is `start`.
     package init(start: Int = 0) {
         records = ChunkedQueue(start: start)
         chains = ChainIndex(capacity: 1 << 10, start: start)
@@ -53,7 +57,7 @@ package struct EventIndex: Sendable {
     /// One past the last position indexed.
     package var end: Int { records.end }
 
-    /// The changes that a duplicate of a known id causes.
+    /// The result of inserting a duplicate: the positions whose canonical status has changed.
     package struct Outcome {
         /// Copies that are no longer canonical.
         var demoted: [Int] = []
@@ -64,10 +68,10 @@ package struct EventIndex: Sendable {
         var sibling: Int?
     }
 
-    /// The JSON offset of an event that is only remembered.
+    /// The value of `Record.json` for an event of which only the id and stamp are known.
     private static let notHeld = UInt32.max
 
-    /// Notes an event of which only the id and the stamp are known, at the next position.
+    /// Adds a record for an event of which only the id and the stamp are known.
     package mutating func remember(_ id: UUID, stamp: HybridTimestamp, log: borrowing ReplicatedLog) {
         let position = records.end
         let others = positions(of: id)
@@ -82,10 +86,10 @@ package struct EventIndex: Sendable {
         position < records.start || records[position].json == 0 ? nil : records[position].id
     }
 
-    /// Notes a position that holds no event.
+    /// Adds an empty record for an entry that is not an event.
     package mutating func skip() { add(Record()) }
 
-    /// Notes an event at the next position. Returns nil where its id is new, which is nearly always.
+    /// Adds an event at the next position. Returns nil if its id is new, which is the common case.
     package mutating func insert(
         _ event: EventView, _ json: RawSpan, jsonOffset: Int, stamp: HybridTimestamp, log: borrowing ReplicatedLog
     ) -> Outcome? {
@@ -94,15 +98,14 @@ package struct EventIndex: Sendable {
         return others.isEmpty ? nil : settle(others + [position], new: position, log: log)
     }
 
-    /// Notes an event at the next position without looking for other copies of its id. `entry` is its record in the
-    /// log.
+    /// Adds an event at the next position without checking for duplicates. `entry` is its record in the log.
     mutating func append(
         _ event: EventView, _ json: RawSpan, jsonOffset: Int, _ entry: ReplicatedLog.Record, isFirstCopy: Bool = true
     ) {
         let address = json.extracting(event.address)
         let hash = Self.hash(event.kind, address)
         if !event.kind.isForMembers { addresses.note(hash, event.kind, address) }
-        // The lists by stamp of other kinds are their own.
+        // Only SEMP events are indexed by stamp.
         if event.kind == .semp { order.append(records.end, slot: Int(entry.slot), time: entry.time) }
         if isFirstCopy { eventCount += 1 }
         add(
@@ -164,7 +167,8 @@ package struct EventIndex: Sendable {
         if canonical { outcome.promoted.append(position) } else { outcome.demoted.append(position) }
     }
 
-    /// Follows the log: entries before `held` are only remembered, those before `remembered` are forgotten.
+    /// Applies the log's retention. Records before `held` keep only their ids, and records before `remembered` are
+    /// removed.
     package mutating func drop(held: Int, remembered: Int) {
         let held = min(held, records.end)
         if heldStart < held {
@@ -215,7 +219,7 @@ package struct EventIndex: Sendable {
         return found
     }
 
-    /// Whether an event is held on an address with this hash.
+    /// Whether the log still has an event whose address has this hash.
     private func holdsEvents(on hash: UInt32) -> Bool {
         var isFound = false
         walk(.address, hash, from: heldStart) { _, _ in
@@ -225,8 +229,8 @@ package struct EventIndex: Sendable {
         return isFound
     }
 
-    /// Held events of a kind from `start` on, copies included, on an address or on one with the same hash; the newest
-    /// first.
+    /// The positions from `start` on of the events of a kind at an address, newest first. The result includes
+    /// duplicates and hash collisions.
     package func positions(from start: Int, _ kind: EventKind, address: RawSpan) -> [Int] {
         let start = max(start, heldStart, records.start)
         let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
@@ -255,7 +259,7 @@ package struct EventIndex: Sendable {
         }
     }
 
-    /// Whether the copy at a position is the one that counts among its duplicates.
+    /// Whether the event at a position is the canonical copy of its id.
     package func isCanonical(_ position: Int) -> Bool { records[position].isCanonical }
 
     /// The positions of all non-canonical copies. Scans every record.
@@ -273,7 +277,8 @@ package struct EventIndex: Sendable {
         return found
     }
 
-    /// The event with this id that has the highest stamp.
+    /// The position of the canonical event with this id. If the id was reused after the deduplication window, returns
+    /// the latest such event.
     package func newest(_ id: UUID, log: borrowing ReplicatedLog) -> Int? {
         var best: Int?
         for position in positions(of: id) where records[position].isCanonical {
@@ -282,12 +287,13 @@ package struct EventIndex: Sendable {
         return best
     }
 
-    /// Events before `stamp`, the newest first, until `body` returns false.
+    /// Visits the canonical SEMP events before `stamp`, newest first, until `body` returns false.
     package func descending(before stamp: HybridTimestamp?, log: ReplicatedLog, _ body: (Int) -> Bool) {
         order.descending(before: stamp, stamp: { log.stamp(at: $0) }, { !records[$0].isCanonical || body($0) })
     }
 
-    /// Events on an address or on one with the same hash, the newest in the log first; the caller compares the text.
+    /// The positions of the canonical events at an address, newest first. The caller must compare the address, because
+    /// hashes can collide.
     package func candidates(_ kind: EventKind, address: RawSpan) -> [Int] {
         let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
         return events(in: .address, hash, most: .max)

@@ -2,16 +2,17 @@ import Gossip
 
 /// The kind of an event. Lists, streams and filters show events of one kind only.
 package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
-    /// SEMP events, on scopes. They touch signals.
+    /// Events of SEMP, the protocol in which agents propose and rate actions. They are addressed to a scope and update
+    /// its signals.
     case semp
     /// Bus events, on topics.
     case bus
-    /// Direct messages between agents. No list of events shows them.
+    /// Direct messages between agents. They never appear in event lists.
     case message
     /// Messages in chats. Only members see them.
     case chat
 
-    /// The kind of the entries that hold such events.
+    /// The kind of log entry that stores such an event.
     var entryKind: EntryKind {
         switch self {
         case .semp: .sempEvent
@@ -67,7 +68,7 @@ package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
 extension EntryKind {
     /// A SEMP event, as JSON.
     static let sempEvent = EntryKind(rawValue: 1)
-    /// Fields of one document written or removed.
+    /// A write to one document, which sets or removes fields.
     package static let put = EntryKind(rawValue: 2)
     /// A bus event, as JSON.
     package static let busEvent = EntryKind(rawValue: 3)
@@ -77,7 +78,6 @@ extension EntryKind {
     package static let message = EntryKind(rawValue: 8)
 }
 
-/// A set of kinds of events.
 package struct EventKinds: OptionSet, Sendable {
     package let rawValue: UInt8
     package init(rawValue: UInt8) { self.rawValue = rawValue }

@@ -22,9 +22,9 @@ package struct EventView: Equatable {
     package let isPrivate: Bool
     /// The fields that the client supplied, which are compared to detect conflicting duplicates.
     @Narrow package var content: Range<Int>
-    /// A SEMP event's array of patterns.
+    /// The JSON array of the signal patterns that a SEMP event updates.
     @Narrow package var signals: Range<Int>
-    /// The operation that it applies to each of these signals.
+    /// The operation that the event applies to each signal in `signals`.
     package let operation: SignalOperation
 
     /// The offset of `content`, after `{"id":"…"`.

@@ -9,7 +9,7 @@ struct SEMPDraft: EventDraft {
 
     /// The list `parent_ids`, unless it is empty.
     let parents: JSONScanner.Value?
-    /// Whether it has unknown fields.
+    /// Whether the event has fields that SEMP does not define.
     let hasExtras: Bool
     let details: SEMPFields.Payload
     let id: UUID?
@@ -21,7 +21,7 @@ struct SEMPDraft: EventDraft {
     /// `payload.pattern`, else `payload.action`.
     let pattern: JSONScanner.Value?
 
-    /// Checks a request's body.
+    /// Validates the scanned fields of a request body.
     @inline(__always) init(_ fields: borrowing SEMPFields, _ bytes: RawSpan) throws(NodeError) {
         type = try Self.type(fields[.type], bytes)
         scope = try JSONText.nonEmpty(fields[.scope], "scope")

@@ -16,7 +16,8 @@ package enum SEMPType: UInt8, CaseIterable {
         }
     }
 
-    /// Whether it raises or lowers signals. Such an event inherits signals if it names none.
+    /// Whether events of this type raise or lower signals. If such an event names no signal, it inherits those of its
+    /// ancestors or its scope.
     var adjustsSignals: Bool { self == .reward || self == .penalty }
 
     /// The type that a scanned string names.
@@ -133,7 +134,7 @@ struct SEMPFields: ~Copyable {
         return ids
     }
 
-    // Separate from the initializer, where a closure would work on a copy.
+    // Scans the event. This is not part of the initializer, because the closure would mutate a copy of `self` there.
     private mutating func read(_ bytes: RawSpan) throws(NodeError) {
         try JSONScanner.oneObject(bytes, "an event") { (scanner) throws(JSONError) in try read(&scanner, bytes) }
     }
@@ -224,7 +225,7 @@ struct SEMPFields: ~Copyable {
             }
             slot = value
         }
-        // Most keys of a payload have another length.
+        // Fast path: the keys below are 2 to 7 bytes long, so most other keys are rejected by their length.
         guard key.isLoose || (2...7).contains(key.inner.count) else { return }
         if JSONText.matches(key, "pattern", bytes) {
             try note(&payload.pattern)

@@ -14,7 +14,8 @@ struct StampOrder: Sendable {
 
     /// The queue of each log, by its slot, and the packed time that was added last.
     private var logs: ContiguousArray<(queue: ChunkedQueue<Int>, time: UInt64)> = []
-    /// Queues that were ended by a lower stamp. A log can go back in time where two processes wrote under one id.
+    /// Earlier queues of logs whose stamps went backwards, which can happen if two processes wrote under one id.
+    /// Starting a new queue keeps every queue sorted.
     private var ended: [ChunkedQueue<Int>] = []
 
     /// Adds the next position of the log in a slot. `time` is the packed time of its stamp.

@@ -1,15 +1,15 @@
 import CRDT
 import JSON
 
-/// The topics under `hypha.`, whose names the nodes assign (docs/reference/topics.md).
+/// The system topics, which begin with `hypha.` (docs/reference/topics.md).
 ///
-/// Clients may publish only on the topics that are open: those for replies and dead letters, and those of a `Report`
-/// that `isOpen`. All others are reserved, even if no service uses them yet. Services name their own topics in their
-/// `Report`s; the ones here are needed by the engine or by several services.
+/// Clients may publish only on the topics for replies and dead letters, and on those of a `Report` with `isOpen`. All
+/// others are reserved, even if no service uses them yet. Services declare their own topics in their `Report`s; the
+/// ones here are needed by the engine or by several services.
 package enum SystemTopic {
     package static let cluster = "hypha.cluster"
     package static let audit = "hypha.audit"
-    /// Followed by a namespace of shared context.
+    /// The prefix of the topics that report changes to shared context. The namespace follows it.
     package static let contextPrefix = "hypha.context."
 
     /// The default topic for the replies to an event.
