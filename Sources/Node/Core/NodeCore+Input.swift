@@ -4,7 +4,7 @@ import Gossip
 import Kit
 
 extension NodeCore {
-    /// One request of a burst, and the range of its body in the input's bytes.
+    /// One request of a burst, which is a batch of similar requests. `body` is a range in the input's bytes.
     package typealias BurstItem = (id: RequestID, body: Range<Int>)
 
     /// An input to the core. Its bytes are passed separately, as a borrowed span.
@@ -34,14 +34,15 @@ extension NodeCore {
         /// The result of `Effect.notify`: all data for the client has left this process.
         case sessionEmptied(SessionID)
         /// The client reads too slowly, so it was removed from its channel and its pending messages were dropped.
-        /// `mark` is that of the last broadcast that it received in full; nil if there was none since it was tuned.
+        /// `mark` is that of the last broadcast that it received in full; nil if it has received none since it joined
+        /// the channel.
         case sessionOverran(SessionID, mark: UInt64?)
         /// A datagram arrived; the bytes are its content.
         case datagram(from: Address)
         /// A TCP connection to a peer is established. `dialled` is the address of its `Effect.dial`; nil if the peer
         /// dialled. `key` is the cluster key that authenticated both ends; nil for a link without one.
         case linkOpened(LinkID, dialled: Address?, key: ClusterKey.ID? = nil)
-        /// Peers reach this node at this address; needed while it listens on all addresses and knows none of its own.
+        /// The address at which peers reach this node. A node that listens on all interfaces cannot know it otherwise.
         case reached(at: Address)
         /// `Effect.dial` failed. `isRefused` means that the listener there has none of this node's keys.
         case dialFailed(Address, isRefused: Bool = false)
@@ -59,14 +60,14 @@ extension NodeCore {
         case keys(KeyRing)
         /// For a tenant's core: an operator has removed this node from the cluster.
         indirect case removed(RemovedNode)
-        /// These are now the fingerprints of the trusted keys from one source. Connections are checked again.
+        /// The fingerprints of the trusted keys from one source have changed. Open connections are authenticated again.
         case signers(SignerSource, Set<String>)
         /// The server has refused an invalid credential from this host.
         case authenticationFailed(host: String, reason: String)
         /// Leave the cluster gracefully, then emit `Effect.left`.
         case leave
-        /// This turn of the loop has no more inputs, so their writes can be committed together. Only a durable node
-        /// needs it.
+        /// This iteration of the event loop has no more inputs, so their writes can be committed together. Only a
+        /// durable node needs it.
         case turnEnded
         /// The result of an `Effect.disk`.
         case disk(DiskResult)

@@ -4,10 +4,18 @@ import Gossip
 import JSON
 import Kit
 
-/// A whole node as a value: the engine, and the services that follow its log.
+/// A whole node as a deterministic state machine: the engine, and the services that follow its log.
 ///
 /// The server and the simulator both pass inputs and the current time to `handle`, and execute the effects in order.
 /// Time, randomness, sockets and name resolution come from outside.
+///
+/// Each input is first dispatched to the engine or to a route's handler. The services then apply the resulting changes
+/// to their indexes and run their due work, so they are up to date for the next input. Finally the core requests one
+/// wake-up for the earliest deadline. On a durable node, effects that reveal a write are held back until it is on the
+/// disk.
+///
+/// A *turn* is one iteration of the server's event loop. Its inputs share the same `now`, one budget for background
+/// work, and one commit to the disk.
 package struct NodeCore: ~Copyable, Sendable {
     package var engine: Engine
     var services: ServiceSet
@@ -15,7 +23,8 @@ package struct NodeCore: ~Copyable, Sendable {
     private var waiting: [RequestID: Waiting] = [:]
     /// Streams that start once this node has found its cluster, in request order.
     private var earlyStreams: [RequestID] = []
-    /// Requests for lists that wait until their service has worked off its backlog, each with that backlog's round.
+    /// List requests that wait until their service has processed its backlog, each with the `Reconciler.backlog` round
+    /// at its arrival.
     private var earlyLists: [(id: RequestID, round: Int)] = []
     private var postponed = PostponedInputs()
     /// The changes that services apply next. The buffer is reused to avoid an allocation per input.
@@ -70,7 +79,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// A copy of a service, for tests and the simulator to inspect.
     package func service<Owner: Service>(_ type: Owner.Type) -> Owner { services.directory[type].service }
 
-    /// Lends the node to code that acts as a service would. For tests and the simulator.
+    /// Calls `work` with a transaction, as if it were a service. For tests and the simulator.
     package mutating func withTransaction<Result>(
         _ reaction: inout Reaction, _ work: (inout Transaction) throws -> Result
     ) throws -> Result {
@@ -82,7 +91,7 @@ package struct NodeCore: ~Copyable, Sendable {
     package var natsAddresses: [String] {
         let own = engine.settings.pubSubAddress
         func isLocal(_ address: String) -> Bool { address.hasPrefix("127.") || address.hasPrefix("[::1]") }
-        // Another machine's loopback is of no use here.
+        // Omit other nodes' loopback addresses, unless this node listens on loopback too.
         let others = service(Subjects.self).addresses.values.filter { !$0.isEmpty && (isLocal(own) || !isLocal($0)) }
         return [own] + others.sorted()
     }
@@ -121,7 +130,7 @@ package struct NodeCore: ~Copyable, Sendable {
         engine.checkReading()
     }
 
-    /// Whether inputs of clients wait for a merge, or for their turn after it.
+    /// Whether client inputs are postponed: during a snapshot merge, and afterwards until the queue has drained.
     package var postponesClients: Bool { engine.postponesClients || !postponed.isEmpty }
 
     /// Hands an input to the engine or to a service.
@@ -173,7 +182,8 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
-    /// Handles postponed inputs: those over the limit, and after the merge as many as a turn allows.
+    /// Handles postponed inputs: any that exceed the queue's limit, and once the merge is over as many as the budget
+    /// allows.
     private mutating func resumeClients(_ reaction: inout Reaction) {
         let slice = engine.meter.slice()
         while postponed.isOverfull || !postponed.isEmpty && !engine.postponesClients && !engine.meter.isOver(slice) {
@@ -225,7 +235,7 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
-    /// Responds to list requests whose index now includes all earlier writes: as many as the turn allows, at least one.
+    /// Responds to list requests whose index now includes all earlier writes, until the meter is exhausted.
     private mutating func respondToEarlyLists(_ reaction: inout Reaction) {
         while let at = earlyLists.firstIndex(where: { id, round in
             waiting[id].flatMap { services.backlog(for: $0.request) }.map { $0 >= round + 2 } ?? true
@@ -397,7 +407,7 @@ package struct NodeCore: ~Copyable, Sendable {
         if isWrite { engine.endRequest(&reaction) }
     }
 
-    /// Hands a request to the code that its route names.
+    /// Runs the handler of a request's route.
     @inline(never) private mutating func run(
         _ request: Request, for client: Call.Client, _ body: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) {
@@ -457,7 +467,7 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
-    /// A client connected to `/ws`.
+    /// Authenticates a client that has connected to `/ws`, and opens or refuses its session.
     private mutating func open(_ session: SessionID, _ claim: Claim, _ reaction: inout Reaction) {
         defer { engine.currentRequest.caller = .nobody }
         do throws(NodeError) {

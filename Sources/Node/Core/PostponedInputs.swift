@@ -15,7 +15,8 @@ struct PostponedInputs: Sendable {
     var isEmpty: Bool { inputs.isEmpty }
     var isOverfull: Bool { inputs.count - first > Self.maximumInputs || byteCount > Self.maximumBytes }
 
-    /// Keeps an input if it comes from a client and may need the state, or must not overtake one that does.
+    /// Queues an input if it comes from a client and may need the state, or must not overtake one that does. Returns
+    /// whether it was queued.
     mutating func keep(_ input: NodeCore.Input, _ bytes: RawSpan) -> Bool {
         switch input {
         case .request(_, let request, _, _, _) where request.isAboutNode: return false

@@ -10,13 +10,13 @@ extension ServiceSet {
         nonmutating _modify { yield &accessEntry.service }
     }
 
-    /// Verifies a claim, makes it the caller of the current request, and checks that it may make a request.
+    /// Verifies a claim, makes it the current caller, and checks its rate limits and its grants for the request.
     ///
     /// - Parameter bodyBytes: The size to count against the caller's limits; nil if the request was counted before.
     mutating func admit(
         _ claim: Claim, _ request: Request, bodyBytes: Int?, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        // A request that the router has refused learns nothing about the node.
+        // Skip routes without authentication, and requests that the router has refused, whose errors reveal no state.
         guard request.needsAuthentication else { return }
         try identify(claim, &engine, reaction)
         guard !engine.currentRequest.caller.isOperator || engine.cluster.hasKeys, let endpoint = request.endpoint,
@@ -27,7 +27,7 @@ extension ServiceSet {
         do throws(NodeError) { try engine.check(needs) } catch { throw denied(error, engine, reaction) }
     }
 
-    /// The same for a client that connects.
+    /// Verifies the claim of a client that opens a connection, and checks that it has at least one grant.
     mutating func admit(_ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction) throws(NodeError) {
         try identify(claim, &engine, reaction)
         do throws(NodeError) { try engine.checkIsKnown() } catch { throw denied(error, engine, reaction) }
@@ -39,7 +39,7 @@ extension ServiceSet {
         if let caller = Access.localOperator(claim, anonymous: engine.settings.anonymous) {
             return engine.currentRequest.caller = caller
         }
-        // Verifying a claim has no effects.
+        // Verifying a claim produces no effects, so a throwaway buffer will do.
         var none = Effects()
         var silent = Reaction(now: reaction.now, taking: &none)
         let access = accessEntry
@@ -106,7 +106,7 @@ extension ServiceSet {
         guard !engine.currentRequest.caller.isOperator else { return }
         try access.rates.charge(
             requests: requests, bytes: bytes, to: engine.currentRequest.caller.rights, now: reaction.now)
-        // For parsing the body.
+        // Charge for parsing the body.
         engine.meter.charge(bytes: 4 * bytes)
     }
 
@@ -118,7 +118,7 @@ extension ServiceSet {
         return error
     }
 
-    /// Notes for the audit that the server has refused a credential.
+    /// Records in the audit log that the server has refused a credential.
     mutating func noteFailedAuthentication(from host: String, _ reason: String, _ now: Instant) {
         access.refusals.note(failedFrom: host, reason, now)
         due = nil

@@ -7,7 +7,7 @@ import Kit
 struct ServiceSet: Sendable {
     let directory = ServiceDirectory()
     var dispatcher: Dispatcher
-    /// Every request needs it, so it is looked up once.
+    /// The `Access` service, cached because every request needs it.
     let accessEntry: ServiceDirectory.Entry<Access>
     private let hosts: [any ServiceHost]
     /// The earliest wake time of any service, and the event kinds that any service follows; nil if `schedule` must
@@ -28,7 +28,8 @@ struct ServiceSet: Sendable {
     /// The earliest wake time of any service; nil for never.
     var wake: Instant? { .earliest(due?.wake, postponed) }
 
-    /// See `Reconciler.backlog`.
+    /// The backlog round of the service that provides a request's list (`Reconciler.backlog`); nil if the request need
+    /// not wait.
     func backlog(for request: Request) -> Int? {
         guard case .service(_, let owner)? = request.endpoint?.target else { return nil }
         let source = request.endpoint?.operation.listSource.map { ObjectIdentifier($0) } ?? owner
@@ -54,7 +55,8 @@ struct ServiceSet: Sendable {
         try run(direct: handler, parameters, body, for: call.client, &engine, &reaction)
     }
 
-    /// No service changes, so events that none follows need not be listed for them.
+    /// Runs a handler on the hot path. It cannot change a service, so new events are reported only if some service
+    /// follows their kind.
     @inline(__always) func run(
         direct handler: DirectHandler, _ parameters: RequestParameters, _ body: RawSpan, for client: Call.Client,
         _ engine: inout Engine, _ reaction: inout Reaction
@@ -64,10 +66,11 @@ struct ServiceSet: Sendable {
 
     // MARK: - Following the log
 
-    /// Defers `advance` to the next turn, because this one has used its budget.
+    /// Defers `advance` to the next event loop iteration, because this one has used its budget.
     mutating func postpone(from now: Instant) { postponed = now.advanced(milliseconds: 1) }
 
-    /// Lets the services follow a change; false if none of them does. `advance` has to come after it.
+    /// Passes a change to the services. Returns false if none of them follows it; otherwise `advance` must be called
+    /// afterwards.
     mutating func follow(_ change: Change, _ engine: inout Engine, _ reaction: inout Reaction) -> Bool {
         if case .event(let event) = change, let due, !due.events.contains(EventKinds(event.kind)) { return false }
         engine.withTransaction(directory, &reaction) { [hosts] tx in
@@ -91,7 +94,7 @@ struct ServiceSet: Sendable {
 
     /// Runs the services' due work, and then continues the waiting requests.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        // First, so that no service delivers anything to a client whose access has ended.
+        // Do this first, so that no service delivers anything to a client whose access has ended.
         checkConnections(&engine, &reaction)
         // Services have to learn first which requests and sessions were ended. `NodeCore.follow` calls this again.
         guard !engine.notifications.hasOccurrences else { return }
@@ -116,7 +119,7 @@ struct ServiceSet: Sendable {
     }
 }
 
-/// A service with its reconcilers, whatever its type.
+/// A type-erased service with its reconcilers.
 private protocol ServiceHost: Sendable {
     var type: ObjectIdentifier { get }
     var backlog: Int? { get }
@@ -135,7 +138,7 @@ private struct Host<Owner: Service>: ServiceHost {
     var type: ObjectIdentifier { ObjectIdentifier(Owner.self) }
     var backlog: Int? { inPlace { service in reconcilers.compactMap { $0.backlog(service) }.first } }
 
-    /// Reading the service through the class would copy it.
+    /// Accesses the service in place. Reading it through the class would copy it.
     private func inPlace<Result>(_ work: (inout Owner) -> Result) -> Result { work(&entry.service) }
 
     func follow(_ change: Change, _ tx: borrowing Transaction) {

@@ -2,9 +2,9 @@ import Engine
 import JSON
 import Kit
 
-/// The one list of services. `Package.swift` imports their modules into this one.
+/// The list of all services. `Package.swift` imports their modules into this one.
 enum Services {
-    /// In the order in which they follow the log and appear in the API reference. A service comes after those it uses.
+    /// Services follow the log and appear in the API reference in this order. Each must come after those that it uses.
     static let all: [any Service.Type] = [
         Access.self,
         Quarantine.self,

@@ -8,7 +8,7 @@ import Kit
 package struct KeyMaterial: Sendable {
     let bytes: [UInt8]
 
-    /// It takes 36 bytes.
+    /// `bytes` must be 36 random bytes.
     package init(_ bytes: [UInt8]) { self.bytes = bytes }
 }
 
@@ -30,7 +30,8 @@ package struct ServerStatus: Sendable {
     }
 }
 
-/// The routes about the node itself and its cluster. They need the engine, so no service can have them.
+/// The routes for the node's health, metrics, members, keys and presence. They need the engine itself, to which
+/// services have no access.
 extension NodeCore {
     private typealias Entry = (Operation, Endpoint.Target)
 

@@ -3,33 +3,38 @@ import Gossip
 
 /// A feature of the node: routes, and state derived from the replicated log.
 ///
-/// A service builds indexes from the changes that the engine has applied, responds from them, and changes anything only
-/// by writing through its `Transaction`. So the same log gives the same responses at every node. All members but `init`
-/// have defaults. docs/internals/services.md builds a whole service.
+/// A service builds indexes from the changes that the engine has applied, and serves requests from them. It changes
+/// replicated state only by writing through its `Transaction`, so the same log gives the same responses at every node.
+/// All requirements except `init` have defaults. docs/internals/services.md shows how to build a service.
+///
+/// The rest of this module is the toolkit for services: routes and responses (`Routes`), background work
+/// (`Reconciling`), exclusive grants (`Leases`), replicated data structures (`Replicated`), protocol adapters
+/// (`Exchanges`) and the generated API reference (`Reference`).
 package protocol Service: Sendable {
     init()
 
     static var routes: [Route<Self>] { get }
 
-    /// Its commands on `/ws`.
+    /// The service's WebSocket commands.
     static var commands: [Command<Self>] { get }
 
     /// The routes of an adapter that only makes requests to other routes.
     static var exchanges: [ExchangeRoute] { get }
 
-    /// Its background work on documents.
+    /// The service's background work on documents.
     static var reconcilers: [Reconciler<Self>] { get }
 
-    /// The properties of its documents and topics that the engine needs.
+    /// The rules for the service's documents and topics that the engine enforces.
     static var declarations: Declarations { get }
 
-    /// Configures the services that it uses. Called once, before the first input.
+    /// Configures other services that this one uses. Called once, before the first input.
     static func configure(_ services: ServiceDirectory)
 
     /// The kinds of events for which `apply` is called. `apply` itself cannot change them.
     var followedEvents: EventKinds { get }
 
-    /// Updates its indexes. The same change may arrive twice, so re-read the document instead of accumulating.
+    /// Updates the service's indexes. The same change may arrive twice, so re-read the document instead of
+    /// accumulating.
     mutating func apply(_ change: Change, _ tx: borrowing Transaction)
 
     /// Sends an event of a private kind to the clients that may see it. Called in the order of the log, after `apply`.
@@ -44,7 +49,6 @@ package protocol Service: Sendable {
     /// When `advance` is due without any change; nil for never.
     var wake: Instant? { get }
 
-    /// Writes its metrics.
     func measure(into out: inout MetricsWriter)
 }
 

@@ -13,7 +13,7 @@ extension Dispatcher {
         _ job: Job, _ body: RawSpan, to coordinator: Coordinator, decided: Decision? = nil, _ engine: inout Engine,
         _ reaction: inout Reaction
     ) throws(NodeError) {
-        // The coordinator cannot know whether the request adds data or ends something.
+        // Check the memory limit here, because the coordinator cannot tell whether the request is exempt from it.
         try engine.checkCapacity()
         let attachment = coordinator.attachment?.encoded() ?? []
         guard attachment.count <= ForwardFrame.maximumBodyBytes else {
@@ -59,7 +59,7 @@ extension Dispatcher {
         decidedAt = reaction.now
     }
 
-    /// Runs the handler at its coordinator. A refusal is a decision, too.
+    /// Runs the handler on this node, which is the coordinator. An error also becomes a decision.
     private func decide(_ job: Job, _ body: [UInt8], _ engine: inout Engine, _ reaction: inout Reaction) -> Decision {
         do throws(NodeError) {
             try engine.checkWritable()
@@ -110,7 +110,8 @@ extension Dispatcher {
         }
     }
 
-    /// Responds to a request that has a decision, if that is final and this node has read it.
+    /// Responds to a request that has a decision, once this node has applied the coordinator's writes. A proposal is
+    /// first passed to the route's `confirm`.
     private mutating func conclude(_ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let entry = forwarded[number], let (decision, head) = entry.answer else { return }
         let hasRead = head.map { engine.cluster.log.hasRead($0.log, $0.sequence) } ?? true
@@ -136,7 +137,8 @@ extension Dispatcher {
             }
             guard var outcome else { return nil }
             if case .wait(var wait) = outcome {
-                // The request has missed wake-ups while it was forwarded, so it runs once more, after a growing pause.
+                // The request was not parked while it was forwarded, so it may have missed a wake-up. Retry it after a
+                // pause that grows with its age.
                 let pauseMs = min(max(reaction.now.milliseconds(since: job.call.startedAt) / 4, 20), 1_000)
                 wait.retryAt = reaction.now.advanced(milliseconds: pauseMs)
                 outcome = .wait(wait)

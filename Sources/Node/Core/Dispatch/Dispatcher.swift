@@ -28,8 +28,8 @@ struct Dispatcher: Sendable {
     /// When this node decided one of its own forwarded requests. A decision that writes nothing causes no other
     /// wake-up.
     var decidedAt: Instant?
-    /// The last turn in which a parked request ran. Each turn runs at least one, and leaves the rest to the next one
-    /// once the meter is exhausted, because thousands may wait for one large response.
+    /// The last event loop iteration in which a parked request ran. Each iteration runs at least one, and defers the
+    /// rest once the meter is exhausted, because one change can wake thousands of requests.
     private var lastTurn: Instant?
     private var resumeAt: Instant?
     /// Set while client inputs are postponed. One of them may report that a waiting client has left.
@@ -50,7 +50,8 @@ struct Dispatcher: Sendable {
         Instant.earliest(parked.wake, decidedAt ?? forwarded.wake).map { max($0, resumeAt ?? $0) }
     }
 
-    /// While a decision waits for an entry of its coordinator, every event may be that entry.
+    /// The event kinds that waiting requests depend on. A decision may be waiting for its coordinator's entry, which
+    /// can be an event of any kind.
     var followedEvents: EventKinds { !forwarded.answered.isEmpty ? .all : parked.awaitsEvents ? .bus : [] }
 
     // MARK: - Running
@@ -79,7 +80,8 @@ struct Dispatcher: Sendable {
         }
         if let coordinator {
             try engine.checkWritable()
-            // A strict request waits like a forwarded one, and so does any request while this coordinator is not ready.
+            // Use the forwarding queue even if this node is the coordinator, when the request is strict or this node is
+            // stale. It then waits there until this node is ready.
             guard coordinator.node == engine.replica, !engine.isStale, !coordinator.isStrict else {
                 try forward(job, body, to: coordinator, &engine, &reaction)
                 return nil
@@ -300,7 +302,8 @@ struct Dispatcher: Sendable {
 }
 
 extension Decision {
-    /// The outcome of a handler at a coordinator, where it cannot wait.
+    /// Converts a handler's outcome at the coordinator. Throws if the handler tried to wait, which is not possible
+    /// there.
     init(_ outcome: Outcome) throws(NodeError) {
         switch outcome {
         case .reply(let head, let body): self.init(head, body: body)

@@ -20,7 +20,7 @@ enum ForwardFrame: Sendable {
         let parameters: RequestParameters
         let caller: Caller
         let body: [UInt8]
-        /// JSON; empty for none.
+        /// `Coordinator.attachment` as JSON; empty if there is none.
         let attachment: [UInt8]
         /// The entries that the coordinator must have read.
         let read: VersionVector
@@ -32,9 +32,10 @@ enum ForwardFrame: Sendable {
     case withdrawal(UInt64)
 
     static let type = Frame.FrameType(rawValue: 19)
-    /// Larger than any client request or document.
+    /// The size limit of a body in a frame. It exceeds that of any client request or document.
     static let maximumBodyBytes = 4 << 20
-    /// The limit of a request's head, in which each byte that is not UTF-8 is decoded as three.
+    /// The size limit of a parameter: three times the limit of an HTTP request's head, because an invalid UTF-8 byte is
+    /// decoded as the three bytes of U+FFFD.
     private static let maximumParameterBytes = 48 << 10
 
     func encode(into out: inout [UInt8]) {
@@ -78,7 +79,7 @@ enum ForwardFrame: Sendable {
         }
     }
 
-    /// Returns nil for a frame of a later version.
+    /// Decodes a frame. Returns nil for an unknown kind, which a later version may send.
     init?(_ bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         let kind = try cursor.u8(bytes)

@@ -28,7 +28,7 @@ struct ForwardedRequests: Sendable {
         var nextAttempt: Instant
         var pauseMs = ForwardedRequests.pausesMs.lowerBound
 
-        /// The memory of the parsed input in `job`, estimated.
+        /// The estimated memory use of the parsed input in `job`.
         var inputBytes = 0
 
         fileprivate var due: Instant { answer == nil ? min(deadline, nextAttempt) : deadline }

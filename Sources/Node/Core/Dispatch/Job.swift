@@ -14,7 +14,7 @@ struct Job: Sendable {
     let source: Source
     private(set) var invocation: any Invocation
     var call: Call
-    /// See `Outcome.Wait.stopped`.
+    /// Builds the body of the 503 if the node stops while the request waits (`Outcome.Wait.stopped`).
     var stopped: (@Sendable (_ reason: String) -> [UInt8])?
 
     init(_ source: Source, _ call: Call, body: RawSpan) throws(NodeError) {
@@ -26,13 +26,14 @@ struct Job: Sendable {
         }
         guard case .parsed(let read)? = handler else { throw .notFound("this request cannot wait or be forwarded") }
         (self.source, self.call, invocation) = (source, call, try read(parameters, body))
-        // An empty body reads as `{}`, which would make a `PUT` that has lost its body remove everything.
+        // Reject a missing body. It would otherwise be read as `{}`, and a `PUT` that lost its body would remove
+        // everything.
         if body.byteCount == 0, case .route(let endpoint, _) = source, endpoint.operation.body?.isRequired == true {
             _ = try JSONValue(request: body)
         }
     }
 
-    /// Replaces the handler, and with it the request's input, which may be large.
+    /// Replaces the handler with a continuation. This also releases the request's input, which may be large.
     mutating func resume(with next: @escaping @Sendable (inout Transaction) throws(NodeError) -> Outcome) {
         invocation = Continuation(next: next)
     }
@@ -64,16 +65,16 @@ struct Job: Sendable {
         if case .route(let endpoint, _) = source { endpoint.operation.tag.dialect } else { .standard }
     }
 
-    /// The group in which it is counted and limited while it waits.
+    /// The route group under which the request is counted and limited while it waits.
     var label: String { if case .route(let endpoint, _) = source { endpoint.operation.tag.label } else { "ws" } }
 }
 
 /// A final response, or the proposal of a coordinator.
 struct Decision: Sendable {
     var head: Reply
-    /// JSON.
+    /// The response body or proposal, as JSON.
     var body: [UInt8]
-    /// The body is for `Invocation.confirm`.
+    /// Whether the body is a proposal for `Invocation.confirm` rather than a response for the client.
     var isProposal = false
 
     init(_ head: Reply, body: [UInt8], isProposal: Bool = false) {

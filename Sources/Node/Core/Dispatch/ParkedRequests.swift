@@ -24,13 +24,13 @@ struct ParkedRequests: Sendable {
     private var deadlines = Deadlines()
     /// The requests that a change has made due, in that order. Some may have been removed since.
     private var woken: ArraySlice<UInt64> = []
-    /// The requests that each key has not made due yet.
+    /// For each key, the requests that still wait for it.
     private var byKey: [WaitKey: Set<UInt64>] = [:]
     private var byRequest: [RequestID: UInt64] = [:]
     private var bySession: [SessionID: Set<UInt64>] = [:]
     private(set) var countByLabel: [String: Int] = [:]
     private var byteCount = 0
-    /// The number of keys of all requests that are correlation ids.
+    /// How many of all wait keys are correlation ids.
     private var correlations = 0
     private var nextNumber: UInt64 = 0
 

@@ -5,8 +5,8 @@ import Kit
 
 /// The header `Idempotency-Key` (draft-ietf-httpapi-idempotency-key-header).
 ///
-/// No node keeps a table of keys. A key stands for the `id` in the body of a creating request, and every node derives
-/// the same id from it. So a retry is recognized at any node, by the service's own check for a known id.
+/// No node keeps a table of keys. Instead, the key is hashed into the `id` of the resource that the request creates,
+/// and every node derives the same id. So a retry is recognized at any node, by the service's own check for a known id.
 enum IdempotencyKey {
     static let header = "Idempotency-Key"
 
@@ -18,7 +18,8 @@ enum IdempotencyKey {
         guard (1...255).contains(key.utf8.count) else { throw .invalid(field: header, "expected 1 to 255 bytes") }
     }
 
-    /// The body with the id that the key stands for. The same key means another id for another caller or path.
+    /// Returns the body with an `id` that is derived from the key. The caller and the path are hashed too, so different
+    /// clients can use the same key.
     static func body(
         _ body: RawSpan, withIDFrom key: String, _ endpoint: Endpoint, _ parameters: RequestParameters, _ caller: Caller
     ) throws(NodeError) -> [UInt8] {

@@ -20,10 +20,10 @@ package final class Endpoint: Sendable {
     package let target: Target
     /// The index in `Router.labels` under which its requests are counted.
     package let label: UInt8
-    /// Names it in frames between nodes, such as `POST /api/tasks/{id}/claim`.
+    /// The route's identifier in forwarded requests, such as `POST /api/tasks/{id}/claim`.
     let key: String
     let pathNames: [String]
-    /// Its own query parameters, and those that all routes of its kind have.
+    /// The route's own query parameters, plus those common to all routes of its kind.
     let queryParameters: [Operation.Parameter]
 
     init(_ operation: Operation, _ target: Target, label: UInt8) {
@@ -33,7 +33,8 @@ package final class Endpoint: Sendable {
         queryParameters = (operation.parameters + common).filter { $0.place == .query }
     }
 
-    /// Adapters and the model gateway follow their own protocols' rules for the header.
+    /// Whether the router validates `Idempotency-Key`. It does not for adapters and the model gateway, which follow
+    /// their own protocols.
     var checksIdempotencyKey: Bool {
         if case .exchange = target { return false }
         return operation.tag.dialect.strictness == .strict && !operation.skipsAuthentication
@@ -58,19 +59,20 @@ package final class Request: Sendable, CustomStringConvertible {
     package struct Unroutable: Error, Sendable {
         package let error: NodeError
         package var dialect = Dialect.standard
-        /// The value of the header `Allow`, with 405.
+        /// For a 405: the value of the `Allow` header.
         package var allow: String?
     }
 
     package let route: Result<Endpoint, Unroutable>
     /// Nil for a request that the router has refused.
     package let endpoint: Endpoint?
-    /// These two repeat parts of `endpoint`, which are too expensive to copy for every posted event.
+    /// This and `needsAuthentication` are cached from `endpoint`, because reading them there is too expensive for every
+    /// posted event.
     let directHandler: DirectHandler?
     let needsAuthentication: Bool
     package let parameters: RequestParameters
     package let traits: RequestTraits
-    /// See `Operation.attachment`.
+    /// Whether the server must supply `attachment` (`Operation.attachment`).
     package let needsAttachment: Bool
     package let attachment: (any Sendable)?
     /// The method and the URL.
@@ -108,7 +110,7 @@ package final class Request: Sendable, CustomStringConvertible {
         }
     }
 
-    /// Whether it shows the state of the node and changes nothing.
+    /// Whether this is a read of the node's own status, such as `/health`.
     var isAboutNode: Bool { traits.kind == .status && endpoint?.operation.method == .get }
 }
 
@@ -116,7 +118,7 @@ extension Request {
     /// Query parameters to append to a URL. Those that are nil are left out.
     package typealias Query = KeyValuePairs<String, (any CustomStringConvertible)?>
 
-    /// `POST /api/events` with a JSON body, which most requests of a busy node are.
+    /// `POST /api/events` with a JSON body, the most frequent request on a busy node.
     package static let postEvent = post("/api/events")
 
     /// A request for the standard routes. Values that are interpolated into the URL are percent-encoded.

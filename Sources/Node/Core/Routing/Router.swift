@@ -14,7 +14,7 @@ package final class Router: Sendable {
         let signature: CommandSignature
         let handler: Handler
 
-        /// Names it in frames between nodes.
+        /// The command's identifier in forwarded requests.
         var key: String { "\(signature.type) \(signature.selector.map { "\($0)" } ?? "")" }
     }
 
@@ -24,11 +24,11 @@ package final class Router: Sendable {
     /// The values of the metrics label `route`. The first is for requests that reach no route.
     package let labels: [String]
     package static let preflightLabel: UInt8 = 1
-    /// Commands on the hot path come first, and then those with a selector.
+    /// All commands, in the order in which they are matched: those on the hot path first, then those with a selector.
     let commands: [CommandEntry]
     private let tree: PathTree
 
-    /// - Parameter extra: Routes that only some servers have.
+    /// Builds the table. `extra` adds routes that only some servers have.
     package init(_ services: [any Service.Type], extra: [(Operation, Endpoint.Target)] = []) {
         func routes<Owner: Service>(of type: Owner.Type) -> [(Operation, Endpoint.Target)] {
             Owner.routes.map { ($0.operation, .service($0.handler, owner: ObjectIdentifier(type))) }
@@ -172,9 +172,10 @@ package final class Router: Sendable {
 /// The path templates of all routes as a tree of segments.
 private struct PathTree: Sendable {
     private var literals: [Name: PathTree] = [:]
-    /// The subtree after `{name}`, if there is one.
+    /// The subtree for a `{name}` segment. It has at most one element, and is an array only because a struct cannot
+    /// contain itself.
     private var variable: [PathTree] = []
-    /// Templates that continue with `{name...}`, by the literal segments after that; the longest list first.
+    /// Templates that continue with `{name...}`, grouped by the literal segments that follow it, longest first.
     private var rests: [(tail: [String], endpoints: [Endpoint])] = []
     /// The routes of a template that ends here, one for each method.
     private var endpoints: [Endpoint] = []

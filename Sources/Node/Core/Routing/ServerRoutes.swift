@@ -50,7 +50,7 @@ package enum ServerRoute: Sendable {
         package init(_ text: String) { self.text = text }
     }
 
-    /// RFC 9728, section 2.
+    /// OAuth protected resource metadata (RFC 9728, section 2).
     package struct ResourceMetadata: JSONView {
         private let base: String, issuer: String
 

@@ -31,7 +31,8 @@ extension ExchangeStep {
         }
     }
 
-    /// Reads a task and its events. One that another node has just created may arrive in a moment, so a 404 is retried.
+    /// Reads a task and its events. A 404 is retried once after 500 ms, because a task that another node has just
+    /// created may not have arrived yet.
     package static func find(
         task id: String, where isWanted: @escaping @Sendable (JSONValue) -> Bool = { _ in true },
         then: @escaping @Sendable (APIResponse) -> ExchangeStep

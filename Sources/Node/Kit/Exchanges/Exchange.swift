@@ -9,7 +9,7 @@ package struct APIRequest: Sendable {
     package let method: Method
     package let url: URLText
     package let body: JSONValue?
-    /// Such as `If-Match`.
+    /// Additional request headers, such as `If-Match`.
     package var headers: [(name: String, value: String)] = []
 
     package init(_ method: Method, _ url: URLText, _ body: JSONValue?) {
@@ -30,7 +30,7 @@ package struct APIResponse: Sendable {
     package let body: JSONValue
     /// The arrival time, in milliseconds of a monotonic clock.
     package let atMs: UInt64
-    /// `ETag`, with its quotes, and `Hypha-Stamp`.
+    /// The values of the headers `ETag` (including its quotes) and `Hypha-Stamp`.
     package var tag: String?
     package var stamp: String?
     /// The cursor of the next page, if a list continues.
@@ -45,8 +45,11 @@ package struct APIResponse: Sendable {
     package var message: String { body["message"]?.string ?? "the node responded with status \(status)" }
 }
 
-/// An adapter's next step in handling a client's request. Adapters are values without clocks, sockets or threads; the
-/// code that executes the steps provides those.
+/// An adapter's next step in handling a client's request.
+///
+/// An *exchange* is a chain of steps in continuation-passing style: each step names an action, and a closure that turns
+/// its result into the next step. Adapters therefore need no clocks, sockets or threads. The server's
+/// `AdapterExchanges` performs the actions, and a test can perform them directly.
 package indirect enum ExchangeStep: Sendable {
     /// Send these requests to the node concurrently, and continue with the responses in the same order.
     case ask([APIRequest], then: @Sendable ([APIResponse]) -> ExchangeStep)
@@ -57,7 +60,7 @@ package indirect enum ExchangeStep: Sendable {
     /// Wait for a message or an event on a subject; nil on timeout. After the first such step, all messages are
     /// buffered until the exchange takes them.
     case listen(String, milliseconds: Int, then: @Sendable ([UInt8]?) -> ExchangeStep)
-    /// Check whether the client is subscribed to one of its own subjects.
+    /// Check whether the client is still subscribed to a subject.
     case isHeard(String, then: @Sendable (Bool) -> ExchangeStep)
     /// Start a concurrent exchange for the same client, and continue.
     case beside(ExchangeStep, then: @Sendable () -> ExchangeStep)
@@ -68,7 +71,6 @@ package indirect enum ExchangeStep: Sendable {
 
     package struct Publication: Sendable {
         package let subject: String
-        /// The reply subject.
         package var reply = ""
         /// The subject that receivers see, if it differs.
         package var shown = ""
@@ -91,7 +93,8 @@ package indirect enum ExchangeStep: Sendable {
         package var body: JSONValue?
         /// The session id that the client must send with later requests.
         package var session: String?
-        /// For publish-subscribe clients: the header block, and whether to omit the final message, even an empty one.
+        /// For publish-subscribe clients: the header block of the final message, and whether to send no final message
+        /// at all.
         package var headers = ""
         package var isSilent = false
 
@@ -104,7 +107,7 @@ package indirect enum ExchangeStep: Sendable {
         }
     }
 
-    /// The same step, but an immediate response is sent only after the node has authenticated the client.
+    /// This step, but if it would respond without any API request, the client is authenticated first.
     package var guarded: ExchangeStep {
         guard case .end = self else { return self }
         return .ask(.get("/api/access/me")) { _ in self }
@@ -127,7 +130,7 @@ package indirect enum ExchangeStep: Sendable {
     package static var silence: ExchangeStep { .end(Ending(isSilent: true)) }
 }
 
-/// The request of a client, as adapters see it.
+/// A client's HTTP request, in the form that adapters receive.
 package struct AdapterCall: Sendable {
     package var body: [UInt8] = []
     /// The agent that the request names (`Hypha-Agent` or `?agent=`).

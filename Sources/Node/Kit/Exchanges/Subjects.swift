@@ -1,20 +1,20 @@
 import Engine
 import JSON
 
-/// The operations of a publish-subscribe client.
+/// An input from a client of the publish-subscribe protocol (NATS), in which messages are addressed by subject.
 package enum SubjectInput: Sendable {
-    /// A client has connected, and said who it is.
+    /// A client has connected and presented its options and credential.
     case opened(SessionID, SubjectClient, credential: Credential)
-    /// A client has sent these, in this order. Ranges point into the bytes of the input.
+    /// A batch of a client's commands, in order. Their ranges point into the bytes of the input.
     case commands(SessionID, [SubjectCommand])
-    /// A client's message that an adapter handles is also passed on to subscribers, if the client may publish it.
+    /// Deliver a message that an adapter is handling to its subscribers as well, if the client may publish it.
     case pass(SessionID, SubjectCommand)
-    /// A message of an adapter. Only subscriptions of this connection get it, so a client cannot make the node publish
-    /// to other clients, and they cannot listen in. They see the subject `shown`, if it is not empty.
+    /// Deliver an adapter's response. Only this connection's subscriptions receive it, so a client can neither make the
+    /// node publish to other clients nor read their responses. If `shown` is not empty, it replaces the subject that
+    /// the client sees.
     case respond(SessionID, SubjectCommand, shown: Range<Int>)
     case closed(SessionID)
 
-    /// The client that the input is about.
     package var session: SessionID {
         switch self {
         case .opened(let session, _, _), .commands(let session, _), .pass(let session, _),
@@ -24,29 +24,30 @@ package enum SubjectInput: Sendable {
     }
 }
 
-/// What a client wants to be told.
+/// The options that a publish-subscribe client sets when it connects.
 package struct SubjectClient: Sendable {
-    /// Its name, the source of events that it publishes; nil if it gave none.
+    /// The client's name, which becomes the `source` of the events that it publishes.
     package var name: String?
-    /// It gets what it has published itself.
+    /// Whether the client receives its own messages.
     package var hasEcho = true
     package var wantsHeaders = false
-    /// It is told at once when nobody wants its request.
+    /// Whether the client is notified immediately if its request has no subscriber.
     package var wantsNoResponders = false
-    /// Each command is confirmed.
+    /// Whether the server acknowledges every command.
     package var isVerbose = false
 
     package init() {}
 }
 
+/// A parsed command of a publish-subscribe client. Its ranges point into the bytes of the input.
 package enum SubjectCommand: Sendable {
-    /// `number` is the client's own, by which it knows what comes.
+    /// `number` identifies the subscription in the messages that are delivered for it.
     case subscribe(number: UInt32, subject: Range<Int>, queue: Range<Int>)
-    /// `after` messages in all; with 0 at once.
+    /// End a subscription once it has received `after` messages in total, or immediately if `after` is 0.
     case unsubscribe(number: UInt32, after: Int)
-    /// `isStored`: it becomes an event, which every node keeps.
+    /// With `isStored`, the message becomes an event in the replicated log. Otherwise it is transient.
     case publish(subject: Range<Int>, reply: Range<Int>, headers: Range<Int>, payload: Range<Int>, isStored: Bool)
-    /// Answered once everything before it was done.
+    /// The reply is sent once all earlier commands have been processed.
     case ping
 }
 
@@ -79,7 +80,7 @@ package struct SubjectCall: Sendable {
     package var agent: String? { header("hypha-agent") ?? (isAuthenticated ? nil : name) }
 }
 
-/// The subjects with one prefix, whose messages an adapter handles with an exchange.
+/// Routes the messages whose subjects have a given prefix to an adapter, which handles each with an exchange.
 package struct SubjectRoute: Sendable {
     package let prefix: [UInt8]
     /// Whether subscribers receive the messages, too.

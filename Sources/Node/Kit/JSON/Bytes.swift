@@ -1,6 +1,6 @@
 import CRDT
 
-/// Conversions, and readers for single values of document fields that build no tree.
+/// Conversions, and readers that decode a single JSON value without building a `JSONValue`.
 extension RawSpan {
     package var array: [UInt8] { withUnsafeBytes { Array($0) } }
 

@@ -1,9 +1,10 @@
 /// Counts consecutive combining marks, which Unicode calls non-starters.
 ///
-/// Swift normalises a `String` to compare or hash it, and that takes quadratic time in the length of such a run. So
-/// JSON is limited to short runs, like the Stream-Safe Text Format (Unicode Standard Annex #15, section 13).
+/// Swift normalizes a `String` to compare or hash it, which takes quadratic time in the length of such a run. JSON
+/// strings are therefore limited to short runs, as in the Stream-Safe Text Format (Unicode Standard Annex #15, section
+/// 13).
 package struct CombiningMarks {
-    /// The longest run. No language needs more than a few.
+    /// The maximum length of a run. No language needs more than a few marks.
     package static let maximum = 64
 
     private var count = 0

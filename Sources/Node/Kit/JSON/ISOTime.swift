@@ -2,7 +2,7 @@ import CRDT
 
 /// Timestamps as ISO 8601 text in UTC with milliseconds: `2026-11-21T09:45:00.123Z`.
 package enum ISOTime {
-    /// The text is always 24 characters long.
+    /// Formats a time given in milliseconds since the Unix epoch. The result always has 24 characters.
     package static func text(milliseconds: UInt64) -> String {
         var out: [UInt8] = []
         write(milliseconds: milliseconds, into: &out)
@@ -84,7 +84,8 @@ package enum ISOTime {
         month == 12 ? 31 : days(year: year, month: month + 1, day: 1) - days(year: year, month: month, day: 1)
     }
 
-    /// Hinnant, "chrono-Compatible Low-Level Date Algorithms", `civil_from_days`.
+    /// Converts days since the Unix epoch to a date (Hinnant, "chrono-Compatible Low-Level Date Algorithms",
+    /// `civil_from_days`).
     package static func civil(days: UInt64) -> (year: UInt64, month: UInt64, day: UInt64) {
         let z = days + 719_468
         let era = z / 146_097
@@ -96,7 +97,7 @@ package enum ISOTime {
         return (yoe + era * 400 + (month <= 2 ? 1 : 0), month, doy - (153 * mp + 2) / 5 + 1)
     }
 
-    /// The inverse, `days_from_civil`.
+    /// Converts a date to days since the Unix epoch (Hinnant's `days_from_civil`).
     private static func days(year: Int, month: Int, day: Int) -> Int {
         let y = month <= 2 ? year - 1 : year
         let era = y / 400

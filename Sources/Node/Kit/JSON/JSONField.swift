@@ -17,12 +17,12 @@ package struct JSONField<Record: Sendable>: Sendable {
         var fromText: @Sendable (String) -> JSONValue = { .string($0) }
         var read: (@Sendable (JSONValue, Strictness, inout Record) throws(NodeError) -> Void)?
         var write: (@Sendable (Record, inout JSONObjectWriter, inout [UInt8]) -> Void)?
-        /// The value alone.
+        /// Encodes the field's value without its key.
         var encode: @Sendable (Record) -> [UInt8] = { _ in [] }
         var validate: (@Sendable (inout Record) throws(NodeError) -> Void)?
     }
 
-    /// One part, or those of an inlined record.
+    /// The field's own part, or for an inlined record the parts of all its fields.
     var parts: [Part]
 
     /// A field that may be missing or null. Then the property keeps its initial value.
@@ -92,7 +92,7 @@ package struct JSONField<Record: Sendable>: Sendable {
         return field
     }
 
-    /// The same for fields that are written and never read.
+    /// Like `inline(_:)`, for fields that are only written.
     package static func inline<Inner: JSONView>(computed value: @escaping @Sendable (Record) -> Inner) -> Self {
         Self(
             parts: Inner.parts.map { inner in
@@ -114,7 +114,8 @@ package struct JSONField<Record: Sendable>: Sendable {
     /// Makes the field a request header.
     package var inHeader: Self { changed { if $0.role == .field { $0.role = .header } } }
 
-    /// Null is an error, and does not count as a missing field. It is for fields that a merge patch cannot remove.
+    /// Makes null an error instead of treating it as a missing field. Use it for fields that a merge patch must not
+    /// remove.
     package var refusingNull: Self { changed { $0.acceptsNull = true } }
 
     /// The field is read and never written, such as an alias or a secret.
@@ -182,7 +183,7 @@ extension JSONField.Part {
         return Schema.Property(name: name, schema: schema(.response), isRequired: isAlwaysWritten, about: about)
     }
 
-    /// A parameter cannot be null, while a field of a body can be unless it is required.
+    /// The field's description in a request schema. An optional body field may be null, but a parameter may not.
     func requestProperty(defaults: Record, isParameter: Bool = false) -> Schema.Property? {
         guard isRead else { return nil }
         var (schema, about) = (schema(.request), about)

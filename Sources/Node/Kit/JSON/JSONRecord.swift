@@ -1,13 +1,13 @@
 import CRDT
 
-/// A type with one JSON shape.
+/// A type with a fixed JSON representation.
 package protocol JSONRepresentable: Sendable {
     static var jsonType: JSONType<Self> { get }
 }
 
 /// A type that is written as a JSON object and never read, such as a response. Its fields may all be computed.
 package protocol JSONView: JSONRepresentable {
-    /// Declare it with `static let`, so that it is built once.
+    /// The object's fields. Declare this with `static let`, so that it is built only once.
     static var fields: [JSONField<Self>] { get }
     /// The name of its schema in the API reference; nil by default, which repeats the schema wherever it is used.
     static var schemaName: String? { get }
@@ -29,7 +29,7 @@ package protocol JSONRecord: JSONView {
     init()
     /// The name of its schema as part of a request; nil by default.
     static var requestSchemaName: String? { get }
-    /// The fields that the node adds in its response. A request with one of them is refused with that explanation.
+    /// The names of fields that only the node sets. A request that includes one gets an error that explains this.
     static var computedFields: [String] { get }
     /// Checks rules that involve several fields, after all were read. It is not called for stored values.
     mutating func validate() throws(NodeError)
@@ -44,7 +44,7 @@ extension JSONRepresentable {
     /// The value as a tree. Prefer `encoded()`, which builds none.
     package var json: JSONValue { (try? JSONValue(encoded())) ?? .null }
 
-    /// - Throws: 400, with the path of the field at fault.
+    /// Decodes and validates a value. Throws 400 with the path of the invalid field.
     package init(json: JSONValue, _ strictness: Strictness = .strict) throws(NodeError) {
         self = try Self.jsonType.read(json, strictness)
     }
@@ -101,7 +101,7 @@ extension JSONRecord {
             }, writer: write)
     }
 
-    /// Defaults are taken from the struct, so they cannot be out of date.
+    /// The schema for requests. It takes the defaults from a new instance, so they cannot be out of date.
     static func requestSchema(_ parts: [JSONField<Self>.Part]) -> Schema {
         @Sendable func object() -> Schema {
             let blank = Self()

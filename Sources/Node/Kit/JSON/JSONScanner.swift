@@ -2,10 +2,8 @@
 public struct JSONError: Error, Equatable {
     /// Offset of the offending byte in the bytes that were scanned.
     public let offset: Int
-    /// A description of the error.
     public let reason: StaticString
 
-    /// An error at an offset.
     public init(offset: Int, reason: StaticString) {
         (self.offset, self.reason) = (offset, reason)
     }
@@ -15,7 +13,6 @@ public struct JSONError: Error, Equatable {
         JSONError(offset: key.range.lowerBound, reason: "a duplicate field")
     }
 
-    /// Compares the offset and the reason.
     public static func == (a: Self, b: Self) -> Bool { a.offset == b.offset && "\(a.reason)" == "\(b.reason)" }
 }
 
@@ -27,10 +24,10 @@ public struct JSONError: Error, Equatable {
 public struct JSONScanner {
     /// The maximum nesting depth of arrays and objects in a client's JSON.
     public static let maximumDepth = 128
-    /// The same for stored JSON. Nodes wrap a client's values in events and documents, which adds levels.
+    /// The maximum nesting depth of stored JSON. It is higher because nodes wrap a client's values in events and
+    /// documents.
     public static let maximumStoredDepth = 192
 
-    /// The JSON type of a value.
     public enum Kind: UInt8, Equatable, Sendable { case object, array, string, number, true_, false_, null }
 
     /// A value in the scanned bytes. Its offsets have 32 bits, because parsing one event holds a dozen values and no
@@ -38,13 +35,11 @@ public struct JSONScanner {
     public struct Value: Equatable, Sendable {
         @usableFromInline let start: UInt32
         @usableFromInline let end: UInt32
-        /// The value's JSON type.
         public let kind: Kind
         /// For a string: whether it has escapes, so that its bytes differ from its text. For other values: whether it
         /// has insignificant white space.
         public let isLoose: Bool
 
-        /// A value at a byte range.
         @inlinable public init(kind: Kind, range: Range<Int>, isLoose: Bool) {
             start = UInt32(truncatingIfNeeded: range.lowerBound)
             end = UInt32(truncatingIfNeeded: range.upperBound)
@@ -68,7 +63,7 @@ public struct JSONScanner {
     /// Bytes of white space skipped so far.
     public var skipped = 0
 
-    /// A scanner for a part of bytes that were scanned before.
+    /// Creates a scanner for a range that has already been validated.
     @inlinable public init(_ range: Range<Int>) {
         at = range.lowerBound
         end = range.upperBound
@@ -157,7 +152,7 @@ public struct JSONScanner {
             scannedBy: { (scanner) throws(JSONError) in _ = try scanner.object(bytes, visit) })
     }
 
-    /// The same; `scan` must scan the whole object.
+    /// Like the overload with `visit`, but `scan` must scan the whole object itself.
     @inlinable @inline(__always)
     public static func oneObject(
         _ bytes: RawSpan, _ subject: StaticString, isStored: Bool = false,
@@ -249,7 +244,7 @@ public struct JSONScanner {
         func has(_ letter: Unicode.Scalar, at offset: Int) -> Bool {
             bytes.unsafeLoad(fromUncheckedByteOffset: offset, as: UInt8.self) == UInt8(ascii: letter)
         }
-        // A comma, a blank, two quotes and a colon.
+        // The 5 extra bytes are a comma, a space, two quotes and a colon.
         guard at &+ word.utf8CodeUnitCount &+ 5 <= end, isFirst || has(",", at: at) else { return nil }
         var start = isFirst ? at : at &+ 1
         let hasBlank = has(" ", at: start)
@@ -359,7 +354,6 @@ public struct JSONScanner {
         return unsafeBitCast((eight, eight), to: SIMD16<Int8>.self)
     }
 
-    /// Scans a string.
     @inlinable @inline(__always) public mutating func string(_ bytes: RawSpan) throws(JSONError) -> Value {
         guard let plain = plainString(at: at, bytes) else { return try anyString(bytes) }
         at = plain.range.upperBound

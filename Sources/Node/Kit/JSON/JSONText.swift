@@ -1,6 +1,10 @@
 import CRDT
 
-/// Reading scanned values and writing JSON, all on bytes.
+/// Helpers that read scanned values and write JSON, working directly on bytes.
+///
+/// Events, grants and indexes store names as *canonical text*: the contents of a JSON string, without the quotes and
+/// with minimal escaping. Equal strings have the same canonical text, so names can be compared and hashed as bytes and
+/// copied into JSON without conversion.
 public enum JSONText {
     /// Appends the canonical form of a scanned string, without quotes. A string without escapes is copied; any other is
     /// unescaped and then escaped minimally. Equal texts give equal bytes.
@@ -18,7 +22,7 @@ public enum JSONText {
         return out
     }
 
-    /// Lends the canonical bytes of a scanned string. A string without escapes is not copied.
+    /// Calls `body` with the canonical text of a scanned string. A string without escapes is not copied.
     @inlinable public static func withCanonical<R>(
         _ string: JSONScanner.Value, _ bytes: RawSpan, _ body: (RawSpan) -> R
     ) -> R {
@@ -93,7 +97,8 @@ public enum JSONText {
 
     /// Appends a text with the fewest escapes that JSON needs, without quotes.
     package static func escape(_ text: RawSpan, into out: inout [UInt8]) {
-        // The node concatenates texts, and the result must still pass its own scanner.
+        // The node concatenates strings, which can create a run of combining marks that its own scanner would reject.
+        // Break such runs up.
         if text.byteCount > 2 * CombiningMarks.maximum, text.withUnsafeBytes({ $0.contains { $0 >= 0xcc } }),
             let safe = CombiningMarks.streamSafe(text.withUnsafeBytes { String(decoding: $0, as: UTF8.self) })
         {
@@ -218,7 +223,7 @@ public enum JSONText {
 }
 
 extension [UInt8] {
-    /// Appends a text in quotes.
+    /// Appends a string as JSON, quoted and escaped.
     package mutating func append(json text: String) {
         append(UInt8(ascii: "\""))
         var text = text
@@ -226,10 +231,8 @@ extension [UInt8] {
         append(UInt8(ascii: "\""))
     }
 
-    /// Appends a whole number.
     package mutating func append(json number: UInt64) { append(atMost: 20) { $0.append(json: number) } }
 
-    /// Appends a whole number.
     package mutating func append(json number: Int) {
         if number < 0 { append(UInt8(ascii: "-")) }
         append(json: UInt64(number.magnitude))

@@ -8,7 +8,8 @@ extension JSONType {
             writer: { $1 += $0 })
     }
 
-    /// An object that is stored and returned as the client wrote it. The handler must check it with this type.
+    /// A type that keeps an object exactly as the client wrote it, but documents it with this type's schema. It does
+    /// not validate the fields, so the handler must.
     package var verbatim: JSONType<JSONValue> {
         var type = JSONType<JSONValue>.object
         type.schema = { _ in schema(.request) }

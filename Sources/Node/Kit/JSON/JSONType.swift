@@ -1,6 +1,6 @@
 import CRDT
 
-/// How strictly a value is read. Types and limits are always checked.
+/// How unknown fields are treated when a value is decoded. Types and limits are always checked.
 package enum Strictness: Sendable {
     /// For requests and configuration files: an unknown field is an error.
     case strict
@@ -28,7 +28,7 @@ package struct JSONType<Value: Sendable>: Sendable {
     /// Whether a field with this value is left out.
     var isAbsent: (@Sendable (Value) -> Bool)?
 
-    /// - Throws: 400, with the path of the field at fault.
+    /// Decodes and validates a value. Throws 400 with the path of the invalid field.
     package func read(_ json: JSONValue, _ strictness: Strictness = .strict) throws(NodeError) -> Value {
         try reader(json, strictness)
     }
@@ -61,7 +61,8 @@ package struct JSONType<Value: Sendable>: Sendable {
             }, writer: { writer(write($0), &$1) }, fromText: fromText, acceptsNull: acceptsNull)
     }
 
-    /// The same for a conversion that returns nil for bad values. `expected` completes "expected …".
+    /// Like `converting(read:write:)`, for a conversion that returns nil for invalid values. `expected` completes
+    /// "expected …" in the error message.
     package func converting<Other>(
         expecting expected: String, read: @escaping @Sendable (Value) -> Other?,
         write: @escaping @Sendable (Other) -> Value
@@ -82,7 +83,7 @@ package struct JSONType<Value: Sendable>: Sendable {
 }
 
 extension JSONType {
-    /// A type without parts. `read` returns nil for a value of another type or outside the limits.
+    /// Creates a scalar type. `read` returns nil for a value of another type or outside the limits.
     init(
         _ schema: Schema, _ expected: String, write: @escaping @Sendable (Value, inout [UInt8]) -> Void,
         read: @escaping @Sendable (JSONValue) -> Value?
@@ -110,7 +111,8 @@ extension JSONType<String> {
     /// A string of 1 to 1,024 bytes that is not an id, such as a reason or a label.
     package static let shortText = text(bytes: 1...Name.maximumBytes)
 
-    /// `format` and `pattern` only describe the string. Check them with `converting`.
+    /// A string whose length is within `bytes`. `format` and `pattern` appear only in the schema; enforce them with
+    /// `converting`.
     package static func text(bytes: ClosedRange<Int>, format: String? = nil, pattern: String? = nil) -> Self {
         let expected =
             switch (bytes.lowerBound, bytes.upperBound) {
@@ -132,7 +134,7 @@ extension JSONType<String> {
 }
 
 extension JSONType<Name> {
-    /// The name of a new thing, or of one that a request refers to: 1 to 1,024 bytes.
+    /// A name of 1 to 1,024 bytes.
     package static let name = name(bytes: 1...Name.maximumBytes)
 
     /// A name that is only looked up or displayed. An overlong name is simply not found.
@@ -174,7 +176,8 @@ extension JSONType where Value: FixedWidthInteger {
 
     package static var integer: Self { .integer(Int.min...Int.max) }
 
-    /// A body may spell 1000 as `1000.0` or `1e3`, as JSON Schema allows. A query takes digits only.
+    /// An integer within a range. A body may spell 1000 as `1000.0` or `1e3`, as JSON Schema allows; a query takes
+    /// digits only.
     package static func integer(_ range: ClosedRange<Int>) -> Self {
         let (least, most) = (range.lowerBound, range.upperBound)
         let limits = least == .min ? "" : most == .max ? " of at least \(least)" : " from \(least) to \(most)"
@@ -211,7 +214,7 @@ extension JSONType<UInt64> {
 }
 
 extension JSONType<Bool> {
-    /// In a query, `1`, `0` and Python's `True` and `False` are accepted, too.
+    /// A boolean. A query also accepts `1`, `0`, and Python's `True` and `False`.
     package static let bool = Self(.boolean, "true or false", write: { $1.append(constant: $0 ? "true" : "false") }) {
         if case .bool(let value) = $0 { value } else { nil }
     }.readingText { text in
@@ -243,7 +246,7 @@ extension JSONType<JSONValue> {
 // MARK: - Types with parts
 
 extension JSONType {
-    /// In a query, the elements are separated by commas.
+    /// An array. In a query, its elements are separated by commas.
     package static func list<Element>(of element: JSONType<Element>, count: ClosedRange<Int> = 0...Int.max) -> Self
     where Value == [Element] {
         let expected =
@@ -273,7 +276,7 @@ extension JSONType {
             }, fromText: { .array($0.utf8.split(separator: 0x2c).map { element.fromText(Name(bytes: $0).text) }) })
     }
 
-    /// A list in which only the first of equal elements is kept. The lower limit applies to those.
+    /// An array from which duplicates are removed. The minimum count applies after the removal.
     package static func distinct<Element: Hashable>(_ element: JSONType<Element>, count: ClosedRange<Int>) -> Self
     where Value == [Element] {
         list(of: element, count: count).converting(
@@ -317,7 +320,7 @@ extension JSONType {
             })
     }
 
-    /// The same as a dictionary. It is written in the order of its keys.
+    /// Like `entries`, but decoded into a dictionary. It is written sorted by key.
     package static func map<Element>(
         of element: JSONType<Element>, atMost most: Int = .max, keyBytes: ClosedRange<Int>? = nil
     ) -> Self where Value == [Name: Element] {

@@ -1,7 +1,8 @@
-/// A share of work for one loop.
+/// Separate budgets for individual loops.
 ///
-/// `isExhausted` depends on the other work of the turn, so a loop that runs after busy services might never advance. A
-/// loop that must advance in every turn, or that must not stop earlier than documented, takes a slice instead.
+/// `isExhausted` depends on all work in the event loop iteration, so a loop that runs after busy services might never
+/// advance. A loop that must advance in every iteration, or that must not stop earlier than documented, takes a `Slice`
+/// instead: a budget that counts from the moment of its creation.
 extension Meter {
     package struct Slice: Sendable {
         fileprivate let end: Int
@@ -10,7 +11,8 @@ extension Meter {
         package static let empty = Slice(end: 0)
     }
 
-    /// The steps after which a page ends. One more element may take as many again.
+    /// The budget for one page of a list. It is half of a request's limit, because the last element may cost as much
+    /// again.
     package static let stepsPerPage = stepsPerUnit / 2
 
     /// A slice that is exhausted after `steps` further steps.

@@ -14,10 +14,10 @@ import CRDT
 package final class Meter: @unchecked Sendable {
     /// The step limit for one request or one decision.
     package static let stepsPerUnit = 2_000_000
-    /// The steps after which background work yields to the next turn.
+    /// The number of steps after which background work yields until the next event loop iteration.
     package static let backgroundStepsPerTurn = 250_000
-    /// The step limit for one input: a request, the background work of its turn, and a decision that begins just before
-    /// that is exhausted. The simulator and the fuzzers check it.
+    /// The step limit for one input. It allows for a request, the background work that follows it, and one more
+    /// decision that starts just before the background budget runs out. The simulator and the fuzzers check it.
     package static let stepsPerInput = 2 * stepsPerUnit + 4 * backgroundStepsPerTurn
     package static let bytesPerStep = 32
 

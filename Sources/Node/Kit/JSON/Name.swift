@@ -27,7 +27,7 @@ package struct Name: Hashable, Comparable, Sendable {
 
     package var isEmpty: Bool { text.isEmpty }
 
-    /// The first 64 characters, for error messages.
+    /// The name truncated to 64 characters, for error messages.
     package var shown: String { text.shown }
 
     package static func == (a: Self, b: Self) -> Bool { a.text.isSame(as: b.text) }

@@ -16,7 +16,6 @@ public protocol FieldName: CaseIterable, RawRepresentable, Sendable where RawVal
 }
 
 extension FieldName {
-    /// True by default.
     public static var keepsExtras: Bool { true }
 }
 
@@ -38,7 +37,8 @@ public struct NamedFields<Name: FieldName>: Sendable {
             keepsExtras: Name.keepsExtras)
     }
 
-    /// Does not use the type parameter: generic code called from another module is several times slower.
+    /// Deliberately independent of the type parameter: generic code that is called from another module is several times
+    /// slower.
     private mutating func read(
         _ bytes: RawSpan, _ subject: StaticString, _ words: [StaticString], timestamp: Int, isStored: Bool,
         keepsExtras: Bool

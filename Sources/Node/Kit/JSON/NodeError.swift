@@ -11,7 +11,8 @@ public struct NodeError: Error, Equatable, Sendable {
         (self.code, self.message, self.field, self.retrySeconds) = (code, message, field, retrySeconds)
     }
 
-    /// The error that a closure has thrown. Swift does not infer the error type of a closure.
+    /// Recovers the `NodeError` that a closure has thrown, because Swift does not infer typed throws for closures. Any
+    /// other error becomes an internal error.
     package init(_ error: any Error) { self = error as? NodeError ?? NodeError(.internalError, "\(error)") }
 
     package var status: UInt16 { code.status }
@@ -22,7 +23,7 @@ public struct NodeError: Error, Equatable, Sendable {
     /// The message without the prefix of validation errors.
     package var problem: String { message.dropping(prefix: Self.validationPrefix) ?? message }
 
-    /// The same error, with the path of the field or element that contains the value at fault.
+    /// Returns the error with `location`, the enclosing field or array index, prepended to its path.
     package func located(at location: String) -> NodeError {
         let separator = field == nil ? ": " : problem.hasPrefix("[") ? "" : "."
         let prefix = message.hasPrefix(Self.validationPrefix) ? Self.validationPrefix : ""
@@ -45,7 +46,7 @@ extension NodeError: JSONView {
 extension NodeError {
     private static let validationPrefix = "Validation error: "
 
-    /// The request is invalid as a whole, or a value whose reader does not know its field.
+    /// A validation error without a field. Callers can add one with `located(at:)`.
     @usableFromInline package static func invalid(_ message: String) -> NodeError {
         NodeError(.invalidRequest, validationPrefix + message)
     }
@@ -89,7 +90,6 @@ extension NodeError {
 // MARK: - Other common errors
 
 extension NodeError {
-    /// The caller may not do this.
     package static func forbidden(_ message: String) -> NodeError { NodeError(.forbidden, message) }
 
     /// The resource does not exist on this node.

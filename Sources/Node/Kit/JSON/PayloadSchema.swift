@@ -109,10 +109,10 @@ package struct PayloadSchema: Sendable {
         return nil
     }
 
-    /// Ends the loops of a check that is out of steps. It is never shown.
+    /// A placeholder result that ends a check once it has run out of steps. It is never shown to a client.
     private static let unfinished = ""
 
-    /// The steps of one keyword on one value, apart from those of its subschemas.
+    /// The cost in `Meter` steps of checking one keyword on one value, excluding its subschemas.
     private static func cost(of key: String, _ rule: JSONValue, in schema: JSONValue, on value: JSONValue) -> Int {
         let own: Int
         switch key {

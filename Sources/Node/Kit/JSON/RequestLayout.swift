@@ -27,9 +27,10 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
     private let parameterParts: [(place: RequestParameters.Place, part: JSONField<Input>.Part)]
     private let bodyParts: [JSONField<Input>.Part]
 
-    /// - Parameters:
-    ///   - pathNames: The parameters of the path template. `Input` must have a field for each.
-    ///   - hasBody: Whether unmarked fields are in the body. Otherwise they are in the query.
+    /// Assigns each field to its place in the request.
+    ///
+    /// - Parameter pathNames: The parameters of the path template. `Input` must have a field for each.
+    /// - Parameter hasBody: Whether unmarked fields are in the body. Otherwise they are in the query.
     package init(pathNames: [String], hasBody: Bool) {
         var parameters: [(place: RequestParameters.Place, part: JSONField<Input>.Part)] = []
         var (body, unbound) = ([JSONField<Input>.Part](), pathNames)

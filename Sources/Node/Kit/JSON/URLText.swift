@@ -1,6 +1,5 @@
-/// The path and query of a URL. Texts that are inserted become one segment or one value (RFC 3986, section 2.1):
-///
-///     let path: URLText = "/api/tasks/\(id)?wait_ms=\(1_000)"
+/// The path and query of a URL. Interpolated strings are percent-encoded (RFC 3986, section 2.1), so each becomes
+/// exactly one segment or value, as `id` does in `"/api/tasks/\(id)?wait_ms=\(1_000)"`.
 package struct URLText: ExpressibleByStringInterpolation, Sendable {
     package private(set) var text: String
 

@@ -10,19 +10,19 @@ package struct UUID: Hashable, Comparable {
         self.low = low
     }
 
-    /// A random UUID: version 4, section 5.4.
+    /// Creates a version 4 UUID from random bits (RFC 9562, section 5.4).
     package init(random a: UInt64, _ b: UInt64) {
         high = a & ~0xf000 | 0x4000
         low = b & ~(0b11 << 62) | 0b10 << 62
     }
 
-    /// A UUID derived from a name: version 8, section 5.8.
+    /// Creates a version 8 UUID from computed bits, such as the hash of a name (RFC 9562, section 5.8).
     package init(computed a: UInt64, _ b: UInt64) {
         high = a & ~0xf000 | 0x8000
         low = b & ~(0b11 << 62) | 0b10 << 62
     }
 
-    /// Whether it has the version of `init(computed:_:)`.
+    /// Whether this is a version 8 UUID.
     package var isComputed: Bool { high & 0xf000 == 0x8000 }
 
     /// Reads 8-4-4-4-12 hexadecimal digits in either case; nil for anything else.
@@ -64,7 +64,7 @@ package struct UUID: Hashable, Comparable {
         }
     }
 
-    /// The 36 characters.
+    /// The 36-character text form, in lower case.
     package var text: String {
         var out: [UInt8] = []
         write(into: &out)

@@ -10,7 +10,8 @@ package struct ClusterView: Sendable {
     package let decides: Bool
     /// This node and the members that are present.
     package let present: Set<ReplicaID>
-    /// Never reached unless this node coordinates strict work.
+    /// The quorum for strict decisions. It is a failed check unless this node is the coordinator and the work is
+    /// strict.
     package let majority: Majority
     /// Milliseconds since the Unix epoch.
     package let nowMs: UInt64

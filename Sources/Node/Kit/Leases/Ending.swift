@@ -21,12 +21,12 @@ package struct GrantVersion: JSONRecord, Comparable {
     package static func < (a: Self, b: Self) -> Bool { (a.token, a.node, a.revision) < (b.token, b.node, b.revision) }
 }
 
-/// Marks a decision that grants nothing: an expiry, a release, a failure, or the end of a pause.
+/// Marks a decision that ends a grant instead of making one: an expiry, a release, a failure, or the end of a pause.
 ///
-/// An ending ranks directly after the version of the grant that its writer had read, whatever its own token is. So it
-/// never overrules a renewal or a grant that was made concurrently, on the other side of a partition.
+/// An ending ranks directly after the version of the grant that its writer had read, regardless of its own token. So it
+/// never overrules a renewal or a grant that was made concurrently on the other side of a partition.
 package struct Ending: Equatable, Sendable {
-    /// Nil if nothing was granted before.
+    /// The grant that is ended; nil if there was none.
     let grant: GrantVersion?
     /// Whether the work is strict and the writer had no majority. Such an ending voids no proposal.
     let lacksMajority: Bool

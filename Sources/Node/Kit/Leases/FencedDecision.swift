@@ -6,11 +6,11 @@ import JSON
 /// into a field of its own, so the sides of a partition overwrite nothing. The grant with the highest token wins, or
 /// its `Ending`.
 ///
-/// Strict work is granted in two phases, as a value is chosen in Paxos (Lamport, "Paxos Made Simple", 2001, section
-/// 2.2). The coordinator first writes the grant as a *proposal*, which blocks other agents and is not delivered yet.
-/// Once a majority has stored it, the coordinator confirms it. A successor that finds a proposal must assume that it
-/// was confirmed on the other side of a partition, so it grants to the same agent. A proposal does not expire, and the
-/// time of the grant begins with its confirmation.
+/// *Strict* work must never have two holders, even in a partition. It is granted in two phases, as a value is chosen in
+/// Paxos (Lamport, "Paxos Made Simple", 2001, section 2.2). The coordinator first writes the grant as a *proposal*,
+/// which blocks other agents and is not delivered yet. Once a majority has stored it, the coordinator confirms it. A
+/// successor that finds a proposal must assume that it was confirmed on the other side of a partition, so it grants to
+/// the same agent. A proposal does not expire; the grant's lease starts at its confirmation.
 package protocol FencedDecision: Sendable {
     /// The deciding node.
     var node: ReplicaID { get }
@@ -26,8 +26,8 @@ package protocol FencedDecision: Sendable {
     var seen: SeenTokens { get }
     /// Whether this grant still waits for its confirmation.
     var isProposal: Bool { get }
-    /// The last proposal that this node has confirmed, in this decision or an earlier one. A majority has stored it, so
-    /// a coordinator that has not seen it decided before it.
+    /// The last proposal that this node has confirmed, in this decision or an earlier one. A majority has stored that
+    /// proposal, so any decision that has not seen it must be older.
     var confirmed: GrantVersion? { get }
     /// Whether a client has permanently cancelled the work. That outranks every concurrent grant.
     var isCancellation: Bool { get }
@@ -47,14 +47,15 @@ extension FencedDecision {
         return ending.grant
     }
 
-    /// Whether this was decided without knowing the last proposal that the node of `other` has confirmed.
+    /// Whether this decision was made without seeing the last proposal that `other`'s node has confirmed.
     fileprivate func predates(confirmationOf other: Self) -> Bool {
         guard other.node != node, let confirmed = other.confirmed else { return false }
         guard let token = seen[other.node] else { return true }
         return (token, seen.revisions[other.node] ?? 0) < (confirmed.token, confirmed.revision)
     }
 
-    /// Whether a node other than `proposer` has decided this in `term` or a later one.
+    /// Whether this decision competes with a proposal: another node made it, in the same or a later term, and it is
+    /// neither a proposal itself nor an ending without a majority.
     fileprivate func rivals(_ proposer: ReplicaID, term: Int) -> Bool {
         node != proposer && !isProposal && ending?.lacksMajority != true && token.term >= term
     }
@@ -69,7 +70,8 @@ extension FencedDecision {
 
 extension ClusterView {
     /// The field in which this node writes a decision of `node`: `<prefix><node>`, followed by `/<log>` unless the log
-    /// has the node's id. Each log has its own field, so a disk image cannot overwrite a higher token of its original.
+    /// has the node's id. Each log has its own field, so a node that was started from a disk image cannot overwrite a
+    /// higher token of the original.
     package func decisionField(_ prefix: String, of node: ReplicaID) -> String {
         prefix + node.description + (log == node ? "" : "/\(log)")
     }
@@ -159,6 +161,8 @@ extension Array where Element: FencedDecision {
         filter { !$0.isProposal || !hasRival($0) }.map { (token: $0.token, node: $0.node) }.max { $0 < $1 }
     }
 
+    /// Whether a decision is a void proposal.
+    ///
     /// A proposal is void if another node has proceeded without seeing it, because then no majority stored it and it
     /// was never confirmed. That node has either decided in the proposal's term or a later one, or confirmed a proposal
     /// in an earlier term that this one has not seen.
@@ -166,7 +170,8 @@ extension Array where Element: FencedDecision {
         decision.isProposal && (hasRival(decision) || contains { decision.predates(confirmationOf: $0) })
     }
 
-    /// A decision from before the proposer's last confirmation is no rival: it has not taken over from the proposer.
+    /// Whether another node has taken over from the proposer. Decisions from before the proposer's last confirmation do
+    /// not count.
     private func hasRival(_ proposal: Element) -> Bool {
         contains { $0.rivals(proposal.node, term: proposal.token.term) && !$0.predates(confirmationOf: proposal) }
     }
@@ -183,7 +188,7 @@ extension Array where Element: FencedDecision {
         return filter { decision in
             guard decision.node != highest.node, !decision.isProposal, decision.holds(at: nowMs) else { return false }
             guard let seen = highest.seen[decision.node], seen >= decision.token else { return true }
-            // An agent that has renewed its grant at two nodes has lost nothing.
+            // Two nodes that renewed the same agent's grant are not in conflict.
             if highest.ending == nil, highest.agent == decision.agent { return false }
             return seen == decision.token && highest.seen.revisions[decision.node] ?? 0 < decision.revision
         }

@@ -10,7 +10,8 @@ import JSON
 /// Kleppmann, "How to do distributed locking" (2016); terms as in Ongaro, Ousterhout, "In Search of an Understandable
 /// Consensus Algorithm" (2014), section 5.1.
 package struct FencingToken: Hashable, Comparable, BitwiseCopyable, Sendable {
-    /// The counter takes the low 32 bits. The whole token stays below 2^53, so JSON parsers keep it exactly.
+    /// The counter takes the low 32 bits. The whole token stays below 2^53, so JSON parsers that use doubles do not
+    /// round it.
     private static let counterBits = 32
     private static let maximum = 1 << 53 - 1
 
@@ -44,7 +45,7 @@ package struct FencingToken: Hashable, Comparable, BitwiseCopyable, Sendable {
 }
 
 extension FencingToken: JSONRepresentable {
-    /// The initial value of a record's property, before it is read.
+    /// A placeholder for records whose token has not been decoded yet.
     package static let lowest = FencingToken(clamping: 1)
 
     package static let jsonType = JSONType<Int>.integer(1...maximum)

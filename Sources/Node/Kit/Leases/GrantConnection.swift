@@ -7,7 +7,7 @@ package struct GrantConnection: JSONRecord, Equatable {
     private var host: ReplicaID?
     private var session: UInt64?
 
-    /// The session is text, because a JSON number of that size would lose its last digits.
+    /// The session id is stored as a string, because JSON parsers may round a 64-bit number.
     package static let fields: [JSONField<Self>] = [
         .field("host", \.host, .optional(.replica)).omittingNull,
         .field(

@@ -11,7 +11,8 @@ package protocol DocumentEntry: Sendable {
 /// An index of one kind of document by age, for list requests, with a count for each status.
 package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
     private var entries: [Name: Entry] = [:]
-    /// In stamp order. Entries before `start` are removed: most documents are deleted in creation order.
+    /// The documents by creation stamp. Elements before `start` are deleted, which makes the common removal of the
+    /// oldest document cheap.
     private var order: [(created: HybridTimestamp, key: Name)] = []
     private var start = 0
     private var byStatus: [Entry.Status: Int] = [:]
@@ -40,7 +41,7 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         newest(most, before: before) { _, entry in isWanted(entry) }
     }
 
-    /// The same for a condition on the key, too.
+    /// Like the other overload, but the condition also receives the key.
     package func newest(_ most: Int, before: HybridTimestamp?, where isWanted: (Name, Entry) -> Bool) -> [Name] {
         var found: [Name] = []
         var at = before.map { position(of: $0) } ?? order.count

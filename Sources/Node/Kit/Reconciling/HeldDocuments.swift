@@ -2,18 +2,20 @@ import Engine
 import Gossip
 import JSON
 
-/// Finished documents of one kind that are old enough to be deleted, and wait for a member of the roster.
+/// Finished documents of one kind that are old enough to be deleted, but are kept until every member of the roster has
+/// seen them finish.
 ///
-/// A member that has not read the end of some work may start it again under the same id, for example from a schedule.
-/// While the document exists, that start merges into it and changes nothing. So a document is held until
-/// `Cluster.settledMs` passes its time. As with tombstones, a member that has been away for long holds documents only
-/// up to a memory limit, past which the oldest are released.
+/// A member that has not seen some work finish may start it again under the same id, for example from a schedule. While
+/// the document exists, that start merges into it and changes nothing. So a document is held until `Cluster.settledMs`
+/// passes its time. As with tombstones, a long-absent member holds documents back only up to a memory limit, past which
+/// the oldest are released.
 struct HeldDocuments: Sendable {
-    /// The usual size of a document's slots and index entries.
+    /// The typical memory use of a document beyond its names and values, in bytes.
     private static let overheadBytes = 512
 
     private let maximumCount: Int
-    /// The documents in the order of their times. Its instants are times on the stamp clock.
+    /// The documents by release time. `LeaseTimers` serves only as a priority queue here, and its instants are stamp
+    /// times.
     private var queue = LeaseTimers()
     private var sizes: [Name: Int] = [:]
     private var bytes = 0

@@ -3,11 +3,11 @@ import Engine
 import Gossip
 import JSON
 
-/// The documents of one kind that a `Reconciler` has to process, and their timers.
+/// The work queue of a `Reconciler`: the documents of one kind that it has to process, and their timers.
 ///
-/// A service stores the queue, and the core drives it. `next` protects the node from the documents: it stops when the
-/// turn's `Meter` is exhausted and continues in the next turn, it marks each document for the `DecisionMarker`, and it
-/// skips those in quarantine.
+/// A service stores the queue, and the core drives it. `next` keeps documents from stalling or crashing the node. It
+/// stops when the `Meter` is exhausted and continues in the next event loop iteration, records each document in the
+/// `DecisionMarker`, and skips those in quarantine.
 package struct ReconcileQueue: Sendable {
     let kind: DocumentKind
     private var stale = StaleDocuments()
@@ -30,14 +30,15 @@ package struct ReconcileQueue: Sendable {
     private var skipped: Set<Name> = []
     /// When to continue, after the meter has interrupted the work.
     private var resumeAt: Instant?
-    /// The last turn in which a document was handed out. Each turn gets at least one, so every kind makes progress.
+    /// The last event loop iteration in which `next` returned a document. Every iteration gets at least one, so that no
+    /// kind starves.
     private var lastTurn: Instant?
-    /// How often `queue` was filled.
+    /// How many times `queue` has been refilled.
     private var round = 0
     private var held: HeldDocuments
     /// When to check again whether a held document can be released.
     private var releaseAt: Instant?
-    /// The time that `keptUntilMs` returns for a held document.
+    /// The sentinel that `keptUntilMs` returns for a document that is in `held`.
     private static let heldMs = UInt64.max
 
     /// `maximumHeld` limits the number of finished documents that are kept for absent members.
@@ -155,13 +156,13 @@ package struct ReconcileQueue: Sendable {
 
     // MARK: - Finished work
 
-    /// The end of a finished document's retention, as a time for `NextCheck`; nil if `ClusterState.forgetFinished` may
+    /// When a finished document's retention ends, as a time for `NextCheck`; nil if `ClusterState.forgetFinished` may
     /// delete it now.
     ///
-    /// `dueMs` is `keptMs` after its end, by the clock of the node that ended it. That clock may have been behind, so
-    /// the document's last write has to be as old. After that it waits for the roster (`HeldDocuments`), and `next`
-    /// hands it out when the wait is over. Call this at every node, so that all apply the memory limit to the same
-    /// documents.
+    /// `dueMs` is `keptMs` after the work ended, by the clock of the node that ended it. That clock may have been
+    /// behind, so the document's last write must also be `keptMs` old. The document then waits for all members of the
+    /// roster (`HeldDocuments`), and `next` returns it when that wait is over. Call this on every node, so that all
+    /// apply the memory limit to the same documents.
     package mutating func keptUntilMs(
         _ key: Name, dueMs: UInt64, keptMs: UInt64, _ tx: borrowing Transaction
     ) -> UInt64? {
@@ -174,9 +175,9 @@ package struct ReconcileQueue: Sendable {
         let ageMs = min(stampMs - min(lastMs, stampMs), nowMs - min(lastWallMs, nowMs))
         guard ageMs >= keptMs else { return nowMs + keptMs - ageMs }
         if let doubtMs = tx.cluster.clockDoubtMs { return doubtMs }
-        // The whole period has to be settled. Otherwise a node that is cut off would delete the document by itself,
-        // later than its peers, and with it new work under the same id. An idle large cluster settles only its last
-        // write.
+        // Wait until all members have passed the end of the retention period. Otherwise a partitioned node would delete
+        // the document later than its peers, and with it any new work under the same id. In an idle large cluster
+        // `settledMs` stops at the last write, so there the period is not added.
         let untilMs = lastMs + (tx.cluster.stability.isLargeCluster ? 0 : keptMs)
         guard held.hold(key, untilMs: untilMs, bytes: fields.byteCount, tx.cluster.stability) else { return nil }
         releaseAt = releaseAt ?? tx.now.advanced(milliseconds: Self.retryMs)

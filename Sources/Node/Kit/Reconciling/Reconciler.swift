@@ -2,12 +2,14 @@ import Engine
 import Gossip
 import JSON
 
-/// Background work on the documents of one kind: ending leases, counting votes, updating an index.
+/// Background work on the documents of one kind, such as ending leases, counting votes or updating an index.
 ///
-/// The core calls `reconcile` for a document after it has changed, after the members of the cluster have changed while
-/// it is live, and at the time that the last call has returned. It runs at every node, and checks itself whether this
-/// one is the coordinator and `canDecide`. Its own writes cause another call. The core limits the work per turn, skips
-/// quarantined documents, and logs an error, after which the document rests until it changes.
+/// The core calls `reconcile` for a document when it has changed, when the membership changes while it has work in
+/// progress, and at the time that the previous call returned. The call's own writes cause another call. `reconcile`
+/// runs on every node, and must check for itself whether this node is the coordinator and `canDecide`.
+///
+/// The core limits the work per event loop iteration and skips quarantined documents. If `reconcile` throws, the error
+/// is logged and the document is not retried until it changes.
 package struct Reconciler<Owner: Sendable>: Sendable {
     package typealias Queue = any WritableKeyPath<Owner, ReconcileQueue> & Sendable
     /// `dueMs` is the document's deadline, if that is the reason for the call.
@@ -18,8 +20,8 @@ package struct Reconciler<Owner: Sendable>: Sendable {
     private let reconcile: Reconcile
     private let feedsLists: Bool
 
-    /// - Parameter feedsLists: `reconcile` maintains the index behind the service's lists, which therefore wait until
-    ///   it has seen all earlier writes.
+    /// Pass `feedsLists` if `reconcile` maintains the index behind the service's lists. List requests then wait until
+    /// it has processed all earlier writes.
     package init(_ queue: Queue, feedsLists: Bool = false, reconcile: @escaping Reconcile) {
         (self.queue, self.reconcile, self.feedsLists) = (queue, reconcile, feedsLists)
     }
@@ -32,8 +34,8 @@ package struct Reconciler<Owner: Sendable>: Sendable {
 
     package func wake(_ owner: Owner) -> Instant? { owner[keyPath: queue].wake }
 
-    /// Nil if lists need not wait. Otherwise the number of the round in progress; all changes up to now have been seen
-    /// once that has risen by two.
+    /// The number of the round in progress if list requests must wait for this reconciler; otherwise nil. All current
+    /// changes have been processed once the number has increased by two.
     package func backlog(_ owner: Owner) -> Int? { feedsLists ? owner[keyPath: queue].backlog : nil }
 
     package func run(_ owner: inout Owner, _ tx: inout Transaction) {
@@ -47,7 +49,7 @@ package struct Reconciler<Owner: Sendable>: Sendable {
     }
 }
 
-/// When a document has to be reconciled again, besides after its next change.
+/// The result of reconciling a document: when to reconcile it again if it does not change.
 package struct NextCheck: Sendable {
     /// The document's next deadline, in milliseconds since the Unix epoch.
     let dueMs: UInt64?
@@ -57,10 +59,10 @@ package struct NextCheck: Sendable {
 
     package init(atMs dueMs: UInt64?, isLive: Bool) { (self.dueMs, self.isLive) = (dueMs, isLive) }
 
-    /// The document is gone, or nothing in it has to be decided.
+    /// Reconcile again only after the next change: the document is gone or needs no decision.
     package static let onChange = NextCheck(atMs: nil, isLive: false)
 
-    /// The call has written to the document, so another one follows. Until then its timer keeps running.
+    /// Keep the current timer. Use it after writing to the document, because the write causes another call.
     package static let unchanged = {
         var next = onChange
         next.isUnchanged = true

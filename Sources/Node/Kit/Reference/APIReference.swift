@@ -25,7 +25,7 @@ package struct APIReference: Sendable {
         schemas = found
     }
 
-    /// The parts of the reference, in the order of the routes.
+    /// The groups of operations, in the order of the routes.
     package var tags: [Tag] {
         var tags: [Tag] = []
         for operation in operations where !tags.contains(where: { $0.name == operation.tag.name }) {

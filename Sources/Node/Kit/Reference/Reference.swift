@@ -147,7 +147,7 @@ extension Operation {
         return found + headers
     }
 
-    /// Its own statuses, and the errors that any route of its kind may return.
+    /// The operation's own statuses, plus the errors that any route of its kind may return.
     package var allStatuses: [Status] {
         var common: [Status] = [
             .error(400, "The request is malformed."),
@@ -182,7 +182,7 @@ extension Operation {
         return (statuses + common.filter { !own.contains($0.code) }).sorted { $0.code < $1.code }
     }
 
-    /// Its path as OpenAPI writes it.
+    /// The path in OpenAPI's template syntax.
     package var template: String {
         "/"
             + path.split(separator: "/").map { part in
@@ -195,7 +195,7 @@ extension Operation {
         let words = path.split(separator: "/").filter { $0 != "api" || traits.kind == .status }.map { part in
             String(part.filter { $0.isLetter || $0.isNumber || $0 == "_" || $0 == "-" })
         }
-        // A page may have the path of an API route without `/api`.
+        // An HTML page and an API route can have the same path apart from `/api`, so pages get a suffix.
         let suffix = statuses.contains { $0.mediaType == "text/html" } ? ["page"] : []
         return ([method.rawValue.lowercased()] + words + suffix).joined(separator: "_")
     }

@@ -82,7 +82,7 @@ extension APIReference {
             table(rows: responses))
     }
 
-    /// The errors that an operation has because of its kind, and does not declare itself.
+    /// The errors that apply to all operations of this kind, except those that this operation declares itself.
     private func commonErrors(_ operation: Operation) -> [Operation.Status] {
         operation.allStatuses.filter { status in !operation.statuses.contains { $0.code == status.code } }
     }
@@ -198,7 +198,6 @@ extension APIReference {
 
     // MARK: - Text
 
-    /// Escapes text for HTML.
     package func escaped(_ text: String) -> String {
         var out = ""
         for scalar in text.unicodeScalars {

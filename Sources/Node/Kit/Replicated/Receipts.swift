@@ -1,13 +1,14 @@
 import CRDT
 import Engine
 
-/// The receipts in one document: for each log, which of its entries a queue group or a mailbox has settled.
+/// The delivery receipts in one document. For each log, they record which entries a queue group or a mailbox has
+/// finished with (`Settled`).
 ///
-/// Each start of a node writes another log, so receipts have to be removed once a log has ended and retention has
-/// dropped its entries. A node that was away, or an old backup, may still hold the entries, and would deliver them
-/// again without their receipts. So a log is declared expired first, and no node delivers its entries from then on.
+/// Each start of a node begins a new log, so receipts have to be removed once a log has ended and retention has dropped
+/// its entries. A node that was away, or an old backup, may still hold the entries, and would deliver them again
+/// without their receipts. So a log is declared expired first, and no node delivers its entries from then on.
 package struct Receipts {
-    /// Has a field for each expired log: a varint of its last number.
+    /// The document that lists the expired logs. It has one field per log, with the last sequence number as a varint.
     private static let expiredLogs = "logs/expired"
 
     private let document: String
@@ -50,10 +51,12 @@ package struct Receipts {
         }
     }
 
-    /// The changes that replace this node's receipt for a log, or remove it. `settled` must include the present one.
+    /// The changes that replace this node's receipt for a log, or remove it if `settled` is nil. `settled` must include
+    /// the current receipt.
     ///
-    /// Each log of a node writes a field of its own, and expires those writes of the node's other logs that it has
-    /// read. So a disk image or a clone, which has the node's id, cannot overwrite newer receipts.
+    /// Each of a node's logs writes its own field, and expires only those writes of the node's other logs that it has
+    /// read. So a node started from a disk image, or a clone, cannot overwrite newer receipts although it has the same
+    /// id.
     package func changes(
         storing settled: Settled?, for log: ReplicaID, _ tx: borrowing Transaction
     ) -> [DocumentMap.Change] {
@@ -78,7 +81,8 @@ package struct NodeFields {
 
     package init(in document: String, prefix: String) { (self.document, self.prefix) = (document, prefix) }
 
-    /// The changes that remove the fields which `own` replaces. Writes to them that this node has not read stay.
+    /// The changes that remove the fields that `own` replaces. They remove only the versions that this node has read,
+    /// so concurrent writes survive.
     package func expiring(allBut own: String, _ tx: borrowing Transaction) -> [DocumentMap.Change] {
         tx.documents.fields(of: document, prefix: prefix).filter { $0.name != own }.prefix(Self.maximumReplaced).map {
             .expire(field: $0.name, written: $0.stamp)

@@ -21,7 +21,7 @@ package enum Merit: String, CaseIterable, Sendable {
     /// The agent was removed from a chat.
     case removed
 
-    /// The kind of resource in which an agent earns it.
+    /// The kind of resource, task or chat, in which this merit is earned.
     package var kind: Grant.Kind {
         switch self {
         case .completed, .failed, .up, .down, .fair, .unfair: .task

@@ -3,10 +3,13 @@ import Engine
 import Gossip
 import JSON
 
-/// Counters in documents that no partition overdraws (`BoundedCounter`): a node's slot is the sum of one field for each
-/// of its logs, as JSON `{added, spent, given, inherited}`. The field is `NAME/<node>` for the node's first log and
-/// `NAME/<node>/<log>` for later ones. So a new log has its node's share at once, and a copy of a node cannot overwrite
-/// what the original has spent. The field `NAME/opening` also has the key `node`.
+/// Stores bounded counters (`BoundedCounter`) in documents. Each node may spend only its own share of such a counter,
+/// so the total cannot be overdrawn even in a partition.
+///
+/// A node's slot is the sum of one field per log, each holding the JSON `{added, spent, given, inherited}`. The field
+/// is `NAME/<node>` for the node's first log and `NAME/<node>/<log>` for later ones. A new log therefore has its node's
+/// share immediately, and a clone of a node cannot overwrite the original's spending. The field `NAME/opening` holds
+/// the initial amount, and names its node in the key `node`.
 extension DocumentMap {
     /// A counter of a document; nil if it has none of this name.
     ///
@@ -60,10 +63,11 @@ extension BoundedCounter {
         Set(slots.keys).union(slots.values.flatMap(\.given.keys)).sorted().filter { share(of: $0) > 0 }
     }
 
-    /// The change that starts a counter with a fixed amount. Half of it is for a node, and half for the others.
+    /// The change that creates a counter with a fixed amount. `node` keeps half of it, and `others` share the rest
+    /// equally.
     ///
-    /// All nodes write the same field, so a counter that is started twice, on both sides of a partition or by a disk
-    /// image, has the amount once.
+    /// All nodes write the same field, so the amount counts once even if the counter is created twice, for example on
+    /// both sides of a partition.
     package static func opening(
         _ name: String, amount: UInt64, by node: ReplicaID, sharedWith others: [ReplicaID]
     ) -> DocumentMap.Change {
@@ -90,7 +94,8 @@ extension BoundedCounter {
 }
 
 extension BoundedCounter {
-    /// A counter of a document, with the shares of nodes that have left the roster passed on; nil if there is none.
+    /// Reads a counter from a document, and reassigns the shares of nodes that have left the roster. Returns nil if
+    /// there is no such counter.
     package init?(_ name: String, of document: String, _ tx: borrowing Transaction) throws(NodeError) {
         guard var counter = try tx.documents.counter(name, of: document) else { return nil }
         let succession = tx.cluster.succession(
@@ -141,7 +146,7 @@ package struct ShareRequest: Sendable {
         if !changes.isEmpty { try tx.put(document, changes) }
     }
 
-    /// The peer that can give most; nil if there is none left to ask.
+    /// The peer with the largest share, excluding those in `asked`; nil if none is left.
     fileprivate func richest(besides asked: Set<ReplicaID>, _ tx: borrowing Transaction) throws -> ReplicaID? {
         let others = tx.cluster.presentNodes.filter { $0 != tx.cluster.me && !asked.contains($0) }
         let counters = try amounts.compactMap { try BoundedCounter($0.name, of: document, tx) }
@@ -171,8 +176,8 @@ package struct ShareRequest: Sendable {
     }
 }
 
-/// The state of a request that needs more of a counter than this node may spend. It asks one peer after the other for
-/// a part of its share, the richest first.
+/// The state of a request that needs more of a counter than this node's share. It requests the difference from one peer
+/// at a time, starting with the largest share.
 private struct ShareSearch: Sendable {
     /// The timeout for one peer, and for the whole request, in milliseconds.
     static let patienceMs: UInt64 = 500
@@ -181,10 +186,11 @@ private struct ShareSearch: Sendable {
     private var asked: Set<ReplicaID> = []
     /// This node's shares at the time of its last request.
     private var had: [UInt64]?
-    /// Nil if there is no peer left to ask.
+    /// When to try the next peer; nil if none is left.
     private(set) var askAgain: Instant?
 
-    /// For a search that starts again with each attempt: skips one peer for each timeout that has passed.
+    /// Skips one peer for each timeout that has passed. A forwarded request needs this, because its search starts over
+    /// with each attempt.
     mutating func skipPeers(timedOutAfterMs ageMs: Int, _ wanted: ShareRequest, _ tx: borrowing Transaction) throws {
         for _ in 0..<max(0, ageMs) / Int(Self.patienceMs) {
             if let peer = try wanted.richest(besides: asked, tx) { asked.insert(peer) }
@@ -207,10 +213,11 @@ private struct ShareSearch: Sendable {
 }
 
 extension Coordination {
-    /// For a request that changes a shared counter, and that its client may repeat under the same `id`.
+    /// Routes all attempts of a request with the same `id` to one node, so that a retry changes a shared counter only
+    /// once.
     ///
-    /// Two copies of an event or a document merge into one, but two increments of a counter add up. So all copies of
-    /// the request go to one node, which recognizes the later ones. A request without an id runs where it arrives.
+    /// Two copies of an event or a document merge into one, but two increments of a counter add up, so a single node
+    /// has to recognize the retries. A request without an id runs where it arrives.
     ///
     /// A coordinator cannot park a peer's request. If it has to fetch shares (`Response.spending`), it responds with a
     /// proposal, and the receiving node repeats the request. The attachment is the request's age in milliseconds.
@@ -236,8 +243,8 @@ package enum Spent<Body: JSONRepresentable> {
 }
 
 extension Response {
-    /// Runs `attempt`, and again whenever a peer has given this node a part of its share, for at most 1.5 s.
-    /// `refusals` counts the requests that get too little in that time.
+    /// Runs `attempt`. If this node's share is too small, requests more from peers and retries for up to 1.5 s.
+    /// `refusals` is a counter for the requests that still fail.
     package static func spending<Owner: Service>(
         _ owner: inout Owner, _ tx: inout Transaction, refusals: (any WritableKeyPath<Owner, Int> & Sendable)? = nil,
         _ attempt: @escaping @Sendable (inout Owner, inout Transaction) throws -> Spent<Body>

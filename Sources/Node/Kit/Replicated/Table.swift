@@ -55,10 +55,10 @@ package struct Table<Value: Sendable>: Sendable {
         (self.kind, prefix, self.type) = (kind, name + "/", type)
     }
 
-    /// The field of one key.
+    /// The field that stores the entry for a key.
     package subscript(key: Name) -> Stored<Value> { Stored(kind, prefix + key.text, type) }
 
-    /// Its entries among the fields of a document, in their order.
+    /// Decodes this table's entries from a document's fields, keeping their order.
     package func entries(in fields: [DocumentMap.Field]) throws(NodeError) -> [Entry] {
         var entries: [Entry] = []
         for field in fields {
@@ -69,7 +69,7 @@ package struct Table<Value: Sendable>: Sendable {
         return entries
     }
 
-    /// Its entries in one document, ordered by key.
+    /// Decodes this table's entries in one document, sorted by key.
     package func entries(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Entry] {
         let fields = tx.documents.fields(of: kind.name(id), prefix: prefix)
         tx.meter.charge(steps: fields.parseSteps)

@@ -1,7 +1,8 @@
 import CRDT
 import JSON
 
-// The engine reads and writes events without building a tree. Routes name these shapes as `Encoded<…>` or `rawBody`.
+// The engine reads and writes events directly as bytes. The types in this file only describe them for the API
+// reference; routes refer to them through `Encoded<…>` or `rawBody`.
 
 /// The fields that a node adds to everything it accepts into its log.
 package struct AcceptedFields: JSONRecord {

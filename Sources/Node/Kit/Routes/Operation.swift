@@ -13,7 +13,7 @@ package struct Tag: Sendable {
     package let readsAgentQuery: Bool
     package let dialect: Dialect
 
-    /// The label is the name in lower case by default.
+    /// `label` defaults to the name in lower case.
     package init(
         _ name: String, label: String? = nil, readsAgent: Bool = true, readsAgentQuery: Bool = false,
         dialect: Dialect = .standard
@@ -29,8 +29,9 @@ package struct Dialect: Sendable {
     /// The status of a validation error.
     package var invalidStatus: UInt16 = 400
     package var errorBody: @Sendable (NodeError) -> JSONValue = { $0.json }
-    /// Whether a browser's `EventSource` opens its streams. Such a stream takes a ticket in place of a header, and gets
-    /// a retry instruction in place of a 503, after which a browser would give up (HTML standard, section 9.2.3).
+    /// Whether this API's streams are opened by a browser's `EventSource`. Such a stream accepts a ticket instead of a
+    /// header, and gets a retry instruction instead of a 503, after which a browser would give up (HTML standard,
+    /// section 9.2.3).
     package var streamsToBrowsers = true
 
     package init() {}
@@ -44,7 +45,8 @@ package struct Dialect: Sendable {
     }
 }
 
-/// The description of one route. Requests are routed and checked by it, and `/openapi.json` is made from it.
+/// The description of one route. It drives routing and the checks before the handler, and `/openapi.json` is generated
+/// from it.
 package struct Operation: Sendable {
     package struct Parameter: Sendable {
         package let name: String
@@ -77,7 +79,8 @@ package struct Operation: Sendable {
         }
     }
 
-    /// What makes it safe to repeat a request, and with that whether it takes the header `Idempotency-Key`.
+    /// Whether and why a request is safe to retry. This determines whether the route accepts the header
+    /// `Idempotency-Key`.
     package enum Idempotency: Sendable {
         /// A repeated request takes effect again.
         case none
@@ -88,10 +91,11 @@ package struct Operation: Sendable {
     }
 
     package let method: Method
-    /// `{name}` matches one segment that is not empty, and `{name...}` one or more with the slashes between them.
+    /// The path template. `{name}` matches one non-empty segment, and `{name...}` one or more segments including their
+    /// slashes.
     package internal(set) var path: String
     package internal(set) var tag: Tag
-    /// One line, without a full stop.
+    /// A one-line description, without a full stop.
     package let summary: String
     package let about: String
     package let needs: [Need]
@@ -100,24 +104,28 @@ package struct Operation: Sendable {
     package var body: Body?
     package var statuses: [Status]
     package var idempotency: Idempotency
-    /// The names of `Reference.headers` that its responses have besides those of all routes of its kind.
+    /// Additional response headers, as names in `Reference.headers`. Those common to all routes of its kind need not be
+    /// listed.
     package var headers: [String] = []
     /// The body size limit, if it is higher than the default.
     package var maximumBodyBytes: Int?
     /// The type of the value that the server attaches to each request, such as measurements or random bytes.
     package var attachment: (any Sendable.Type)?
-    /// The caller's credential is meant for another system, and is neither read nor checked.
+    /// Whether the request's credential is meant for another system, so that the node neither reads nor checks it.
     package var skipsAuthentication = false
-    /// The service whose index a list is made from, if that is not the owner of the route.
+    /// The service whose index provides the list, if it is not the route's own service. Requests wait for that
+    /// service's backlog.
     package var listSource: (any Service.Type)?
     /// For a stream of an adapter: returns the exchange that runs for as long as the stream is open.
     package var companion: (@Sendable (RequestParameters) -> Exchange?)?
 
-    /// - Parameters:
-    ///   - needs: The grants that the caller needs. A name like `"{id}"` refers to a path or query parameter.
-    ///   - traits: By default a `GET` is a read, a list or a stream, depending on `Output`, and other methods write.
-    ///   - statuses: Descriptions by status. Successes have `Output` as their body, and errors `NodeError`. Without a
-    ///     success, the route has 200, or 204 if `Output` is `NoContent`.
+    /// Describes a route, deriving its parameters and schemas from the input and output types.
+    ///
+    /// - Parameter needs: The grants that the caller needs. A name like `"{id}"` refers to a path or query parameter.
+    /// - Parameter traits: By default a `GET` is a read, a list or a stream, depending on `Output`, and other methods
+    ///   are writes.
+    /// - Parameter statuses: Descriptions by status code. Successes have `Output` as their body, and errors
+    ///   `NodeError`. If no success is listed, the route has 200, or 204 if `Output` is `NoContent`.
     package init<Input, Output: JSONRepresentable>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need],
         traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], input: RequestLayout<Input>,
@@ -150,7 +158,7 @@ package struct Operation: Sendable {
         }
     }
 
-    /// The same with the usual layout of `Input` for the method.
+    /// Describes a route whose `Input` has the default layout for its method.
     package init<Input: JSONRecord, Output: JSONRepresentable>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need] = [],
         traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], input: Input.Type = NoInput.self,
@@ -161,7 +169,7 @@ package struct Operation: Sendable {
             input: RequestLayout<Input>(method, path), output: output)
     }
 
-    /// The names in a path template, in order.
+    /// The parameter names in a path template, in order.
     package static func names(in path: String) -> [String] {
         path.split(separator: "/").filter { $0.first == "{" }.map {
             String($0.dropFirst().prefix { !"}.".contains($0) })

@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 
-/// The limits of lists.
 package enum Paging {
     package static let defaultLimit = 100
     package static let maximumLimit = 100_000
@@ -15,7 +14,7 @@ package enum Paging {
 /// A list is a JSON array. If more items follow, the response has a header `Link: <…>; rel="next"` (RFC 8288), whose
 /// URL repeats the request with a new cursor. The cursor encodes the `Position` of the last item in the list's order,
 /// so it works at every node, and also after that item is deleted. A page can end before `limit`, when it has reached
-/// `Paging.maximumBytes` or used up its share of the turn.
+/// `Paging.maximumBytes` or `Meter.stepsPerPage`.
 package struct Page<Position: JSONRepresentable>: JSONRecord {
     package var limit = Paging.defaultLimit
     /// The position after which the page starts; nil for the first page.
@@ -48,13 +47,12 @@ package struct Page<Position: JSONRepresentable>: JSONRecord {
         return try? Position(json: JSONValue(Base64URL.decode(characters.span.bytes)))
     }
 
-    /// The page that starts with `items`.
+    /// Builds the response for one page.
     ///
-    /// - Parameters:
-    ///   - items: The first `lookahead` items after the cursor, or all if there are fewer.
-    ///   - stoppedAt: The position at which the search for them has run out of work, if it has.
-    ///   - isReversed: Whether the array has the items in the opposite order.
-    ///   - element: Returns nil for an item to leave out.
+    /// - Parameter items: The first `lookahead` items after the cursor, or all if there are fewer.
+    /// - Parameter stoppedAt: The position at which the search for the items ran out of steps, if it did.
+    /// - Parameter isReversed: Whether to return the page's items in reverse order.
+    /// - Parameter element: Converts an item for the response, or returns nil to omit it.
     package func response<Item, Element>(
         of items: [Item], _ meter: Meter, stoppedAt: Position? = nil, isReversed: Bool = false,
         position: (Item) -> Position?, element: (Item) throws -> Element?
@@ -63,7 +61,8 @@ package struct Page<Position: JSONRepresentable>: JSONRecord {
         return try fill(from: items, meter, continuingAt: rest, isReversed: isReversed, position, element)
     }
 
-    /// The page ends only after an item that it contains, so that its cursor reveals no hidden one.
+    /// Encodes items until the page is full. When it stops early, the cursor names the last included item, so that it
+    /// does not reveal an omitted one.
     fileprivate func fill<Item, Element>(
         from items: [Item], _ meter: Meter, continuingAt rest: Position? = nil, isReversed: Bool = false,
         _ position: (Item) -> Position?, _ element: (Item) throws -> Element?
@@ -100,9 +99,9 @@ package struct Page<Position: JSONRepresentable>: JSONRecord {
 }
 
 extension Page<Name> {
-    /// The page of a list that is ordered by name. `element` returns nil for a name that the caller may not see.
+    /// Builds a page of a list that is sorted by name. `element` returns nil for a name that the caller may not see.
     ///
-    /// - Throws: 422 if hidden names take all work of the request before the first item is found.
+    /// - Throws: 422 if skipping hidden names uses up the request's budget before the first item is found.
     package func response<Element>(
         sorting names: some Sequence<Name>, _ meter: Meter, element: (Name) throws -> Element?
     ) throws(NodeError) -> Response<[Element]> {
@@ -111,7 +110,7 @@ extension Page<Name> {
 }
 
 extension Page<Int> {
-    /// The page of a list whose items have no position but their rank, such as search results.
+    /// Builds a page of a list whose cursor is the item's rank, such as search results.
     package func response<Item, Element>(
         ranking items: [Item], _ meter: Meter, element: (Item) throws -> Element?
     ) throws(NodeError) -> Response<[Element]> {
@@ -120,7 +119,7 @@ extension Page<Int> {
 }
 
 extension Page<HybridTimestamp> {
-    /// The page of the newest documents that are wanted.
+    /// Builds a page of the documents that satisfy `isWanted`, newest first.
     package func response<Entry, Element>(
         of documents: DocumentsByAge<Entry>, _ meter: Meter, where isWanted: (Name, Entry) -> Bool,
         element: (Name) throws -> Element?
@@ -129,7 +128,7 @@ extension Page<HybridTimestamp> {
         return try response(of: found, meter, position: { documents[$0]?.created }, element: element)
     }
 
-    /// The page of the events that a search for `lookahead` events has found.
+    /// Builds a page from the result of an event search. The search must have asked for `lookahead` events.
     package func response<Element>(
         of found: EventPage, _ tx: borrowing Transaction, isReversed: Bool = false,
         element: (_ position: Int) throws -> Element?
@@ -139,7 +138,7 @@ extension Page<HybridTimestamp> {
             position: { tx.events.stamp(at: $0) }, element: element)
     }
 
-    /// The same for events that are copied from the log.
+    /// Builds a page from the result of an event search, copying each event's JSON from the log unchanged.
     package func response<Event>(
         copying found: EventPage, _ tx: borrowing Transaction, isReversed: Bool = false
     ) throws(NodeError) -> Response<[Encoded<Event>]> {

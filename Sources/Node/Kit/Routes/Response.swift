@@ -3,7 +3,7 @@ import Engine
 import Gossip
 import JSON
 
-/// The result of a handler, without its type. Only the core inspects it.
+/// The type-erased form of a `Response`. Only the core inspects it.
 package enum Outcome {
     case reply(Reply, body: [UInt8])
     /// The handler has responded itself, for example by opening a stream.
@@ -23,7 +23,7 @@ package enum Outcome {
         /// Whether the wait ends early once the client has closed its side.
         package var isLongPoll = true
         package var timeout: () throws -> Outcome
-        /// Runs in place of the handler from now on.
+        /// If set, later runs call this instead of the handler.
         package var next: (@Sendable (inout Transaction) throws(NodeError) -> Outcome)?
         /// The body of the 503 if the node stops first; a plain error by default.
         package var stopped: (@Sendable (_ reason: String) -> [UInt8])?
@@ -35,7 +35,7 @@ package enum Outcome {
 package struct Response<Body: JSONRepresentable> {
     package let outcome: Outcome
 
-    /// `stamp` is that of the write which the response reports, for the header `Hypha-Stamp`.
+    /// A 200 response. `stamp` identifies the write that it reports, for the header `Hypha-Stamp`.
     package static func ok(_ body: Body, stamp: HybridTimestamp? = nil) -> Self {
         with(Reply(status: 200, stamp: stamp), body)
     }
@@ -66,7 +66,7 @@ package struct Response<Body: JSONRepresentable> {
         Self(outcome: .reply(head, body: body.encoded()))
     }
 
-    /// Throws the error. It is for the `else` of a wait.
+    /// Throws the error. Use it as the `else` argument of `wait`, to fail on timeout.
     package static func refused(_ error: NodeError) throws -> Self { throw error }
 
     /// The handler has opened a stream or sent its own frame.
@@ -85,9 +85,9 @@ package struct Response<Body: JSONRepresentable> {
         for keys: WaitKey..., ms: Int, else timeout: @escaping @autoclosure () throws -> Self
     ) -> Self { Self(outcome: .wait(Outcome.Wait(keys: keys, ms: ms) { try timeout().outcome })) }
 
-    /// The same for a handler that must not run twice, because it has written something or keeps state between runs.
-    /// The core runs `next` in its place, and also at `retryAt`. Unless `isLongPoll`, the wait continues if the client
-    /// closes its sending side.
+    /// A wait for a handler that must not run twice, because it has written something or keeps state between runs. The
+    /// core calls `next` instead, when a key changes and at `retryAt`. Unless `isLongPoll`, the wait continues if the
+    /// client closes its sending side.
     package static func wait<Owner: Service>(
         for keys: WaitKey..., ms: Int, retryAt: Instant? = nil, isLongPoll: Bool = false,
         else timeout: @escaping @autoclosure () throws -> Self,
@@ -98,7 +98,7 @@ package struct Response<Body: JSONRepresentable> {
         return Self(outcome: .wait(wait))
     }
 
-    /// Gives a wait its own body for the 503 that ends it if the node stops.
+    /// Sets the body of the 503 that this wait ends with if the node stops.
     package func ifStopped(_ body: @escaping @Sendable (_ reason: String) -> some JSONRepresentable) -> Self {
         guard case .wait(var wait) = outcome else { return self }
         wait.stopped = { body($0).encoded() }

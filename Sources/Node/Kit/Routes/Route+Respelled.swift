@@ -2,7 +2,8 @@ import Engine
 import JSON
 
 extension Route {
-    /// An adapter's copy of a route: the same input, grants and handler, with responses in another spelling.
+    /// An adapter's copy of a route. It has the same input, grants and handler, but renames the fields of responses
+    /// (`Spelling`).
     package init<Native>(_ route: Route<Native>, under prefix: String, tag: Tag, spelling: Spelling) {
         guard case .parsed(let parse) = route.handler else { preconditionFailure("a direct handler responds itself") }
         let schema = route.operation.statuses.first { $0.code < 300 }?.schema ?? .any

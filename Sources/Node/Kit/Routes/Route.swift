@@ -50,7 +50,8 @@ package struct Route<Owner: Service>: Sendable {
         }
     }
 
-    /// A route on the hot path, for which nothing is allocated. Its handler responds itself, and uses no service.
+    /// A route on the hot path, which allocates nothing. Its handler sends its own response and has no access to the
+    /// service's state.
     package init(
         _ operation: Operation,
         direct handler: @escaping DirectHandler
@@ -58,7 +59,7 @@ package struct Route<Owner: Service>: Sendable {
 
     init(operation: Operation, handler: Handler) { (self.operation, self.handler) = (operation, handler) }
 
-    /// Changes the rarely used properties of the operation.
+    /// Returns the route with changes to properties of its operation that have no initializer argument.
     package func with(_ change: (inout Operation) -> Void) -> Self {
         var route = self
         change(&route.operation)
@@ -96,7 +97,8 @@ package struct Command<Owner: Service>: Sendable {
     package let signature: CommandSignature
     package let handler: Handler
 
-    /// - Parameter selector: A field that distinguishes this command from another one of the same type.
+    /// Pass `selector` if several commands have the same type: this one then matches only messages that have that
+    /// field.
     package init<Input: JSONRecord, Output>(
         _ type: StaticString, withField selector: StaticString? = nil, reply: CommandSignature.ReplyStyle,
         needs: [Need],
@@ -124,7 +126,7 @@ package struct Command<Owner: Service>: Sendable {
         }
     }
 
-    /// A command on the hot path. Its handler responds itself, and uses no service.
+    /// A command on the hot path. Its handler sends its own response and has no access to the service's state.
     package init(
         _ type: StaticString,
         direct handler: @escaping DirectHandler
@@ -143,7 +145,7 @@ package struct CommandSignature: Sendable {
         case acknowledgement(StaticString)
         /// `{"type":…,"ref":…,"data":…}` with the response's body.
         case data(StaticString)
-        /// The handler sends its own.
+        /// No automatic reply; the handler sends its own.
         case silent
     }
 
@@ -161,16 +163,16 @@ package struct Coordinator: Sendable {
     package let node: ReplicaID
     /// The subject of the request, for error messages: `task t1`.
     package let subject: String
-    /// The coordinator needs the `MajorityLease` before it runs the handler.
+    /// Whether the coordinator must hold the `MajorityLease` before it runs the handler.
     package var isStrict: Bool
     /// Data that only the receiving node has. The handler gets it as `Call.attachment`.
     package var attachment: JSONValue?
     /// The entries that the coordinator must have read; by default all that the receiving node has.
     package var after: VersionVector?
-    /// The guarantee to the client if no decision arrives, for error messages: `nothing was taken`. By default the
-    /// request may have taken effect.
+    /// A phrase for the error message that states the outcome if no decision arrives, such as `nothing was taken`. By
+    /// default the message warns that the request may have taken effect.
     package var guarantee: String?
-    /// Whether the request goes to the successor if this node fails. Otherwise the client gets 503, because the
+    /// Whether the request goes to a successor if the coordinator fails. If false, the client gets 503, because a
     /// successor cannot know whether the request took effect.
     package var failsOver = true
 
@@ -185,9 +187,9 @@ package struct Coordinator: Sendable {
 
 /// Makes a route's handler run at a coordinator.
 ///
-/// The receiving node forwards the request, and responds once it has applied the coordinator's writes. It repeats the
-/// request until there is a response, which the coordinator remembers. If the coordinator dies with it, its successor
-/// runs the handler again, so the handler must be idempotent.
+/// The receiving node forwards the request, and responds once it has applied the coordinator's writes. It retries until
+/// it gets a decision; the coordinator caches its decisions, so a retry does not run the handler again. If the
+/// coordinator dies before it responds, its successor does run the handler again, so the handler must be idempotent.
 package struct Coordination<Owner: Service, Input: JSONRecord, Output: JSONRepresentable>: Sendable {
     package typealias Locate = @Sendable (inout Owner, Input, inout Transaction) throws -> Coordinator?
     package typealias Confirm =
@@ -208,14 +210,14 @@ package struct Coordination<Owner: Service, Input: JSONRecord, Output: JSONRepre
 
 // MARK: - Handlers without their types
 
-/// A handler as the core calls it.
+/// The type-erased handler of a route or command.
 package enum Handler: Sendable {
-    /// Reads the input of a request.
+    /// Parses a request's input and binds it to the handler.
     case parsed(@Sendable (RequestParameters, _ body: RawSpan) throws(NodeError) -> any Invocation)
     case direct(DirectHandler)
 }
 
-/// A handler with the input of one request.
+/// A handler that is bound to the parsed input of one request.
 package protocol Invocation: Sendable {
     var isCoordinated: Bool { get }
     func coordinator(_ tx: inout Transaction) throws(NodeError) -> Coordinator?

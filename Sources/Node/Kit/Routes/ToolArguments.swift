@@ -8,8 +8,8 @@ extension ToolArguments {
         if case .object(let all, _) = jsonType.schema(.request) { all } else { [] }
     }
 
-    /// Each argument has one plain type, because some providers of models refuse other schemas. An argument that
-    /// accepts any value is listed as a string.
+    /// The JSON Schema of the arguments. Each has one plain type, because some model providers reject other schemas. An
+    /// argument that accepts any value is listed as a string.
     package static var inputSchema: JSONValue {
         let described = properties.map { property in
             let type: JSONValue = ["type": "string", "description": .string(property.about)]
@@ -21,7 +21,8 @@ extension ToolArguments {
         ]
     }
 
-    /// Models send null or an empty string for an argument that they mean to leave out, and put numbers in quotes.
+    /// Repairs common mistakes of models: they send null or an empty string for an argument that they mean to omit, and
+    /// put numbers in quotes.
     package static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue {
         guard case .object(let given) = json else { return json == .null ? [:] : json }
         let known = properties

@@ -10,7 +10,7 @@ package enum Embedding {
     /// The name of the field in a document.
     package static let field = "embedding"
 
-    /// A vector in a request.
+    /// The JSON type of a vector in a request.
     package static let type = JSONType<[Double]>.list(of: .number, count: dimensions).converting(
         read: { numbers -> [Float] in
             let vector = numbers.map { Float($0) }
@@ -21,7 +21,7 @@ package enum Embedding {
             return vector
         }, write: { $0.map { Double($0) } })
 
-    /// The value of the field.
+    /// Encodes a vector and the hash of its text for storage.
     package static func encoded(_ vector: [Float], of text: String) -> [UInt8] {
         var out: [UInt8] = []
         func append(_ word: UInt64, bytes: Int) {
@@ -32,7 +32,7 @@ package enum Embedding {
         return out
     }
 
-    /// The vector in the value of the field; nil if that is malformed, or belongs to another text.
+    /// Decodes a stored vector; nil if it is malformed or belongs to another text.
     package static func decoded(_ bytes: [UInt8], of text: String) -> [Float]? {
         func word(_ at: Int, bytes count: Int) -> UInt64 {
             (0..<count).reduce(0) { $0 | UInt64(bytes[at + $1]) << (8 * UInt64($1)) }

@@ -1,10 +1,9 @@
-/// Turns letters into lower case without marks.
+/// Folds letters to lower case and removes their diacritics, for search.
 ///
-/// The tables cover the letters that are one scalar together with their mark. They hold the canonical decomposition
-/// (Unicode 15, chapter 3.7) without the marks U+0300 to U+036F, in lower case, and sigma for final sigma. So é becomes
-/// e and й becomes и, whether a text has them as one scalar or as two. Blocks: Latin-1 Supplement, Latin Extended-A and
-/// -B, Greek, Cyrillic, Latin Extended Additional. The tables are fixed, so that nodes of different builds return the
-/// same results.
+/// The tables cover precomposed letters. They hold the canonical decomposition (Unicode 15, chapter 3.7) without the
+/// marks U+0300 to U+036F, in lower case, and sigma for final sigma. So é becomes e and й becomes и, whether a text has
+/// them as one scalar or as two. Blocks: Latin-1 Supplement, Latin Extended-A and -B, Greek, Cyrillic, Latin Extended
+/// Additional. The tables are fixed, so that nodes of different builds return the same results.
 enum LetterFolding {
     /// The folded form of a non-ASCII letter; nil if it is in no table.
     static func folded(_ scalar: UInt32) -> UInt32? {

@@ -1,8 +1,8 @@
-/// Ranks texts and vectors for a query. The caller assigns each entry a number.
+/// Hybrid search over texts and vectors. The caller assigns each entry a number.
 ///
-/// `TextIndex` ranks words, and `VectorIndex` vectors. A query with a client's own vector and with words is ranked by
-/// the mean of both scores, and an entry without such a vector by that of its text. If a gateway supplied the query's
-/// embedding, the higher of the two scores is used.
+/// `TextIndex` scores the words and `VectorIndex` the vectors. If a query has both words and a client's own vector, an
+/// entry's score is the mean of the two, or only the text score if the entry has no such vector. If a model gateway
+/// supplied the query's vector, the higher of the two scores is used.
 package struct SearchIndex: Sendable {
     package struct Hit: Equatable, Sendable {
         package let number: UInt32

@@ -1,14 +1,14 @@
-/// Splits a text into the terms by which it is searched.
+/// Splits a text into search terms.
 ///
-/// A term is a run of letters and digits (general categories L and N of Unicode, and the marks with which some scripts
-/// write vowels), in lower case and without the marks of `LetterFolding`. In scripts without spaces between words
-/// (ideographs, kana, Hangul) each character is a term. Nothing is stemmed, as a cluster has more than one language;
-/// and there are no stop words, as common words count little anyway.
+/// A term is a run of letters and digits (Unicode general categories L and N, plus the marks with which some scripts
+/// write vowels), normalized by `LetterFolding`. In ideographs, kana and Hangul, each character is a term. There is no
+/// stemming, because a cluster's texts may be in any language, and there are no stop words, because BM25 already gives
+/// common words little weight.
 package enum SearchTerms {
     /// The maximum length of a term, in characters. Longer runs are truncated in both texts and queries.
     package static let longest = 40
 
-    /// Lends each term of a text, in order, as UTF-8.
+    /// Calls `body` with each term of a text, in order, as UTF-8.
     package static func forEach(in text: String, _ body: (RawSpan) -> Void) {
         var term: [UInt8] = []
         var length = 0

@@ -9,7 +9,7 @@ struct SignSketch: Sendable {
 
     /// The number of dimensions, rounded up to a multiple of eight.
     private let width: Int
-    /// `width` groups for every 128 vectors.
+    /// The sign bits. Each run of `width` elements covers 128 vectors, with one element per dimension.
     private var groups: ContiguousArray<Group> = []
     private(set) var count = 0
 
@@ -102,10 +102,10 @@ struct SignSketch: Sendable {
     }
 }
 
-/// The distances of vectors from a query, which yield the nearest vectors first.
+/// The Hamming distances of all vectors from a query. `next` returns the vectors in batches, nearest first.
 struct SignDistances {
     fileprivate typealias Group = SignSketch.Group
-    /// `planes` for each 128 vectors, the lowest bit first.
+    /// The distances in bit-sliced form: `planes` elements for each 128 vectors, starting with the lowest bit.
     private let bits: ContiguousArray<Group>
     private let planes: Int
     /// The vectors that have not been returned yet.

@@ -21,7 +21,7 @@ import Gossip
 package struct TextIndex: Sendable {
     /// Further terms of a query are ignored.
     package static let maximumTerms = 64
-    /// The bytes of text that `set` indexes in one step of the work meter.
+    /// The indexing cost: how many bytes of text count as one `Meter` step.
     package static let bytesPerStep = 1
     private static let k1 = 1.2
     private static let b = 0.75
@@ -33,7 +33,7 @@ package struct TextIndex: Sendable {
     }
 
     private struct Text: Sendable {
-        /// Distinct, in ascending order.
+        /// The ids of the text's distinct terms, in ascending order.
         var terms: [UInt32] = []
         /// The number of terms, with repetitions.
         var length = 0
@@ -41,14 +41,14 @@ package struct TextIndex: Sendable {
     }
 
     private var terms = ByteMap<()>()
-    /// By term; each list is sorted by text number.
+    /// The posting list of each term id, sorted by text number.
     private var postings: [[Posting]] = []
     private var texts: [Text] = []
     private var liveTerms = 0
     private var totalLength = 0
     private var totalPostings = 0
     private var termBytes = 0
-    /// By text, for the current query. All are zero between queries.
+    /// Scratch space for the scores of the current query, by text number. All are zero between queries.
     private var scores: [Double] = []
 
     package init() {}
@@ -66,7 +66,8 @@ package struct TextIndex: Sendable {
 
     // MARK: - Changing
 
-    /// Sets the text of a number. It may have several parts. Numbers should be small, as arrays are indexed by them.
+    /// Indexes a text, which may have several parts, and replaces any text with the same number. Numbers should be
+    /// small, because they are array indexes.
     package mutating func set(_ number: UInt32, _ parts: [String]) {
         remove(number)
         while texts.count <= Int(number) {
@@ -109,7 +110,7 @@ package struct TextIndex: Sendable {
         totalLength -= text.length
         totalPostings -= text.terms.count
         count -= 1
-        // Terms without a text are kept until there are many.
+        // Compact the dictionary once unused terms dominate it.
         if terms.count > 2 * liveTerms + 4_096 { renumber() }
     }
 
@@ -136,7 +137,7 @@ package struct TextIndex: Sendable {
         list.partitionPoint { $0.text >= text }
     }
 
-    /// Forgets terms that no text has.
+    /// Removes unused terms from the dictionary and renumbers the others.
     private mutating func renumber() {
         var kept = ByteMap<()>()
         var lists: [[Posting]] = []

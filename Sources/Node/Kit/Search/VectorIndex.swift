@@ -21,9 +21,9 @@ package struct VectorIndex: Sendable {
     /// The number of vectors compared in an approximate search.
     static let candidates = 400
 
-    /// By dimension.
+    /// The vectors, grouped by their number of dimensions.
     private var blocks: [Int: Block] = [:]
-    /// By number.
+    /// The location of each vector in `blocks`, by entry number.
     private var positions: [UInt32: (dimension: Int, at: Int)] = [:]
 
     var count: Int { positions.count }
@@ -51,7 +51,7 @@ package struct VectorIndex: Sendable {
         return lanes
     }
 
-    /// Sets the vector of a number. Nil removes it, and so does a vector of zeroes.
+    /// Sets an entry's vector. Nil or a zero vector removes it.
     mutating func set(_ number: UInt32, _ vector: [Float]?) {
         remove(number)
         guard let vector, let lanes = Self.unit(vector) else { return }
@@ -65,7 +65,7 @@ package struct VectorIndex: Sendable {
         byteCount += Self.bytes(vector.count)
     }
 
-    /// The last vector of the dimension moves to where the removed one was.
+    /// Removes an entry's vector. The last vector of the block fills the gap.
     mutating func remove(_ number: UInt32) {
         guard let (dimension, at) = positions.removeValue(forKey: number), var block = blocks[dimension] else { return }
         blocks[dimension] = nil

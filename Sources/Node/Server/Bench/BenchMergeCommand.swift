@@ -66,9 +66,9 @@ struct BenchMergeCommand: Command {
 struct MergeResult {
     let settings: BenchMergeCommand
     let frames: Int
-    /// Nanoseconds to apply the documents, one for each repeat.
+    /// The time to create the documents in each repetition, in nanoseconds.
     var fills: [UInt64] = []
-    /// Nanoseconds to apply the writes, one for each repeat.
+    /// The time to apply the measured writes in each repetition, in nanoseconds.
     var merges: [UInt64] = []
     /// Entries that were not applied, in the worst repeat.
     var missing = 0

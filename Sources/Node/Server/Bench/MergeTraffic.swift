@@ -36,8 +36,8 @@ struct MergeReader: ~Copyable {
         node = NodeCore(settings, wallMilliseconds: wallMs, now: moment, rng: SeededRandom(seed: 1))
     }
 
-    /// Takes one frame. The first frame of a link opens the link. `written` holds the node's own frames until the next
-    /// call.
+    /// Passes one frame to the node, and opens the link if it is new. `written` holds the node's own frames until the
+    /// next call.
     @inline(__always) mutating func take(_ frame: RawSpan, on link: LinkID) {
         effects.removeAll()
         if links.insert(link).inserted { handle(.linkOpened(link, dialled: nil), RawSpan()) }
@@ -114,7 +114,7 @@ struct MergeWriters: ~Copyable {
         return writers.traffic
     }
 
-    /// A value of 16 bytes.
+    /// Derives a 16-byte field value from a number.
     private static func value(_ number: UInt64) -> [UInt8] {
         (0..<16).map { UInt8(ascii: "a") + UInt8(number >> ($0 * 4) & 15) }
     }
@@ -124,7 +124,7 @@ struct MergeWriters: ~Copyable {
             let me = Member(
                 replica: ReplicaID(UInt64(i + 1) << 40), name: "writer\(i)", gossip: address(i),
                 incarnation: Incarnation(epoch: 1), nonce: UInt64(i))
-            // Only the first writer repairs the reader. The others need no more than their unsent entries.
+            // Only the first writer sends the reader its missing entries, so only it needs to retain the whole log.
             let settings = Cluster.Settings(
                 me: me, name: "hypha", seeds: [], profile: .lan,
                 replication: .init(retention: .init(bytes: i == 0 ? logBytes : 16 << 20)))
@@ -153,7 +153,7 @@ struct MergeWriters: ~Copyable {
         deliver()
     }
 
-    /// The reader loses its link to the first writer.
+    /// Closes the writers' links to the reader.
     private mutating func disconnect() {
         for (link, end) in ends where end.other == Self.reader { give(end.dialler, .linkClosed(link), []) }
     }

@@ -11,7 +11,7 @@ import Transport
 /// From the router onwards, an adapter's request takes the same path as one from a socket.
 final class AdapterExchanges: LoopObserver {
     private final class Running {
-        /// Identifies the exchange: the connection of an HTTP request, or a number of its own.
+        /// Identifies the exchange: the connection of an HTTP request, or a newly allocated id.
         let connection: ConnectionID
         /// The requesting NATS client and its reply subject.
         var inbox: (client: ConnectionID, subject: String)?
@@ -23,7 +23,7 @@ final class AdapterExchanges: LoopObserver {
         var open: Set<RequestID> = []
         var answers: [APIResponse?] = []
         var next: ExchangeStep?
-        /// Whether it is subscribed to a subject under its number, and the messages buffered for it.
+        /// Whether the exchange has subscribed to a subject (`ExchangeStep.listen`), and the messages buffered for it.
         var isListening = false
         var heard: [[UInt8]] = []
         var isStream = false
@@ -37,7 +37,7 @@ final class AdapterExchanges: LoopObserver {
     private final class Client {
         /// The causal token that covers the client's own reads and those made on its behalf.
         var clock: CompactVector?
-        /// Its in-order exchanges; the first one is running.
+        /// The queue of the client's in-order exchanges. The first one is running.
         var line: [Running] = []
         var exchanges = 0
 
@@ -69,7 +69,7 @@ final class AdapterExchanges: LoopObserver {
     private var takenBytes = 0
     /// The maximum number of JSON values in a response that is parsed for an adapter.
     private static let maximumValues = 500_000
-    /// Whether the core got a request in this turn, and so may need another turn.
+    /// Whether a request was sent to the core in this event loop iteration, so that another iteration may be needed.
     private var hasAsked = false
 
     init(_ loop: EventLoop, _ router: Router, _ side: ClientSide) {
@@ -160,7 +160,7 @@ final class AdapterExchanges: LoopObserver {
         startNextExchange(exchange)
     }
 
-    /// An exchange has ended or waits, so the next one of its client may begin.
+    /// Starts the client's next in-order exchange after this one has ended or paused.
     private func startNextExchange(_ exchange: Running) {
         guard let at = exchange.client.line.firstIndex(where: { $0 === exchange }) else { return }
         exchange.client.line.remove(at: at)
@@ -216,7 +216,7 @@ final class AdapterExchanges: LoopObserver {
         side.feed(.request(id, routed, by: claim, after: exchange.client.clock, ack: exchange.ack), body.span.bytes)
     }
 
-    /// Whether a reply of the core is for an adapter.
+    /// Consumes a reply of the core if it belongs to an exchange. Returns false otherwise.
     func take(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) -> Bool {
         guard !asked.isEmpty, let (exchange, index) = asked[request] else { return false }
         if !reply.tokens.clock.isEmpty, let seen = try? CompactVector(text: bytes.extracting(reply.tokens.clock)) {
@@ -224,7 +224,7 @@ final class AdapterExchanges: LoopObserver {
             if client.clock == nil { client.clock = seen } else { client.clock?.merge(seen) }
         }
         takenBytes += body.count
-        // Only a read can be refused afterwards.
+        // Refuse an oversized response only for a read. A write has already taken effect.
         if case .ask(let requests, _)? = exchange.next, requests.indices.contains(index),
             requests[index].method == .get,
             Self.hasTooManyValues(bytes.extracting(body))
@@ -238,7 +238,7 @@ final class AdapterExchanges: LoopObserver {
         return true
     }
 
-    /// Estimates the values by the commas. A response that is no longer than a request body always passes.
+    /// Estimates the number of JSON values by counting commas. A response of at most 1 MiB always passes.
     private static func hasTooManyValues(_ json: RawSpan) -> Bool {
         guard json.byteCount > 1 << 20 else { return false }
         let commas: Int = json.withUnsafeBytes { bytes in bytes.count(where: { $0 == UInt8(ascii: ",") }) }

@@ -11,9 +11,9 @@ import Transport
 ///
 /// It belongs to one event loop: that of the node, or that of an I/O thread (`ClientThreads`).
 final class ClientSide: ClientHandler, Clients, LoopObserver {
-    /// The properties of the node that it needs.
+    /// The node's properties that the client side needs.
     struct Surroundings: Sendable {
-        /// Serves `/ws/echo`, too.
+        /// Whether to serve `/ws/echo`.
         let hasEcho: Bool
         /// How many files the process may open; 0 if that is unknown.
         let descriptors: Int
@@ -24,13 +24,13 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     private(set) var server: ClientServer!
     let loop: EventLoop
-    /// Hands the core an input. The bytes are lent for the call.
+    /// Passes an input to the core. The bytes are valid only during the call.
     var feed: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
-    /// The most posts that reach the core as one input.
+    /// The maximum number of posts that are batched into one input.
     var postsPerBurst = 256
     /// Called after `drain`, when the last client has gone.
     var onDrained: () -> Void = {}
-    /// The addresses of the cluster's nodes, whose pages may use this one.
+    /// The addresses of the cluster's nodes. Web pages that they serve may send requests to this node.
     var members: [String] = []
     /// Reads the credentials of requests.
     private(set) var credentials = Credentials()
@@ -57,7 +57,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     /// The earliest time for the next client-triggered warning, in microseconds.
     private var nextWarningAt: UInt64 = 0
 
-    /// Does not start listening.
+    /// Creates the server without starting to listen.
     init(_ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ node: Surroundings) {
         (self.loop, self.gate, self.node) = (loop, gate, node)
         router = node.hasEcho ? .withEcho : .standard
@@ -139,7 +139,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         feed(.signers(.webTokens, reportedSigners), RawSpan())
     }
 
-    // A key that is removed from the key set ends its connections even if no request makes the node read the file.
+    // When to check the JWKS file again. Polling ensures that removing a key ends its connections even if no request
+    // arrives.
     var deadline: UInt64 { credentials.webTokens.areUsed ? nextKeySetCheck : .max }
 
     func endTurn(now: UInt64) {
@@ -176,7 +177,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         }
     }
 
-    /// Hands the core the posts that were collected. Call it when all sockets of a turn were read.
+    /// Passes the collected posts to the core. Call it after all ready sockets have been read.
     func passPosts() {
         guard let (input, bodies) = posts.take() else { return }
         feed(input, bodies.span.bytes)
@@ -289,7 +290,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         case .pythonClient: document = .python
         case .javaScriptClient: document = .javaScript
         }
-        // Relative links in a document begin at its path, so that has only one form.
+        // Redirect a path with a trailing slash, because it would break the document's relative links.
         let path = bytes.text(head.path.range)
         guard path == "/" || !path.hasSuffix("/") else {
             var lines = HTTPHeaderLines()
@@ -299,7 +300,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         answer(connection, 200, document.contentType, document.headers, document.body)
     }
 
-    /// With all other connections taken, a client can only request the state of the node.
+    /// The error for a request on a spare connection. At the connection limit, only routes that the core itself
+    /// handles, such as `/health`, are served.
     private static let crowded = Refusal(
         .unavailable, "this node has reached its connection limit; close some connections, or connect to another node")
 
@@ -449,7 +451,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     private func answer(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) {
         guard !exchanges.take(request, reply, bytes, body) else { return }
         let connection = ConnectionID(request.rawValue)
-        // The request did not open a stream.
+        // The request got a plain response instead of a stream, so its companion exchange will not start.
         if !companions.isEmpty { companions[connection] = nil }
         recordResponse(connection, status: reply.status)
         if !lines.isEmpty { lines.removeAll() }

@@ -15,7 +15,7 @@ final class ClientThreads: Clients, LoopObserver {
     /// While a thread has more bytes to send than this, the core waits for it.
     private static let maximumUnsentBytes = 64 << 20
 
-    /// A task for an I/O thread.
+    /// Work that the node's loop sends to an I/O thread.
     enum Task: Sendable {
         /// Carry out these effects, whose ranges point into the bytes.
         case effects([Effect], [UInt8])
@@ -39,9 +39,9 @@ final class ClientThreads: Clients, LoopObserver {
 
     private let exchanges: [Exchange]
     private let threads: [ClientThread]
-    /// The effects of the current bytes, by thread.
+    /// For each thread, the effects whose ranges point into the current buffer.
     private var current: [[Effect]]
-    /// The bytes of each `begin` that is not finished. The last ones are current.
+    /// A stack with the buffer of each unfinished `begin` call. The last one is current.
     private var begun: [[UInt8]] = []
     private var outgoing: [[Task]]
     private let onDrained: () -> Void
@@ -110,7 +110,7 @@ final class ClientThreads: Clients, LoopObserver {
         if queueCurrent(with: begun.removeLast()) { bytes = Array(likelySize: bytes.count) }
     }
 
-    /// Returns whether there was an effect.
+    /// Queues the current effects and their buffer for the threads. Returns whether there were any.
     @discardableResult private func queueCurrent(with bytes: [UInt8]) -> Bool {
         var isUsed = false
         for index in current.indices where !current[index].isEmpty {
@@ -212,7 +212,7 @@ struct ClientInputs: Sendable {
 
 /// One I/O thread: a loop that serves clients and passes their inputs to the node's loop.
 private final class ClientThread: LoopObserver {
-    /// While the core has more bytes of inputs to read than this, the thread takes no more from clients.
+    /// The thread stops reading from clients while the core has more than this many bytes of its inputs pending.
     private static let maximumUnreadBytes = 16 << 20
     /// Once this many posts have arrived, they go to the core without waiting for the end of the turn.
     private static let postsPerBatch = 16
@@ -224,7 +224,7 @@ private final class ClientThread: LoopObserver {
     private var inputs = ClientInputs()
     /// When the metrics were handed over, in microseconds of the loop's clock.
     private var metricsSentAt: UInt64 = 0
-    /// Whether any turn has run since then.
+    /// Whether the loop has run since the metrics were handed over, so that they may be outdated.
     private var hasMore = false
     /// The core's backlog of input bytes when this thread last checked.
     private var unreadBytes = 0
@@ -302,7 +302,7 @@ private final class ClientThread: LoopObserver {
             unreadBytes = state.inputBytes
             return state.inputs.count == 1
         }
-        // While it has other batches to take, the core's loop wakes itself.
+        // Wake the core only for the first batch. While more batches are pending, its loop wakes itself.
         if isFirst { node.wake() }
     }
 }
