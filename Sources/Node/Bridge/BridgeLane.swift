@@ -4,7 +4,8 @@ import JSON
 
 /// One direction of a bridge: republishes the events of one cluster in the other.
 ///
-/// Events are written in one batch with the cursor that follows them, so after any outage the lane resumes exactly
+/// A bridge is an ordinary client of both clusters. A lane subscribes to the source, and writes each batch of events to
+/// the target together with the source's cursor, in one atomic request. After any outage it therefore resumes exactly
 /// where it stopped.
 package final class BridgeLane: Sendable {
     /// The shared context namespace for cursors. A key consists of the source cluster's name and the shared patterns.

@@ -2,13 +2,13 @@ import HyphaClient
 import Synchronization
 import Transport
 
-// The bridge between async code and code that blocks its thread: the main thread, and the threads of the gateway and
-// the runner.
+// Adapters between async code and code that blocks its thread: the main thread, and the threads of the gateway and the
+// runner.
 
 /// Runs an async operation and blocks until it ends. Never call it from a task, where it would block a thread of the
 /// cooperative pool.
 ///
-/// - Parameter isCancelled: Polled twice a second on the calling thread. If it returns true, the operation is cancelled.
+/// `isCancelled` is polled twice a second on the calling thread. If it returns true, the operation is cancelled.
 @discardableResult
 package func blockingWait<Value: Sendable>(
     unless isCancelled: () -> Bool = { false }, _ operation: @escaping @Sendable () async throws -> Value

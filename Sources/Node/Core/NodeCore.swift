@@ -252,8 +252,8 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Passes applied changes, occurrences and private events to the services, in log order. This includes writes that
     /// the services make meanwhile.
     ///
-    /// Services may react to their own writes without end. Once the meter is exhausted, they only update their views,
-    /// and their reactions wait for the next turn.
+    /// Services could react to their own writes forever. Once the meter is exhausted, they therefore only update their
+    /// indexes, and their background work waits for the next event loop iteration.
     mutating func follow(_ reaction: inout Reaction) {
         var hasAdvanced = false
         while !engine.notifications.isEmpty {

@@ -15,7 +15,7 @@ package struct KeyMaterial: Sendable {
 /// The measurements that need clocks and sockets, which the server attaches to `/health` and `/metrics`.
 package struct ServerStatus: Sendable {
     let connections: Int
-    /// The longest turn of the event loop in the last ten seconds.
+    /// The longest event loop iteration of the last ten seconds.
     let longestTurnMicroseconds: UInt64
     /// A disk fault that a tenant's core has found. The node's own core may not have written since.
     let tenantProblem: HealthProblem?

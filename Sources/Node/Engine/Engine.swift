@@ -5,12 +5,20 @@ import JSON
 /// The part of a node that stores and replicates state: the log; the documents, events and signals derived from it; the
 /// subscribed clients; snapshots; and the disk.
 ///
-/// The engine never calls a service. It lists applied entries (`Change`) and notifications about clients and peers
-/// (`Occurrence`), and the core passes them to the services.
-///
 /// The replicated log is the source of truth. Local writes and entries from peers take the same path: they are appended
 /// to the log, and then applied in log order to the event index, the documents and the signals. The engine performs no
 /// I/O. Its methods read the time from a `Reaction` and append their effects to it.
+///
+/// The engine never calls a service. It lists applied entries (`Change`) and notifications about clients and peers
+/// (`Occurrence`), and the core passes them to the services.
+///
+/// Terms used throughout this module:
+/// - A *stamp* is a hybrid logical timestamp, which orders writes across the cluster.
+/// - A *position* is an entry's index in this node's merged view of all logs. It means nothing to other nodes.
+/// - A node has *read* an entry once it has received and applied it, and *holds* it until retention drops it.
+/// - A member is *present* if it is alive or suspect. The *roster* lists the members that majorities are computed from,
+///   including absent ones that may return.
+/// - A *signal* is a score that decays over time. SEMP events reward or penalize it.
 package struct Engine: ~Copyable, Sendable {
     /// The version that `/health` and `hypha --version` show.
     package static let version = "0.2.0-dev"
@@ -207,7 +215,7 @@ package struct Engine: ~Copyable, Sendable {
         if presence.hasDelta { sendPresence(&reaction) }
         cluster.sendWaiting(into: &clusterEffects, &reaction.bytes)
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
-        // Avoids allocating an array of deadlines, because this runs after every input.
+        // Compute the minimum without allocating an array of deadlines, because this runs after every input.
         var due = wakes.cluster
         func consider(_ wake: Instant?) { if let wake { due = min(due ?? wake, wake) } }
         consider(wakes.chores)

@@ -9,11 +9,12 @@ import Transport
 ///
 /// Tenants are therefore as isolated as separate clusters: no request of one tenant can reach the data of another.
 final class Instance {
-    /// The tenant; empty for the node's own.
+    /// The tenant's name; empty for the node's own core.
     let tenant: String
-    /// `TenantIdentity.id`, which names the tenant's keys, links and directory; empty for the node's own.
+    /// The tenant's unique id (`TenantIdentity.id`), from which its keys, links and directory are derived; empty for
+    /// the node's own core.
     let realm: String
-    /// Different for each instance of the process, 0 for the node's own.
+    /// A number that is unique among the running instances; 0 for the node's own core.
     let number: UInt32
     let store: DurableStore?
     var core: NodeCore
@@ -28,7 +29,7 @@ final class Instance {
         self.core = core
     }
 
-    /// Releases its files on a graceful stop.
+    /// Releases the instance's files on a graceful stop.
     func close() {
         store?.close()
         (core.engine.settings.marker as? MarkerFile)?.remove()
@@ -55,14 +56,14 @@ final class Instance {
 
     // MARK: - Keys and datagrams of tenants
 
-    /// The prefix of a tenant's datagrams: a byte that starts no other datagram of a cluster with keys, then the hash
-    /// of the realm.
+    /// The five-byte prefix that identifies a tenant's datagrams: 0x74, which starts no other datagram in a cluster
+    /// with keys, and four bytes of the hash of the tenant's id.
     static func mark(of realm: String) -> UInt64 {
         UInt64(0x74) | XXH64.hash(Array(realm.utf8).span.bytes) << 8 & 0xff_ffff_ff00
     }
     static let markBytes = 5
 
-    /// The keys of a tenant's cluster. Each node computes them from those of the whole cluster.
+    /// Derives a tenant's keys from the cluster's keys. Every node computes the same ones.
     static func secrets(of realm: String, from secrets: Cluster.Secrets, _ library: OpenSSL) -> Cluster.Secrets {
         var derived = Cluster.Secrets(
             ring(of: realm, from: secrets, library), sealing: secrets.sealing, cipher: secrets.cipher)

@@ -40,10 +40,10 @@ enum Invocation {
             rest = Array(rest.dropFirst()) + ["--help"]
         default: break
         }
-        // `data` and `bench` have subcommands.
+        // Some commands, such as `data` and `bench`, have subcommands.
         let subcommands = commands.filter { $0.page.name.hasPrefix("\(word) ") }
         let kinds = subcommands.map { String($0.page.name.dropFirst(word.count + 1)) }
-        // `members` is a command of its own, too.
+        // A word with subcommands can also be a command by itself, as `members` is.
         let isCommand = commands.contains { $0.page.name == word } && !(rest.first.map(kinds.contains) ?? false)
         if !subcommands.isEmpty, !isCommand {
             let expected = "\(word): expected \(kinds.dropLast().joined(separator: ", ")) or \(kinds[kinds.count - 1])"

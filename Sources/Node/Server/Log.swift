@@ -19,7 +19,7 @@ struct Log: Sendable {
     static let formats: [(String, Format)] = [("text", .text), ("json", .json)]
     static let levels = LogLevel.allCases.map { ("\($0)", $0) }
 
-    /// The node's name; nil where `hypha cluster` puts it in front of the lines.
+    /// The node's name; nil if `hypha cluster` prefixes the lines with it.
     let name: String?
     let format: Format
     /// Records below this level are not written. Copies of the log share it.
@@ -28,7 +28,7 @@ struct Log: Sendable {
         nonmutating set { threshold.level.store(newValue.rawValue, ordering: .relaxed) }
     }
     private let threshold: Threshold
-    /// Takes one whole line with its newline.
+    /// Receives each formatted line, including its newline.
     var sink: @Sendable ([UInt8]) -> Void
 
     init(

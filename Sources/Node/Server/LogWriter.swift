@@ -38,7 +38,7 @@ final class LogWriter: Sendable {
         }
     }
 
-    /// Takes one whole line, and returns at once.
+    /// Queues one complete line without blocking.
     func write(_ line: [UInt8]) {
         state.withLock { state in
             guard state.waiting.count + line.count <= Self.limitBytes else {
@@ -64,7 +64,7 @@ final class LogWriter: Sendable {
     /// Reopens the file by name, after log rotation. If that fails, it throws and keeps writing to the old file.
     func reopen(_ path: String) throws(Problem) {
         let fresh = FileDescriptor(adopting: try Self.open(path))
-        // The writing thread keeps its descriptor number.
+        // Replace the file behind the existing descriptor, so that the writing thread needs no change.
         _ = dup2(fresh.raw, descriptor)
         _ = fcntl(descriptor, F_SETFD, FD_CLOEXEC)
     }

@@ -10,7 +10,7 @@ import Transport
 final class SeedResolver: Sendable {
     struct Found: Equatable, Sendable {
         var addresses: [SocketAddress] = []
-        /// Why some names have no address.
+        /// An error message for each name that could not be resolved.
         var problems: [String] = []
     }
 
@@ -23,7 +23,7 @@ final class SeedResolver: Sendable {
     private let state = Mutex(State())
     private let signal = Semaphore()
 
-    /// Wakes the loop when a lookup has a result. The thread lives as long as the process.
+    /// Starts the resolver thread, which lives as long as the process. It calls `waker` after each lookup.
     init(_ waker: EventLoop.Waker) { BackgroundThread.start { self.run(waker) } }
 
     private func run(_ waker: EventLoop.Waker) -> Never {

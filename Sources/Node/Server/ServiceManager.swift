@@ -7,7 +7,8 @@ final class ServiceManager: LoopObserver {
     private var address = sockaddr_un()
     private var length: socklen_t
     private let loop: EventLoop
-    /// Half the manager's watchdog timeout, in microseconds; nil if it has no watchdog.
+    /// The interval between watchdog notifications in microseconds, which is half the manager's timeout; nil if it has
+    /// no watchdog.
     private let pulse: UInt64?
     /// When to send the next watchdog notification.
     private(set) var deadline = UInt64.max

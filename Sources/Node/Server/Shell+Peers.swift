@@ -7,7 +7,8 @@ import Transport
 extension Shell: LinksHandler, DatagramHandler {
     func linkOpened(_ link: TransportLinkID, dialled: SocketAddress?, key: LinkKey?) {
         let tenant = key.flatMap { tenants.instances[$0.realm] }
-        // A tenant can stop during the handshake. Its link must not pass for one of the node's own core.
+        // The tenant may have stopped during the handshake. Close the link, or it would be treated as a link of the
+        // node's own core.
         guard tenant != nil || (key?.realm ?? "").isEmpty else { return links.hangUp(link, flush: false) }
         if let tenant { tenants[link] = tenant }
         if !(tenant ?? own).core.engine.cluster.membership.me.gossip.isSpecific, let local = links.localAddress(link) {
@@ -24,7 +25,7 @@ extension Shell: LinksHandler, DatagramHandler {
     }
 
     func handshakeFailed(_ remote: SocketAddress, reason: String) {
-        // Any remote host can trigger these log lines.
+        // Rate-limit the warning by host, because any remote host can trigger it.
         let host = SocketAddress(high: remote.high, low: remote.low, port: 0)
         let isNews = loop.now >= strangers[host, default: 0] && strangers.count < 1_024
         if isNews { strangers[host] = loop.now + 600_000_000 }

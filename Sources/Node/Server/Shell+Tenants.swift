@@ -46,7 +46,8 @@ extension Shell {
         }
     }
 
-    /// A tenant's core knows only the nodes that it has met, but it runs on every node of the cluster's roster.
+    /// The cluster size for tenants' majorities. A tenant's core knows only the nodes that it has met, so the size
+    /// comes from the node's own roster.
     private var tenantClusterSize: Int { max(settings.clusterSize, own.core.engine.cluster.roster.electorate.count) }
 
     /// Gives a core the settings that take effect without a restart.
@@ -107,7 +108,7 @@ extension Shell {
                 // Closes the tenant's links, and refuses new ones from nodes that still run it.
                 useLinkKeys()
                 stopIfDone()
-            // The node's own core does this for all.
+            // The node's own core handles these on behalf of all tenants.
             case .seek, .tenants, .removed, .leaving: break
             case .reply(let id, _, _):
                 tenants[id.rawValue] = nil

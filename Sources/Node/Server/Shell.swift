@@ -49,9 +49,15 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
 /// The arguments after `hypha serve`.
 private var serveArguments: [String] { Array(CommandLine.arguments.dropFirst(2)) }
 
-/// The server around the core. It turns data from sockets into inputs, and effects into writes to sockets.
+/// The server around the core, and the only part of a node that performs I/O.
+///
+/// It runs one event loop, which turns socket activity, timers and disk results into inputs for `NodeCore`, and
+/// executes the effects that the core returns. All cores, the node's own and one for each tenant (`Instance`), run on
+/// the loop's thread. Blocking work has its own threads: the disk (`DiskThread`), name resolution (`SeedResolver`) and
+/// logging (`LogWriter`). With `--io-threads`, client sockets move to threads too (`ClientThreads`).
 final class Shell {
-    /// How long a leaving node waits for its clients and peers, in microseconds. SIGTERM has to end it within 5 s.
+    /// How long a leaving node waits for its clients and peers, in microseconds. The process must exit within 5 s of
+    /// SIGTERM.
     private static let drainMicroseconds: UInt64 = 4_400_000
 
     /// Reloads the settings. Called on SIGHUP, unless the node was started in a terminal: then the signal means that
@@ -69,7 +75,7 @@ final class Shell {
     /// The initial settings of tenants' cores.
     var settings: NodeSettings
     let directory: String
-    /// One side on this loop, or one for each I/O thread.
+    /// The client-facing servers: one on this loop, or one for each I/O thread. Empty once the threads own them.
     private var sides: [ClientSide] = []
     var clients: (any Clients)!
     private var threads: ClientThreads?
@@ -236,8 +242,8 @@ final class Shell {
         return Instance(tenant: settings.tenant ?? "", realm: realm, number: number, store: store, core)
     }
 
-    /// Opens a core's decision marker, and passes it the crashes of its earlier processes. A node without a data
-    /// directory is recognised by its peer address.
+    /// Opens a core's `DecisionMarker`, and adds the crashes that it has recorded to the settings. Without a data
+    /// directory, the marker file is in shared memory, named after the user, the peer address and the cluster.
     private func openMarker(_ settings: inout NodeSettings, directory: String?) {
         let name = Array("\(geteuid()) \(datagrams.address) \(settings.cluster)".utf8)
         let path =
@@ -270,7 +276,7 @@ final class Shell {
         }
     }
 
-    /// The cluster key from which `linkKeys` has made a key.
+    /// The id of the cluster key from which `linkKeys` derived a link key.
     static func clusterKeyID(of key: LinkKey) -> ClusterKey.ID? {
         key.name.split(separator: "/").last.flatMap { ClusterKey.ID(String($0)) }
     }
@@ -473,7 +479,7 @@ final class Shell {
         return address
     }
 
-    /// An id for a new log: for each start of a node in memory, and for each new data directory.
+    /// A random, non-zero replica id.
     static func freshReplica() -> ReplicaID {
         var number = Entropy.next()
         while number == 0 { number = Entropy.next() }
@@ -518,7 +524,8 @@ final class Shell {
         instance.handle(input, bytes, at: loop.now)
     }
 
-    /// The value that a route needs and only the server has: measurements or random bytes.
+    /// The data that the server attaches to a request because the core cannot produce it: random key material, a new
+    /// token, or measurements.
     private func attachment(for request: Request, _ instance: Instance) -> (any Sendable)? {
         let type = request.endpoint?.operation.attachment
         if type == KeyMaterial.self { return KeyMaterial(SystemCipher.randomBytes(36)) }
@@ -556,7 +563,8 @@ final class Shell {
     private func takeDiskResults(of instance: Instance) {
         for result in instance.store?.takeResults() ?? [] {
             if case .failed(let reason) = result {
-                // Responses that wait for the disk are never sent, and every acknowledged write is on disk.
+                // Stopping is safe: every acknowledged write is on the disk, and responses that still wait for it are
+                // never sent.
                 log(
                     .error,
                     "the disk failed: \(reason); the node is stopping because it cannot store writes; repair the disk, "
@@ -572,7 +580,8 @@ final class Shell {
 
     private func carryOut(_ instance: Instance) {
         guard !instance.effects.list.isEmpty || !instance.effects.bytes.isEmpty else { return }
-        // Moved out, since carrying out an effect may feed an input, and moved back to keep the memory.
+        // Move the effects out, because executing one may feed the core another input. The buffer is moved back for
+        // reuse.
         var work = Effects()
         swap(&work, &instance.effects)
         clients.begin(work.bytes)
@@ -644,7 +653,7 @@ final class Shell {
     }
 }
 
-// Transport and Gossip have address types of their own.
+// Converts between the address types of the modules `Transport` and `Gossip`.
 extension SocketAddress {
     init(_ address: Address) { self.init(high: address.high, low: address.low, port: address.port) }
 }

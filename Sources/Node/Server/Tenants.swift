@@ -2,15 +2,16 @@ import Engine
 import NodeCore
 import Transport
 
-/// The tenants' cores at this node, and which links and clients are theirs. All others are the node's own.
+/// The tenants' cores on this node, and the routing of links, datagrams and clients to them. Everything else goes to
+/// the node's own core.
 struct Tenants {
-    /// The running cores by realm, including those of removed tenants that are still leaving.
+    /// The running cores by tenant id, including those of removed tenants that are still leaving.
     private(set) var instances: [String: Instance] = [:]
     /// The tenants that exist, by name. New requests reach only these.
     var current: [String: TenantIdentity] = [:]
     private var marks: [UInt64: Instance] = [:]
     private var links: [TransportLinkID: Instance] = [:]
-    /// Clients with a pending request or an open stream.
+    /// The core of each tenant client that has a pending request or an open stream.
     private var clients: [UInt64: Instance] = [:]
 
     var isEmpty: Bool { instances.isEmpty }
@@ -27,7 +28,7 @@ struct Tenants {
         clients = clients.filter { $0.value !== instance }
     }
 
-    /// A number for a new instance that no other one has. It must fit the 8 bits that `Instance.channel` has for it.
+    /// An unused instance number; nil if all are taken. It must fit the 8 bits that `Instance.channel` has for it.
     var freeNumber: UInt32? {
         let taken = Set(instances.values.map(\.number))
         return (UInt32(1)...255).first { !taken.contains($0) }

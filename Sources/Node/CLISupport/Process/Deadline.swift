@@ -6,7 +6,7 @@ package struct Deadline {
 
     package init(milliseconds: Int) { end = MonotonicClock.now() + UInt64(milliseconds) * 1_000 }
 
-    /// Rounded up; 0 once the deadline has passed.
+    /// The time left in milliseconds, rounded up; 0 once the deadline has passed.
     package var remainingMs: Int {
         let now = MonotonicClock.now()
         return now < end ? Int((end - now + 999) / 1_000) : 0

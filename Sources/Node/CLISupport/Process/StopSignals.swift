@@ -1,7 +1,7 @@
 import CEpoll
 import Glibc
 
-/// Notices Ctrl-C and SIGTERM.
+/// Blocks SIGINT, SIGTERM and SIGHUP, and lets the caller wait for them instead.
 package struct StopSignals: ~Copyable {
     private let descriptor: Int32
 

@@ -10,8 +10,8 @@ package struct Surroundings {
         throw Problem("no such file")
     }
 
-    /// The variable with a secret that replaces a token at a gateway. `hypha run` shares one between its gateway and
-    /// its agents, whose tokens expire while they run.
+    /// The environment variable with a shared secret that a gateway accepts instead of a token. `hypha run` gives one
+    /// to its gateway and its agents, because the agents' tokens expire while they run.
     package static let gatewaySecretVariable = "HYPHA_GATEWAY_SECRET"
 
     package init() {}

@@ -16,7 +16,7 @@ package enum Read {
         return text
     }
 
-    /// One of a few words.
+    /// A parser that accepts one of these words, and suggests the nearest one otherwise.
     package static func choice<Value>(_ choices: [(String, Value)]) -> (String) throws(BadValue) -> Value {
         { (text) throws(BadValue) in
             if let found = choices.first(where: { $0.0 == text }) { return found.1 }
@@ -44,7 +44,7 @@ package enum Read {
         }
     }
 
-    /// Milliseconds from `500ms`, `2s`, `1.5m` or `1h`, within bounds.
+    /// A parser for durations such as `500ms`, `2s`, `1.5m` or `1h`. The result and `range` are in milliseconds.
     package static func duration(_ range: ClosedRange<UInt64>) -> (String) throws(BadValue) -> UInt64 {
         { (text) throws(BadValue) in
             guard let milliseconds = quantity(text, units: durationUnits) else {
@@ -57,7 +57,7 @@ package enum Read {
         }
     }
 
-    /// Bytes from `64KiB`, `1.5GiB`, `100MB` or a plain number, within bounds.
+    /// A parser for sizes such as `64KiB`, `1.5GiB`, `100MB` or a plain number. The result and `range` are in bytes.
     package static func size(_ range: ClosedRange<Int>) -> (String) throws(BadValue) -> Int {
         { (text) throws(BadValue) in
             guard let bytes = quantity(text, units: sizeUnits).flatMap({ Int(exactly: $0) }) else {
@@ -139,14 +139,14 @@ package enum Read {
     }
 }
 
-/// `2s`, `1m` or `1500ms`: the largest unit that divides `milliseconds`.
+/// Formats a duration in the largest unit that divides it, such as `2s`, `1m` or `1500ms`.
 package func durationText(_ milliseconds: UInt64) -> String {
     for (unit, size) in [("h", 3_600_000), ("m", 60_000), ("s", 1_000)] as [(String, UInt64)]
     where milliseconds >= size && milliseconds.isMultiple(of: size) { return "\(milliseconds / size)\(unit)" }
     return "\(milliseconds)ms"
 }
 
-/// `1GiB`, `64KiB` or `1000B`: the largest unit that divides `bytes`.
+/// Formats a size in the largest unit that divides it, such as `1GiB`, `64KiB` or `1000B`.
 package func sizeText(_ bytes: Int) -> String {
     for (unit, shift) in [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)]
     where bytes >= 1 << shift && bytes.isMultiple(of: 1 << shift) { return "\(bytes >> shift)\(unit)" }

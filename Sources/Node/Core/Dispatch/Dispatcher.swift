@@ -115,7 +115,7 @@ struct Dispatcher: Sendable {
         case .sent: return nil
         case .proposed: throw NodeError(.internalError, "a route without a coordinator has made a proposal")
         case .restart:
-            // The pause keeps two nodes that disagree from exchanging frames at full speed.
+            // Pause before the restart, so that two nodes that disagree do not retry in a busy loop.
             let due = reaction.now.advanced(milliseconds: 20)
             parked.add(ParkedRequests.Entry(job: job, body: body.array, keys: [], isLongPoll: false, due: due))
             return nil

@@ -5,15 +5,16 @@ import JSON
 
 /// The frames in which a node forwards requests to their coordinators.
 ///
-/// | frame | bytes |
-/// |---|---|
-/// | 0 request | number, the route's key, its path, query and header parameters, the caller with its grants, the body, the attachment, a version vector |
-/// | 1 decision | number, status, flags (1 proposal, 2 stamp, 4 entity tag), the stamp, the tag, the body, the head of the sender's log and, unless that is 0, the log's id |
-/// | 2 not now | number: the sender is not the coordinator, or has not read far enough |
-/// | 3 withdrawal | number: the request has ended without using its proposal |
+/// A frame starts with a byte for its kind and the request's number. The kinds are:
+/// - 0, request: the route's key; the path, query and header parameters; the caller with its grants; the body; the
+///   attachment; and a version vector.
+/// - 1, decision: the status; flags (1 proposal, 2 stamp, 4 entity tag); the stamp; the tag; the body; the head of the
+///   sender's log; and, unless that is 0, the log's id.
+/// - 2, not now: the sender is not the coordinator, or has not caught up.
+/// - 3, withdrawal: the request has ended without using its proposal.
 ///
 /// Numbers and counts are varints. Texts and bodies follow their length. The receiver of a request never passes it on,
-/// so requests cannot go in circles.
+/// so requests cannot loop.
 enum ForwardFrame: Sendable {
     struct Forwarded: Sendable {
         let key: String

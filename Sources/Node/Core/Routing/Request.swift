@@ -95,7 +95,7 @@ package final class Request: Sendable, CustomStringConvertible {
         (traits, needsAttachment) = (operation?.traits ?? .status, operation?.attachment != nil)
     }
 
-    /// The same request with a value that only the server has.
+    /// Returns a copy of the request with the server's attachment (`Operation.attachment`).
     package func attaching(_ value: any Sendable) -> Request {
         Request(route, parameters, description, attachment: value)
     }

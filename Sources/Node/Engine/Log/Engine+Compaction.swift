@@ -8,7 +8,8 @@ import Gossip
 /// `Counters.compactedEarly` records. Operations that arrive late from that member can then only be approximated, and a
 /// late write may survive a deletion that the member never received.
 extension Engine {
-    /// The maximum number of operations or tombstones compacted per turn, which keeps turns short.
+    /// The maximum number of operations or tombstones compacted at once, so that the event loop is never blocked for
+    /// long.
     private static let compactionsPerTurn = 2_048
     /// Each kind of data kept for absent members may fill `--documents-bytes` divided by this number.
     private static let absentShare = 16

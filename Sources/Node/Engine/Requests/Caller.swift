@@ -27,7 +27,7 @@ package struct Caller: Equatable, Sendable {
 
     /// The name in its credential; nil for the node and for an operator without a credential.
     package var subject: String? { rights.subject.isEmpty ? nil : rights.subject }
-    /// Its grants; nil for an operator, who needs none.
+    /// The caller's grants; nil for an operator, who needs none.
     package var grants: Grants? { rights.grants }
     package var isOperator: Bool { rights.isOperator }
     /// Whether it has presented a valid credential.

@@ -108,7 +108,8 @@ extension Engine {
         return .refused
     }
 
-    /// The approximate limit on response bytes per turn when many waits end at once. The rest follow in the next turn.
+    /// The approximate limit on response bytes per event loop iteration when many waits end at once. The rest follow in
+    /// the next one.
     private static let maximumTurnBytes = 16 << 20
 
     /// The next request whose entries have arrived or whose wait has timed out; nil if there is none.
@@ -200,8 +201,8 @@ extension Engine {
         let hasHeardOfAll =
             isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
             && cluster.replication.isSurveyed(throughMs: cluster.stampMs(now) - min(youngestMs, cluster.stampMs(now)))
-        // A returning member may still write to a log that was retired here, until its handshake or a survey shows
-        // otherwise.
+        // Treat all logs of members without a report as still growing, even retired ones. A returning member may write
+        // to a log that was retired here, until its handshake or a survey of all members shows otherwise.
         if cluster.mesh.isFull || !hasHeardOfAll { logs += unheard.flatMap(cluster.log.allLogs) }
         let linked = others - unheard.count
         return PeerKnowledge(

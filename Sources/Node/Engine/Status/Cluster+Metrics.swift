@@ -1,7 +1,6 @@
 import CRDT
 import Gossip
 
-
 extension Membership {
     package func writeMetrics(into out: inout MetricsWriter) {
         let members = self.members

@@ -10,7 +10,7 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
     /// This many nodes, including this one, hold the entry, whether or not they are durable.
     case memory(Int)
 
-    /// The most nodes that a level may require.
+    /// The highest node count that a level may require.
     package static let maximum = 1_024
 
     /// The accepted syntax, for error messages.

@@ -5,8 +5,9 @@ import Gossip
 /// because it stopped in the middle of a snapshot merge.
 ///
 /// The node fetches the missing entries from its peers like any node that is behind, and serves no requests meanwhile.
-/// It then applies the blocked entries that no peer had, and skips any gaps that remain. A state with gaps could expose
-/// part of an atomic write, so a damaged node does this only after it has reached every member of the roster.
+/// It then applies the blocked entries that no peer had, and treats any entries that are still missing as lost. A state
+/// with gaps could expose part of an atomic write, so a damaged node does this only after it has reached every member
+/// of the roster.
 struct Recovering: Sendable {
     var blocked: [SnapshotPart]
     /// The last blocked entry of each log.

@@ -37,7 +37,7 @@ extension Engine {
         }
     }
 
-    /// The most parts that are submitted before waiting for the disk.
+    /// The maximum number of parts that are submitted before waiting for the disk.
     private static let partsInARow = 16
 
     mutating func beginSaving(_ reaction: inout Reaction) {

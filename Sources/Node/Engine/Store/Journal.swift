@@ -3,8 +3,8 @@ import Gossip
 
 /// The write-ahead log of a durable node: every change to its state, in order.
 ///
-/// Records accumulate in a buffer. At the end of a turn they go to the disk as one commit, or with the next one if the
-/// disk is still busy (group commit). The journal does not interpret records.
+/// Records accumulate in a buffer. At the end of each event loop iteration they go to the disk as one commit, or with
+/// the next one if the disk is still busy (group commit). The journal does not interpret records.
 struct Journal: Sendable {
     /// The job that the disk is working on.
     struct Flight: Sendable {

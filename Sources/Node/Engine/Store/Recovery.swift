@@ -327,7 +327,7 @@ struct Recovery: ~Copyable {
         damage.append(what)
     }
 
-    /// The most losses that are reported individually.
+    /// The maximum number of losses that are reported individually.
     private static let maximumDamage = 100
 
     // MARK: - Applying

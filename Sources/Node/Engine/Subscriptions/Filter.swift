@@ -6,7 +6,7 @@ import CRDT
 /// A filter matches one kind of event: bus events if it names a topic, and SEMP events otherwise. The topic `Messages`
 /// selects chat messages, and `hypha.direct_messages` selects direct messages between agents.
 package struct Filter: Hashable, Sendable {
-    /// The most entries of `types` or `agents`.
+    /// The maximum number of entries in `types` or `agents`.
     static let maximumChoices = 64
     /// The limit on `types.count * agents.count`, because each combination takes an entry in `FilterIndex`.
     static let maximumPairs = 1_024

@@ -8,7 +8,7 @@ extension Filter {
     private static let expectedPattern =
         "expected dot-separated segments, with * for one segment and a final > for the rest, such as ui.*.done or ui.>"
 
-    /// The most payload fields that one filter can test.
+    /// The maximum number of payload fields that one filter can test.
     private static let maximumPayloadTests = 16
     /// The maximum size of these fields and their values as JSON, in bytes.
     private static let maximumPayloadBytes = 4_096

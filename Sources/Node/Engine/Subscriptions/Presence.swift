@@ -18,7 +18,7 @@ package struct ConsumerID: Hashable, Comparable, Sendable {
 /// sessions are kept while it is a present member, with or without a link. After it is declared dead or restarts, they
 /// stay visible for a grace period, so that an agent that reconnects elsewhere never appears offline.
 package struct Presence: Sendable {
-    /// The most sessions that are kept per peer.
+    /// The maximum number of sessions that are kept per peer.
     static let maximumSessions = 65_536
     /// The maximum number of sessions that stay visible after their node is gone.
     static let maximumLingering = 65_536

@@ -61,7 +61,7 @@ package struct Resume: Sendable {
 
 /// Replays missed events to clients that resume from a cursor. `docs/reference/events.md#cursors` has the rules.
 extension Engine {
-    /// The most bytes that are sent before waiting for the client to drain its output.
+    /// The maximum number of bytes that a replay sends before it waits for the client to drain its output.
     private static let resumeBytes = 256 << 10
 
     /// Starts a replay from a cursor. A nil cursor requests all retained events, and has no gaps.

@@ -5,7 +5,7 @@ import Gossip
 /// The sessions at this node and their subscriptions. Sessions with the same subscription share a channel, so that each
 /// event is framed once for all of them. An index finds the channels that match an event.
 package struct Sessions: Sendable {
-    /// The most filters of one session.
+    /// The maximum number of filters per session.
     package static let maximumFilters = 64
     /// The maximum number of segments in all patterns of one connection. Each segment takes a node in the filter index.
     private static let maximumSegments = 1_024
@@ -86,7 +86,7 @@ package struct Sessions: Sendable {
     /// The number of distinct subscriptions.
     var channelCount: Int { numbers.count + 1 }
     var filterCount: Int { index.count }
-    /// Whether no session at this node subscribes to any public event, so that delivery can be skipped.
+    /// Whether no channel can match an event, so that live delivery can be skipped.
     package var isSilent: Bool { index.isEmpty && channels[0]?.listeners == 0 }
     /// The channels whose sessions get cursors, sorted.
     var channelsWithCursors: [ChannelID] { cursorChannels.sorted() }

@@ -22,7 +22,7 @@ package struct SignalWatch: Sendable {
         }
     }
 
-    /// The most pending signals of one client. Beyond that, it is disconnected as too slow.
+    /// The maximum number of pending signals per client. Beyond that, it is disconnected as too slow.
     static let maximumPending = 65_536
 
     /// The scopes to watch; empty means all scopes.
@@ -42,7 +42,7 @@ package struct SignalWatch: Sendable {
 /// Distributes signal changes to the sessions that watch them. The work grows with changes times watchers, so it is
 /// done in batches across several event loop iterations.
 struct SignalFeed: Sendable {
-    /// The most signals that are queued for a watcher, or sent to it, at once.
+    /// The maximum number of signals that are queued for a watcher, or sent to it, at once.
     static let batchSize = 1_024
 
     /// Changed signals that are in no batch yet.

@@ -72,7 +72,7 @@ extension Engine {
     }
 
     private static let maximumDoublings: UInt64 = 9
-    /// The most minutes of operations that are compared. This far exceeds the window for late operations.
+    /// The maximum number of per-minute hashes that are compared. This far exceeds the window for late operations.
     private static let maximumMinutes = 4_096
 
     /// The minutes in which a peer's operations differ from the local ones, among those that neither has folded.

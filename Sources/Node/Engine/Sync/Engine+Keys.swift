@@ -15,7 +15,8 @@ extension Engine {
         }
         let member = try name.map { (name) throws(NodeError) in try self.member(named: name) }
         let evicted = member?.replica
-        // An unlinked member would miss the new key and be locked out too. In a large cluster, neighbours relay keys.
+        // In a full mesh, a member without a link would miss the new key and be locked out along with the evicted one.
+        // In a larger cluster, neighbours relay the key.
         let unlinked = cluster.membership.members.first { member in
             cluster.mesh.isFull && member.isPresent && ![replica, evicted].contains(member.replica)
                 && cluster.mesh.link(to: member.replica) == nil

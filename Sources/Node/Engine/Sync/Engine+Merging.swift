@@ -34,7 +34,7 @@ struct Merge: Sendable {
 }
 
 extension Engine {
-    /// The most fields that one step of a merge checks for deletions.
+    /// The maximum number of fields that one step of a merge checks for deletions.
     private static let fieldsPerStep = 16_384
 
     /// Continues the merge until its budget for this event loop iteration is used up.

@@ -54,7 +54,7 @@ struct Snapshot: Sendable {
         next = (log.remembered, base == nil ? log.end : log.start)
     }
 
-    /// The most log positions that are scanned for one part.
+    /// The maximum number of log positions that are scanned for one part.
     private static let positionsPerPart = 65_536
 
     /// Encodes the next part; nil at the end. `index` is the engine's event index.
@@ -84,7 +84,7 @@ struct Snapshot: Sendable {
         return record.sequence > base?[log.replica(in: Int(record.slot))] ?? 0
     }
 
-    /// Appends the ids of events that are no longer served, so that the receiver recognises duplicates.
+    /// Appends the ids of events whose entries are no longer sent to peers, so that the receiver recognizes duplicates.
     private mutating func appendIDs(_ index: borrowing EventIndex, into out: inout [UInt8]) {
         let end = min(log.end, next.id + Self.positionsPerPart)
         while next.id < end, out.count < SnapshotPart.byteCount {

@@ -7,7 +7,7 @@ import Gossip
 /// Two writes are concurrent if neither writer had read the other's (Lamport, 1978). Each entry names how far its
 /// writer had read other logs, so the entries of a lost member carry their own causal context.
 struct PartitionTracker: Sendable {
-    /// The most conflicts that are kept for one report. Further ones are only counted.
+    /// The maximum number of conflicts in one report. Further ones are only counted.
     static let maximumConflicts = 1_000
 
     /// A member that was declared dead, until it has returned and all its writes have been read.

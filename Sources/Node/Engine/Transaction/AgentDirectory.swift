@@ -37,7 +37,7 @@ final class SkillCache: @unchecked Sendable {
     }
 }
 
-/// The agents that are known in the cluster, and their skills. The service `Agents` writes their documents.
+/// A service's view of the cluster's agents and their skills. The `Agents` service writes their documents.
 package struct AgentDirectory: ~Copyable, EngineView {
     let scope: Transaction.Scope
 

@@ -137,7 +137,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// The last sequence number of a log that this node has read.
     package func head(of log: ReplicaID) -> UInt64 { engine.cluster.log.head(of: log) }
 
-    /// The first sequence number of a log that is held; nil if the log is unknown or forgotten.
+    /// The lowest sequence number of a log that retention has not dropped; nil if this node does not track the log.
     package func firstHeldSequence(of log: ReplicaID) -> UInt64? {
         engine.cluster.log.knownSlot(of: log).map { engine.cluster.log.floor(of: $0) }
     }

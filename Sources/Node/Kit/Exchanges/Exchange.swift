@@ -187,7 +187,7 @@ extension String {
 }
 
 extension JSONValue {
-    /// The name in an agent's description of a capability.
+    /// The name of a capability, which is given either as an object with a `name` or as a string.
     package var skillName: String { self["name"]?.string ?? plain }
 }
 

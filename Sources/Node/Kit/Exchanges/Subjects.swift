@@ -1,7 +1,7 @@
 import Engine
 import JSON
 
-/// An input from a client of the publish-subscribe protocol (NATS), in which messages are addressed by subject.
+/// An input from a client of the publish-subscribe protocol, in which messages are addressed by subject.
 package enum SubjectInput: Sendable {
     /// A client has connected and presented its options and credential.
     case opened(SessionID, SubjectClient, credential: Credential)

@@ -113,8 +113,8 @@ extension JSONRecord {
 
     /// Reads the fields of an object. `ignored` names fields that the caller has read itself.
     ///
-    /// It runs for every record, so it reads `fields` in place. A key path or a `Sequence` algorithm over them would look up
-    /// generic metadata each time.
+    /// It runs for every record, so it reads `fields` in place. A key path or a `Sequence` algorithm over them would
+    /// look up generic metadata each time.
     mutating func read(
         _ json: JSONValue, into fields: [JSONField<Self>], _ strictness: Strictness, ignoring ignored: [String] = []
     ) throws(NodeError) {

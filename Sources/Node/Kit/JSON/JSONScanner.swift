@@ -2,8 +2,10 @@
 public struct JSONError: Error, Equatable {
     /// Offset of the offending byte in the bytes that were scanned.
     public let offset: Int
+    /// A short description of the problem, such as "a trailing comma".
     public let reason: StaticString
 
+    /// Creates an error for the byte at `offset`.
     public init(offset: Int, reason: StaticString) {
         (self.offset, self.reason) = (offset, reason)
     }
@@ -13,6 +15,7 @@ public struct JSONError: Error, Equatable {
         JSONError(offset: key.range.lowerBound, reason: "a duplicate field")
     }
 
+    /// Compares the reasons as text, because `StaticString` is not `Equatable`.
     public static func == (a: Self, b: Self) -> Bool { a.offset == b.offset && "\(a.reason)" == "\(b.reason)" }
 }
 
@@ -28,6 +31,7 @@ public struct JSONScanner {
     /// documents.
     public static let maximumStoredDepth = 192
 
+    /// The type of a JSON value, with the two booleans as separate cases.
     public enum Kind: UInt8, Equatable, Sendable { case object, array, string, number, true_, false_, null }
 
     /// A value in the scanned bytes. Its offsets have 32 bits, because parsing one event holds a dozen values and no
@@ -35,11 +39,13 @@ public struct JSONScanner {
     public struct Value: Equatable, Sendable {
         @usableFromInline let start: UInt32
         @usableFromInline let end: UInt32
+        /// The value's JSON type.
         public let kind: Kind
         /// For a string: whether it has escapes, so that its bytes differ from its text. For other values: whether it
         /// has insignificant white space.
         public let isLoose: Bool
 
+        /// Creates a value. `range` includes its quotes or brackets.
         @inlinable public init(kind: Kind, range: Range<Int>, isLoose: Bool) {
             start = UInt32(truncatingIfNeeded: range.lowerBound)
             end = UInt32(truncatingIfNeeded: range.upperBound)
@@ -354,6 +360,7 @@ public struct JSONScanner {
         return unsafeBitCast((eight, eight), to: SIMD16<Int8>.self)
     }
 
+    /// Scans the string at the current offset, which must be its opening quote.
     @inlinable @inline(__always) public mutating func string(_ bytes: RawSpan) throws(JSONError) -> Value {
         guard let plain = plainString(at: at, bytes) else { return try anyString(bytes) }
         at = plain.range.upperBound

@@ -231,8 +231,10 @@ extension [UInt8] {
         append(UInt8(ascii: "\""))
     }
 
+    /// Appends an unsigned integer in decimal.
     package mutating func append(json number: UInt64) { append(atMost: 20) { $0.append(json: number) } }
 
+    /// Appends a signed integer in decimal.
     package mutating func append(json number: Int) {
         if number < 0 { append(UInt8(ascii: "-")) }
         append(json: UInt64(number.magnitude))

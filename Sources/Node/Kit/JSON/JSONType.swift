@@ -13,8 +13,12 @@ package enum Strictness: Sendable {
 
 /// The reader, validator, writer and schema for values of one Swift type.
 ///
-/// Types are built from the static members below and adapted with `converting`. There is no initializer that takes a
-/// schema, so the schema always matches the reader's checks.
+/// This module has two layers. `JSONScanner` and `JSONText` work on bytes in place, and serve the hot path of events.
+/// Everything else declares its JSON shape once, as a `JSONType` or as the fields of a `JSONRecord`, and gets parsing,
+/// validation, encoding and the API reference from that declaration.
+///
+/// Types are built from the static members below and adapted with `converting`. Other modules cannot supply a schema of
+/// their own, so the schema matches the reader's checks.
 package struct JSONType<Value: Sendable>: Sendable {
     package internal(set) var schema: @Sendable (Schema.Direction) -> Schema
     /// Completes "expected …" in an error message.

@@ -16,6 +16,7 @@ public protocol FieldName: CaseIterable, RawRepresentable, Sendable where RawVal
 }
 
 extension FieldName {
+    /// Unknown fields are kept by default.
     public static var keepsExtras: Bool { true }
 }
 

@@ -116,7 +116,7 @@ package struct PayloadSchema: Sendable {
     private static func cost(of key: String, _ rule: JSONValue, in schema: JSONValue, on value: JSONValue) -> Int {
         let own: Int
         switch key {
-        // Names or values are compared pairwise.
+        // The cost is a product, because each name or value is compared with each of the others.
         case "properties", "required": own = (1 + rule.size) * value.size + rule.size / 8
         case "additionalProperties": own = (schema.size / 8 + (schema["properties"]?.size ?? 0)) * value.size
         case "enum": own = max(1, rule.size) * value.weight

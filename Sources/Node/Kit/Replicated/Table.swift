@@ -15,7 +15,7 @@ package struct Stored<Value: Sendable>: Sendable {
         (self.kind, self.name, self.type) = (kind, name, type)
     }
 
-    /// Its value among the fields of a document; nil if it is not set.
+    /// Decodes this field from a document's fields; nil if it is not set.
     package func value(in fields: [DocumentMap.Field]) throws(NodeError) -> Value? {
         try fields.first { $0.name.isSame(as: name) }.map { (field) throws(NodeError) in try read(field.value) }
     }

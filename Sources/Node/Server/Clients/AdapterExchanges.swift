@@ -64,7 +64,7 @@ final class AdapterExchanges: LoopObserver {
     private var asked: [RequestID: (exchange: Running, index: Int)] = [:]
     private var ready: [Running] = []
     private var pauses: [(due: UInt64, exchange: Running)] = []
-    /// The limit on response bytes parsed in one turn, and the count so far.
+    /// The limit on response bytes parsed in one event loop iteration, and the count so far.
     private static let mostBytes = 1 << 20
     private var takenBytes = 0
     /// The maximum number of JSON values in a response that is parsed for an adapter.
@@ -318,8 +318,8 @@ final class AdapterExchanges: LoopObserver {
             }
         }
         guard !ready.isEmpty else { return }
-        // Exchanges that become ready meanwhile, or that follow large responses, run in the next turn so that they do
-        // not delay other clients.
+        // Exchanges that become ready meanwhile, or that follow large responses, run in the next iteration so that they
+        // do not delay other clients.
         let exchanges = ready
         ready = []
         takenBytes = 0

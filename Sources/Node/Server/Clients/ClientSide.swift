@@ -150,7 +150,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         reportWebTokens()
     }
 
-    /// Records the end of a loop turn that took `took` microseconds.
+    /// Records the end of an event loop iteration that took `took` microseconds.
     func turnEnded(took: UInt64) {
         server.reportResponses()
         http.turnEnded(now: loop.now &+ took, took: took)
@@ -408,7 +408,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     func begin(_ bytes: [UInt8]) {}
 
-    /// Output is flushed at the end of the turn.
+    /// Does nothing: output is flushed at the end of the event loop iteration.
     func finish(_ bytes: inout [UInt8]) {}
 
     func perform(_ effect: Effect, _ bytes: RawSpan) {

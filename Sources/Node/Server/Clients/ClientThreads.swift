@@ -58,8 +58,8 @@ final class ClientThreads: Clients, LoopObserver {
         for thread in threads { thread.start() }
     }
 
-    /// Passes on the older half of the clients' inputs, and schedules another turn for the rest. Called after the
-    /// node's loop was woken.
+    /// Passes the older half of the clients' inputs to the core, and wakes the loop again for the rest. Called after
+    /// the node's loop was woken.
     func takeInputs(_ feed: (NodeCore.Input, RawSpan) -> Void) {
         var (isDrained, hasMore) = (true, false)
         for exchange in exchanges {
@@ -71,7 +71,7 @@ final class ClientThreads: Clients, LoopObserver {
                 isDrained = isDrained && state.isDrained
                 return inputs
             }
-            // Each thread gets at least one input in each turn.
+            // Pass on at least one input from each thread, even if the loop is overdue.
             for (number, var batch) in inputs.enumerated() {
                 let isDone = (number == 0 || !loop.isOverdue) && batch.pass(to: feed, loop)
                 guard !isDone else { continue }
@@ -136,7 +136,7 @@ final class ClientThreads: Clients, LoopObserver {
 
     var deadline: UInt64 { outgoing.allSatisfy(\.isEmpty) ? .max : 0 }
 
-    /// Hands this turn's effects to the threads.
+    /// Hands the effects of this event loop iteration to the threads.
     func endTurn(now: UInt64) {
         for (index, thread) in threads.enumerated() where !outgoing[index].isEmpty {
             let tasks = outgoing[index]
@@ -199,7 +199,8 @@ struct ClientInputs: Sendable {
         if case .request(_, let request, _, _, _) = input, request.isForCore { requestsStatus = true }
     }
 
-    /// Passes on inputs until the loop's turn is overdue, and at least one. Returns whether all were passed on.
+    /// Passes on at least one input, and more until the loop's iteration has run too long. Returns whether all were
+    /// passed on.
     mutating func pass(to feed: (NodeCore.Input, RawSpan) -> Void, _ loop: EventLoop) -> Bool {
         while passed < list.count {
             feed(list[passed].input, bytes.span.bytes.extracting(list[passed].body))
@@ -214,7 +215,7 @@ struct ClientInputs: Sendable {
 private final class ClientThread: LoopObserver {
     /// The thread stops reading from clients while the core has more than this many bytes of its inputs pending.
     private static let maximumUnreadBytes = 16 << 20
-    /// Once this many posts have arrived, they go to the core without waiting for the end of the turn.
+    /// Once this many posts have arrived, they go to the core without waiting for the end of the event loop iteration.
     private static let postsPerBatch = 16
 
     private let side: ClientSide
@@ -243,7 +244,8 @@ private final class ClientThread: LoopObserver {
         }
         side.loop.onWake = { [unowned self] in doTasks() }
         side.loop.onTurnMeasured = { [unowned self] took in self.side.turnEnded(took: took) }
-        // Added after the server, so that connections closed in this turn are among the inputs.
+        // Register after the server, so that connections that it closes in an iteration are among that iteration's
+        // inputs.
         side.loop.add(self)
     }
 
@@ -274,7 +276,7 @@ private final class ClientThread: LoopObserver {
 
     var deadline: UInt64 { !inputs.isEmpty ? 0 : hasMore ? metricsSentAt + 1_000_000 : .max }
 
-    /// Hands over this turn's remaining inputs, and blocks while the core is far behind.
+    /// Hands over the remaining inputs, and blocks while the core is far behind.
     func endTurn(now: UInt64) {
         hasMore = now < metricsSentAt + 1_000_000
         if !hasMore { sendMetrics() }

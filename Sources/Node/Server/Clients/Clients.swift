@@ -7,7 +7,7 @@ protocol Clients: AnyObject {
     /// Sets the buffer into which the ranges of the following effects point. Calls nest, because an effect can cause an
     /// input.
     func begin(_ bytes: [UInt8])
-    /// Carries out an effect that is about clients.
+    /// Executes an effect that is addressed to clients.
     func perform(_ effect: Effect, _ bytes: RawSpan)
     /// Ends the innermost `begin`. The implementation may take ownership of `bytes` and leave an empty buffer.
     func finish(_ bytes: inout [UInt8])

@@ -17,27 +17,28 @@ final class NATSClients {
         var numbers: [[UInt8]: UInt32] = [:]
         var names: [UInt32: [UInt8]] = [:]
         var nextName = NATSClients.firstOfNames
-        /// Subjects it has published on that need only one message per connection (`SubjectRoute.isOnce`).
+        /// The subjects with `SubjectRoute.isOnce` on which this client has already published.
         var known: Set<String> = []
-        /// Its subscriptions, by number.
+        /// The subjects of the client's subscriptions, by subscription number.
         var subjects: [UInt32: [UInt8]] = [:]
         /// Whether it has authenticated.
         var isOpen = false
     }
 
     struct Settings: Sendable {
-        /// Subjects on which nothing is stored.
+        /// The subjects whose messages are delivered but not stored (`--nats-pass`).
         var passed: [AddressPattern] = []
         var name = ""
     }
 
     /// The largest payload that clients may send, in bytes. Any payload of this size fits into an event.
     private static let maximumEvent = 700 << 10
-    /// In bytes. It is below the frame limit of links between nodes.
+    /// The size limit of an adapter's response. It is below the frame limit of links between nodes.
     private static let maximumResponseBytes = 8 << 20
-    /// The maximum number of commands in one input of the core. A turn can end between two inputs.
+    /// The maximum number of commands in one input to the core. The event loop can yield only between inputs.
     private static let commandsPerInput = 64
-    /// The owner of this object. Reference counting for each message would cost more than sending it.
+    /// The owner of this object. The reference is unmanaged because reference counting would cost more than sending a
+    /// message.
     private unowned(unsafe) let side: ClientSide
     var settings = Settings()
     /// The NATS client addresses of all nodes.
@@ -93,7 +94,7 @@ final class NATSClients {
         return number
     }
 
-    /// Gives a client a message for one of its subscriptions; see `Effect.message`.
+    /// Sends a client a message for one of its subscriptions, inserting the subscription's id (`Effect.message`).
     func give(_ connection: ConnectionID, _ number: UInt32, _ message: RawSpan) {
         let length = 2 + Int(message.unsafeLoadUnaligned(fromByteOffset: 0, as: UInt16.self))
         let (before, behind) = (message.extracting(2..<length), message.extracting(length..<message.byteCount))
@@ -125,7 +126,7 @@ final class NATSClients {
         side.feed(.subjects(.closed(SessionID(connection.rawValue))), RawSpan())
     }
 
-    /// Returns how many bytes were used.
+    /// Parses and handles the complete operations in a client's bytes. Returns the number of bytes consumed.
     func received(_ connection: ConnectionID, _ bytes: RawSpan) -> Int {
         if clients[connection] == nil { clients[connection] = Client() }
         var isOpen = clients[connection]?.isOpen ?? false
@@ -168,7 +169,8 @@ final class NATSClients {
                     report("More Than 64 Combining Marks in a Subject or Header", to: connection)
                     continue
                 }
-                // A responder that published on such a subject would call the node with its own rights.
+                // Refuse a reply subject that the node itself handles. A responder that replied to it would call the
+                // node with its own rights.
                 if case .publish(_, let reply, _, _) = operation, !reply.isEmpty, route(reply, bytes) != nil {
                     flush()
                     report("Permissions Violation for Publish with Reply of \"\(bytes.text(reply))\"", to: connection)
@@ -210,7 +212,8 @@ final class NATSClients {
         settings.wantsNoResponders = settings.wantsHeaders && options["no_responders"] == .bool(true)
         let token = ["auth_token", "pass", "jwt"].lazy.compactMap { options[$0]?.string }.first { !$0.isEmpty }
         switch try? side.proof(connection, token: token) {
-        // Input on subjects goes to the node's own core, which a tenant's client must never reach.
+        // Refuse a tenant's credential too. NATS input always goes to the node's own core, which a tenant's client must
+        // never reach.
         case nil, .tenant?:
             refuse(connection, "Authorization Violation")
             return false

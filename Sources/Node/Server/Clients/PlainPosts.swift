@@ -2,8 +2,9 @@ import CRDT
 import Engine
 import NodeCore
 
-/// Posts of events whose head was seen before. They need no routing, and those of one turn of the loop reach the core
-/// as one burst.
+/// The fast path for `POST /api/events`. A request whose head (its request line and headers) is identical to an earlier
+/// one reuses that request's route and caller. Such posts are collected during one event loop iteration, and reach the
+/// core as a single input, a *burst*.
 struct PlainPosts {
     /// A new burst begins once the bodies exceed this size.
     private static let mostBytes = 64 << 10
@@ -14,9 +15,10 @@ struct PlainPosts {
         let claim: Claim
     }
 
-    /// Indexed by the lowest two bits of `HTTPRequestHead.serial`; a serial of 0 marks an empty slot.
+    /// The cached heads, indexed by the lowest two bits of `HTTPRequestHead.serial`. A serial of 0 marks an empty slot.
     private var heads: InlineArray<4, (serial: UInt64, label: UInt8, isLocal: Bool)> = .init(repeating: (0, 0, false))
-    /// Separate from `heads`, which are read for every post and need no reference counting.
+    /// The routing results for `heads`. They are stored separately so that reading `heads`, as every post does, needs
+    /// no reference counting.
     private var known: InlineArray<4, Known?> = .init(repeating: nil)
     /// The burst that is being collected: its route and caller, its head, and its posts.
     private var route: Known?
@@ -31,23 +33,23 @@ struct PlainPosts {
         known[Int(serial & 3)] = Known(request: request, claim: claim)
     }
 
-    /// Later requests are routed again. Posts that were collected stay.
+    /// Clears the cache, so that later requests are routed again. Posts that are already collected are unaffected.
     mutating func clearHeadCache() { heads = .init(repeating: (0, 0, false)) }
 
-    /// The label and origin of a head that is remembered; nil for others.
+    /// Looks up a head in the cache. Returns its metrics label and whether its client was local, or nil on a miss.
     func head(_ serial: UInt64) -> (label: UInt8, isLocal: Bool)? {
         let head = heads[Int(serial & 3)]
         return serial != 0 && head.serial == serial ? (head.label, head.isLocal) : nil
     }
 
-    /// Whether a post with a remembered head can join those that were collected.
+    /// Whether a post with a cached head can join the current burst.
     func fits(_ serial: UInt64, bodyBytes: Int) -> Bool {
         (items.isEmpty || serial == self.serial) && bodies.count + bodyBytes <= Self.mostBytes
     }
 
     var count: Int { items.count }
 
-    /// Collects a post that fits, or the first one of a burst.
+    /// Adds a post to the burst. Unless the burst is empty, `fits` must have returned true.
     mutating func add(_ id: RequestID, head serial: UInt64, _ body: RawSpan) {
         if items.isEmpty { (self.serial, route) = (serial, known[Int(serial & 3)]) }
         let start = bodies.count
@@ -63,7 +65,7 @@ struct PlainPosts {
         return (.burst(route.request, by: route.claim, items), exchange(&bodies, with: []))
     }
 
-    /// Takes back the bytes of the last burst, to keep their memory.
+    /// Takes back the buffer of the last burst for reuse.
     mutating func reuse(_ bytes: consuming [UInt8]) {
         bodies = bytes
         bodies.removeAll(keepingCapacity: true)

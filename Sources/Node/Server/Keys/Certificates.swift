@@ -6,7 +6,8 @@ import Transport
 /// The TLS certificate that this node presents to remote clients: loaded from files, or signed by the cluster's own
 /// authority.
 final class Certificates {
-    /// Nodes sign with the oldest key: clients have known its authority for longest.
+    /// The cluster's keys, each of which yields a certificate authority. Nodes sign with the oldest, because clients
+    /// have known it longest.
     var secrets: Cluster.Secrets?
     /// The names and URLs of the cluster's nodes. The authority permits their single-label names, so that one login is
     /// valid for all.
@@ -15,7 +16,8 @@ final class Certificates {
     private let log: Log
     /// The hosts that were last reported as missing from the certificate.
     private var reported: [String] = []
-    /// When the present certificate should be replaced, in seconds of the wall clock; nil if no client needs one.
+    /// When the current certificate should be replaced, in milliseconds since the Unix epoch; nil if no listener uses
+    /// TLS.
     private var renewAt: UInt64?
 
     /// Fingerprints of the authorities that may sign the certificates of clients.
@@ -29,7 +31,7 @@ final class Certificates {
 
     var isDue: Bool { renewAt.map { $0 <= WallClock.milliseconds() } ?? false }
 
-    /// A new certificate; nil if no client needs one.
+    /// Issues or reloads the certificate; nil if no listener uses TLS.
     func renewed() throws -> TLSIdentity? { renewAt == nil ? nil : try identity() }
 
     /// The authorities of all keys in use, as PEM. The first one signs.

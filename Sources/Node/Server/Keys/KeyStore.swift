@@ -5,8 +5,8 @@ import Glibc
 import Gossip
 import Transport
 
-/// The cluster's keys on this machine: the file `keys` in the data directory, which only its owner may read. Backups
-/// leave it out.
+/// Stores the cluster's keys in the file `keys` of the data directory, which only its owner may read. Backups omit that
+/// file.
 struct KeyStore {
     private static let heading =
         "# The keys of a Hypha cluster. Keep this file secret: each key gives full access to the cluster.\n"
@@ -58,8 +58,8 @@ struct KeyStore {
                 throw ServeCommand.usageError("the key \(key.id) was dropped; `hypha key show` prints the current one")
             }
             if ring[key.id] == nil {
-                // A key is given manually when the old ones are retired. Keeping one of them would let this node admit
-                // evicted members. Data that they sealed on its disk stays readable.
+                // An operator supplies a new key by hand when the old ones were retired. Drop the stored keys, or this
+                // node would admit evicted members. Data that they encrypted on its disk stays readable.
                 if let old = ring.live.first {
                     let cipher = SystemCipher(library: try OpenSSL.shared.get())
                     ring = Cluster.Secrets(ring, sealing: old.id, cipher: cipher).ring
@@ -80,7 +80,7 @@ struct KeyStore {
     /// Saves the keys for the next start, synchronously.
     func save(_ secrets: Cluster.Secrets) throws(Problem) {
         let text = Self.heading + Self.text(secrets)
-        // Unchanged keys need no space, so a node can start on a full disk.
+        // Skip the write if nothing has changed, so that a node can start on a full disk.
         guard !directory.isEmpty, (try? Surroundings.current.readFile(path)) != text else { return }
         let temporary = path + ".new"
         unlink(temporary)
@@ -115,7 +115,7 @@ struct KeyStore {
                 ring.add(key)
                 first = first ?? key.id
             } else if word == "dropped", words.count >= 3, let id = ClusterKey.ID(words[1]) {
-                // Data sealed with this key stays readable.
+                // Keep the dropped key's content, so that data encrypted with it stays readable.
                 let content = words.count > 3 ? try? Base64URL.decode(Array(words[3].utf8).span.bytes) : nil
                 ring.addDropped(id, content: content ?? [], createdMs: UInt64(words[2]) ?? 0)
             } else if word == "evicted", let member = UInt64(last, radix: 16) {
@@ -130,6 +130,6 @@ struct KeyStore {
 }
 
 extension Cluster.Secrets {
-    /// The keys that were not dropped, with the sealing key first.
+    /// The keys that were not dropped, starting with the one that is used for encryption.
     var liveKeys: [ClusterKey] { ring.live.filter { $0.id == sealing } + ring.live.filter { $0.id != sealing } }
 }

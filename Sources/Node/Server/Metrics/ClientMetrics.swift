@@ -1,7 +1,7 @@
 import Engine
 import Transport
 
-/// The counts of one `ClientSide`, or the sum of several.
+/// The metrics of one `ClientSide`, or the sum of several.
 struct ClientMetrics: Sendable {
     var counters = TransportCounters()
     var http = HTTPMetrics()

@@ -2,9 +2,9 @@ import Engine
 
 /// Response counts by route and status class, and response latency.
 ///
-/// Latency runs from the start of the event loop turn in which the request was fully received to the end of the turn in
-/// which its response was written to the socket. That is the client's whole wait at this node, including other work in
-/// those turns. No clock is read per request, and a response in the same turn costs one addition.
+/// Latency runs from the start of the event loop iteration (*turn*) in which the request was fully received to the end
+/// of the one in which its response was written to the socket. That is the client's whole wait at this node, including
+/// other work in those turns. No clock is read per request, and a response in the same turn costs one addition.
 struct HTTPMetrics: Sendable {
     private static let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"]
 
@@ -63,7 +63,7 @@ struct HTTPMetrics: Sendable {
         for index in other.times.indices { times[index].add(other.times[index]) }
     }
 
-    /// Routes without any requests are omitted.
+    /// Writes the metrics, omitting routes that have had no requests.
     func writeMetrics(into out: inout MetricsWriter) {
         out.family("http_requests_total", .counter, "HTTP responses sent.")
         for (index, label) in labels.enumerated() {

@@ -11,16 +11,16 @@ struct ServerMetrics: Sendable {
     /// The links that are open.
     var traffic: [LinkTraffic] = []
     var datagrams = DatagramSocket.Counters()
-    /// The duration of the event loop's turns, excluding idle time.
+    /// The durations of event loop iterations, excluding idle time.
     var turns = Histogram(.seconds)
-    /// The longest turn of the last ten seconds.
+    /// The longest event loop iteration of the last ten seconds.
     var longestTurnMicroseconds: UInt64 = 0
     /// The CPU time of the process, on all processors.
     var processorMicroseconds: UInt64 = 0
     /// Nil for an in-memory node.
     var disk: DiskHealth?
 
-    /// The attachment of `/health` and `/metrics`.
+    /// The status that the server attaches to requests for `/health` and `/metrics`.
     func status(tenantProblem: HealthProblem? = nil) -> ServerStatus {
         ServerStatus(
             connections: clients.counters.open, longestTurnMicroseconds: longestTurnMicroseconds,

@@ -2,12 +2,13 @@ import CRDT
 import JSON
 import Transport
 
-/// Decides whether a browser may send a request, before any route is looked up: for every method, and for upgrades.
+/// Protects the node from cross-site requests and DNS rebinding. It checks every request, including WebSocket upgrades,
+/// before routing.
 ///
-/// A web page can make its reader's browser send requests to any address that the browser reaches, and thus to a node
-/// that only this machine or network reaches. Two headers reveal such requests, because no page can set them: `Origin`
-/// names the page's site (Fetch standard, section 3.2), and `Host` the name under which the node was called. With DNS
-/// rebinding, a page calls the node under a name of its own, and both are equal; so the name must be one that no third
+/// A web page can make a browser send requests to any address that the browser can reach, including a node on localhost
+/// or a private network. Two headers reveal such requests, because a page cannot set them: `Origin` names the page's
+/// site (Fetch standard, section 3.2), and `Host` the name that was used to reach the node. With DNS rebinding, a page
+/// reaches the node under the page's own name, so the two headers agree. `Host` must therefore be a name that no third
 /// party can own.
 struct BrowserGate {
     /// Names of this node besides addresses and `localhost`, in lower case.
@@ -17,24 +18,26 @@ struct BrowserGate {
     /// The last `Host` that was accepted on the loopback interface. Most requests have the same one.
     private var accepted: [UInt8] = []
 
-    /// Names below these exist in a local network only, as do names without a dot (RFC 6762, RFC 8375).
+    /// Domain suffixes that are reserved for local networks, so that no third party can register them (RFC 6762, RFC
+    /// 8375).
     private static let localSuffixes = [".local", ".internal", ".home.arpa"]
     /// Pages without cluster data, which any site may link to.
     private static let linkedPages = ["/", "/docs", "/openapi.json"]
 
     /// The initiator of a request.
     enum Cause: Equatable {
-        /// No page, or one of this node.
+        /// A client that is not a web page, or a page that this node serves.
         case own
         /// A page of another site that may read the response, with the range of its `Origin`.
         case page(Range<Int>)
-        /// A person, or a page of any site. Over plain HTTP to another machine a browser names the site only in
-        /// `Referer`, which a page can omit but not forge. Such a request gets no stream, because a stream may take
-        /// work from a group.
+        /// A browser request of unknown origin: the user's own navigation, or a page of any site. Over plain HTTP to
+        /// another machine, a browser names the site only in `Referer`, which a page can omit. Such a request may not
+        /// open a stream, because a stream can take work from a queue group.
         case unnamed
     }
 
-    /// Refuses a request that a page of a foreign site has caused, as far as the headers show.
+    /// Classifies a request by its headers, and refuses it if its `Host` is unknown or a site without permission has
+    /// caused it.
     mutating func admit(
         _ head: HTTPRequestHead, _ bytes: RawSpan, isOverLoopback: () -> Bool, members: [String]
     ) throws(Refusal) -> Cause {
@@ -93,7 +96,7 @@ struct BrowserGate {
             "a page of another site may not load this; start the node with --origin to allow a site")
     }
 
-    /// Whether an address, or the site of one, is under this host.
+    /// Whether a URL or origin has exactly this host and port.
     private static func isOwn(_ address: String, _ host: String) -> Bool {
         let parts = address.split(separator: "/", maxSplits: 3, omittingEmptySubsequences: false)
         return parts.count >= 3 && ["http:", "https:"].contains(parts[0]) && parts[1].isEmpty

@@ -8,11 +8,12 @@ import JSON
 import Kit
 import Transport
 
-/// Reads the credential of a request. Secrets go no further: the core gets only a digest.
+/// Extracts and checks the credentials of requests. Secrets never reach the core: it gets the id of a key, the digest
+/// of a token, or the verified claims of a JSON Web Token.
 struct Credentials {
     /// The operator's tokens: one for each cluster key, and none for a cluster without keys.
     var operatorTokens: [(key: ClusterKey.ID, token: String)] = [] { didSet { known.removeAll() } }
-    /// Seals and checks tickets.
+    /// Issues and verifies tickets.
     var tickets = Tickets()
     /// Verifies tokens from external issuers that the operator trusts.
     var webTokens = WebTokens() { didSet { known.removeAll() } }
@@ -62,7 +63,7 @@ struct Credentials {
             }
             return try note(text, String(words[1]))
         }
-        // Soorma's SDK has its own header for administrators, and sends a value in it even without a key.
+        // Soorma's SDK sends an administrator's key in its own header, and a placeholder value if none is configured.
         let admin = head.header("x-identity-admin-key", in: bytes).flatMap { range in
             bytes.equals(range, "dev-identity-admin") ? nil : range
         }
@@ -79,7 +80,7 @@ struct Credentials {
         return found
     }
 
-    /// External tokens are valid only as long as their keys are trusted.
+    /// Whether a cached credential can become invalid. A JSON Web Token does when its signing key is no longer trusted.
     func mayChange(_ credential: Credential?) -> Bool {
         switch credential {
         case .statement, .tenant(_, .statement, _): true
@@ -104,7 +105,8 @@ struct Credentials {
         }
     }
 
-    /// Returns the credential for a token that was sent in a message.
+    /// Converts a token of any kind into a credential. Throws if it is malformed or fails a check that the server can
+    /// make.
     mutating func check(_ token: String) throws(Refusal) -> Credential {
         if webTokens.areUsed, !token.hasPrefix("hy"), token.contains(".") {
             refreshWebTokens()
@@ -124,7 +126,7 @@ struct Credentials {
             throw Self.refusal(
                 "the credential is not a token of this cluster; `hypha token create` creates one")
         }
-        // The tenant precedes the id, and the cluster's fingerprint follows the secret.
+        // The format is `hyt_[TENANT.]ID_SECRET[.FINGERPRINT]`.
         let name = parts[1].split(separator: ".", omittingEmptySubsequences: false)
         let proof = Credential.token(
             String(name.last ?? ""), digest: try Self.digest(String(parts[2].prefix { $0 != "." })))
@@ -141,7 +143,7 @@ struct Credentials {
 
     private static func refusal(_ message: String) -> Refusal { Refusal(.unauthenticated, message) }
 
-    /// A new token, with the fingerprint of the cluster's authority if there is one.
+    /// Generates a token. It includes the fingerprint of the cluster's certificate authority, if there is one.
     static func draw(_ fingerprint: String?, tenant: String) throws(Refusal) -> NewToken {
         let id = SystemCipher.randomBytes(6).hex
         let secret = Base64URL.encode(SystemCipher.randomBytes(32))

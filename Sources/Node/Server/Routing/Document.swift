@@ -5,7 +5,7 @@ import Kit
 import NodeCore
 import Transport
 
-/// A file that the server has in memory. Each is built when it is first requested.
+/// A static file that the server serves from memory. Each is built when it is first requested.
 struct Document: Sendable {
     let contentType: StaticString
     var headers = HTTPHeaderLines()

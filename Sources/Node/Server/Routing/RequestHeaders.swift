@@ -25,7 +25,7 @@ extension HTTPRequestHead {
         return asked ?? .local
     }
 
-    /// The last value of a query parameter that all routes of a kind have.
+    /// The last value of a query parameter, percent-decoded.
     func parameter(_ name: String, _ bytes: RawSpan) -> String? {
         range(ofParameter: name, bytes).flatMap { PercentEncoding.decode(bytes, $0, plusIsSpace: true) }
     }

@@ -60,7 +60,7 @@ extension Router {
                 dialect: error.dialect)
         }
         let operation = endpoint.operation
-        // A request without its optional body needs no type either.
+        // A request that omits an optional body needs no `Content-Type`.
         if let body = operation.body, body.isRequired || !head.contentType.isEmpty, !Self.isType(type, Self.json),
             !operation.otherTypes.contains(where: { Self.isType(type, Array($0.utf8)) })
         {

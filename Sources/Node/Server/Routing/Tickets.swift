@@ -4,12 +4,12 @@ import Gossip
 import JSON
 import Transport
 
-/// Short-lived credentials for one path, for web pages that cannot send headers. They are sealed with the cluster's
-/// key, so every node accepts them without storing them.
+/// Short-lived credentials for one path, for web pages that cannot send headers. They are signed with a key derived
+/// from the cluster's key, so every node accepts them without storing them.
 struct Tickets: Sendable {
     private static let lifetimeMs: UInt64 = 30_000
 
-    /// The newest key seals.
+    /// The signing keys, newest first. The first one signs new tickets, and all of them verify.
     private var keys: [[UInt8]] = []
 
     /// For a cluster without a key, which issues no tickets.

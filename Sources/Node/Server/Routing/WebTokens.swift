@@ -9,7 +9,7 @@ import Transport
 /// the algorithm, and no claim is trusted before the signature is verified.
 struct WebTokens: Sendable {
     struct Settings: Equatable, Sendable {
-        /// A key set (RFC 7517); empty if no such tokens are accepted.
+        /// The path of a JSON Web Key Set (RFC 7517); empty if JSON Web Tokens are not accepted.
         var file = ""
         var issuer = ""
         var audience = ""
@@ -18,7 +18,7 @@ struct WebTokens: Sendable {
     private struct Key: Sendable {
         let id: String?
         let key: SignatureKey
-        /// Names the key together with the issuer and audience that its tokens must have.
+        /// A hash of the key and of the issuer and audience that its tokens must have.
         let fingerprint: String
     }
 
@@ -30,10 +30,10 @@ struct WebTokens: Sendable {
     private var keys: [Key] = []
     /// The fingerprints of the keys.
     private(set) var signers: Set<String> = []
-    /// The size and time of the file when it was read.
+    /// The inode, size and modification time of the file when it was read.
     private var version = ""
 
-    /// Accepts no tokens.
+    /// Creates a verifier that accepts no tokens.
     init() { settings = Settings() }
 
     /// Reads the keys, and throws if they are invalid.
@@ -138,7 +138,7 @@ struct WebTokens: Sendable {
         guard let text = bytes(part), let json = try? JSONValue(request: text.span.bytes),
             let fields = try? JSONType<[(key: Name, value: JSONValue)]>.entries(of: .json).read(json)
         else { return nil }
-        // Null counts as missing, except where any value is a reason to refuse the token.
+        // Treat null fields as missing, except `crit`, whose mere presence makes the token invalid.
         return .object(fields.filter { $0.value != .null || $0.key == "crit" }.map { ($0.key.text, $0.value) })
     }
 

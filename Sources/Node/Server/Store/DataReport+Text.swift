@@ -6,8 +6,7 @@ import Gossip
 import JSON
 
 extension DataReport {
-    /// Reads a data directory and those of its tenants without locking them. Returns the purpose from its lock file,
-    /// too.
+    /// Reads a data directory and those of its tenants without locking them. Also returns the state in its lock file.
     static func read(_ path: String) throws -> (DataReport, LockMark.State?) {
         let secrets = KeyStore(directory: path).secrets
         var (report, purpose) = try readOne(path, secrets)
@@ -40,10 +39,10 @@ extension DataReport {
         damage + tenants.flatMap { realm, report in report.damage.map { "\(TenantDirectories.name)/\(realm): \($0)" } }
     }
 
-    /// No file is damaged, and none is missing.
+    /// Whether all files are present and intact.
     var isWhole: Bool { allDamage.isEmpty && allFiles.allSatisfy { $0.file.problem == nil } }
 
-    /// `2 files, 4096 bytes, 7 entries`, followed by `, including 1 tenant` if there are tenants.
+    /// A summary such as `2 files, 4096 bytes, 7 entries, including 1 tenant`.
     var size: String {
         let all = allFiles
         let bytes = all.reduce(UInt64(0)) { $0 + $1.file.size }

@@ -7,8 +7,8 @@ import Gossip
 enum DirectoryCopy {
     private static let chunk = 1 << 20
 
-    /// Copies the data files that `source` and its tenants hold at this moment to `target`, syncs them, and reads them
-    /// again. Nothing is left of a copy that failed, or that is damaged although `acceptsLoss` is false.
+    /// Copies the current data files of `source` and its tenants to `target`, syncs them, and verifies the copy. The
+    /// copy is removed if this fails, or if it is damaged and `acceptsLoss` is false.
     static func make(
         of source: String, at target: String, as purpose: LockMark.State, acceptsLoss: Bool
     ) throws(Problem) -> DataReport {
@@ -96,7 +96,7 @@ enum DirectoryCopy {
         while offset < size {
             let bytes = try reader.read(file, from: offset, count: chunk)
             if bytes.isEmpty { break }
-            // The space that a node reserves after its log is zeros. A hole in the copy also reads as zeros.
+            // Keep the copy sparse. Space that a node has preallocated is all zeros, and so is a hole.
             if bytes.allSatisfy({ $0 == 0 }) {
                 guard lseek(descriptor, off_t(bytes.count), SEEK_CUR) >= 0 else {
                     throw DirectoryPath.refusal("write", path, errno)

@@ -4,7 +4,7 @@ import Engine
 import Glibc
 import Transport
 
-/// A data directory that only this process may write to, as long as this object lives.
+/// An exclusive lock on a data directory, held for the lifetime of this object.
 final class DirectoryLock {
     /// The path as the user wrote it.
     let path: String
@@ -15,7 +15,7 @@ final class DirectoryLock {
     /// The problems that were repaired, in one sentence each.
     let warnings: [String]
 
-    /// The node must take a new id: the directory was restored, or may be a copy.
+    /// Whether the node must take a new id, because the directory was restored or may be a copy.
     var renews: Bool { mark.state == .renew }
 
     static let name = "lock"
@@ -52,15 +52,15 @@ final class DirectoryLock {
         close(directory)
     }
 
-    /// Notes that the new id of a restored directory is on the disk. The note is not synced: if the power fails now,
-    /// the next start takes a new id once more.
+    /// Records that a restored directory has stored its new id. The change is not synced: after a power failure, the
+    /// next start merely takes another new id.
     func wasRenewed() throws(Problem) {
         guard mark.state == .renew else { return }
         mark.state = .live
         try Self.write(mark, pid: getpid(), file, path)
     }
 
-    /// Marks a directory of copied files, which no other process uses.
+    /// Writes the lock file of a copied directory, without locking it. No other process may be using the directory.
     static func mark(_ directory: Int32, _ path: String, _ state: LockMark.State) throws(Problem) {
         let file = openat(directory, name, O_RDWR | O_CREAT | O_CLOEXEC, 0o600)
         guard file >= 0 else { throw DirectoryPath.refusal("make", "\(path)/\(name)", errno) }
@@ -203,7 +203,7 @@ enum DirectoryPath {
         }
     }
 
-    /// The error for a system call that failed, with a next step.
+    /// The error for a failed system call, with advice on how to fix it.
     static func refusal(_ call: String, _ path: String, _ code: Int32) -> Problem {
         let remedy =
             switch code {

@@ -2,9 +2,10 @@ import Engine
 import Glibc
 import Transport
 
-/// The data files of a directory, as they were at one moment. All files are opened at once, so that they stay readable
-/// when a running node removes them. Bytes that the node appends are not seen, except that the last block of the newest
-/// segment may end with a part of them, as after a crash.
+/// A point-in-time view of a directory's data files, which is safe to read while a node runs.
+///
+/// All files are opened at once, so they stay readable if the node removes them. Bytes that the node appends later are
+/// not seen, except that the last block of the newest segment may end with some of them, as it would after a crash.
 final class DirectoryReader: DataDirectory {
     private struct Held {
         let file: DataFile
@@ -13,7 +14,7 @@ final class DirectoryReader: DataDirectory {
     }
 
     private let directory: Int32
-    /// For messages.
+    /// The directory's path, for error messages.
     private let path: String
     private var held: [Held] = []
 
@@ -59,7 +60,7 @@ final class DirectoryReader: DataDirectory {
                 if got > 0 {
                     filled += got
                 } else if got == 0 {
-                    // A node truncates only reserved space, which was zeros.
+                    // The file has shrunk. A node truncates only preallocated space, so the missing bytes were zeros.
                     rest.initializeMemory(as: UInt8.self, repeating: 0, count: wanted - filled)
                     filled = wanted
                 } else if errno != EINTR {
@@ -212,7 +213,7 @@ enum DirectoryNames {
     /// The names in a directory without `.` and `..`, in no order.
     static func list(_ directory: Int32, path: String) throws(StoreError) -> [String] {
         func refused() -> StoreError { StoreError(.unreadable, "cannot list \(path): \(systemMessage(errno))") }
-        // Opened again, so that it has a read position of its own.
+        // Open the directory again, so that listing it does not move the caller's read position.
         let descriptor = openat(directory, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC)
         guard descriptor >= 0 else { throw refused() }
         guard let stream = fdopendir(descriptor) else {

@@ -8,14 +8,14 @@ import Transport
 /// the last commits. After a failed sync the disk's contents are unknown (Rebello et al., "Can Applications Recover
 /// from fsync Failures?", ATC 2020): then the writer does no more jobs, and the process has to end.
 struct DiskWriter<Calls: FileCalls>: Sendable {
-    /// The thresholds for reserved space.
+    /// The thresholds for preallocated space, in bytes.
     struct Room: Sendable {
-        /// Space is reserved in steps of this many bytes, or of a quarter of it if the file system has no more.
+        /// Space is preallocated in steps of this size, or in smaller ones if the file system is nearly full.
         var step = 4 << 20
-        /// With less than this, the disk counts as full. It is enough for the commits that are already on their way.
+        /// Below this much preallocated space, the disk counts as full. It still suffices for the commits that are
+        /// already queued.
         var least: Int { step / 4 }
-        /// With this much, a full disk counts as writable again. It is more than `least`, so that the state does not
-        /// change with every commit.
+        /// At this much, a full disk counts as writable again. It exceeds `least` for hysteresis.
         var enough: Int { step / 2 }
     }
 
@@ -31,7 +31,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     /// An unfinished snapshot.
     private struct Draft {
         let number: UInt64
-        /// Nil after an error: then the file was removed.
+        /// Nil after an error, which also removes the file.
         var open: Open?
         var unsynced = 0
         var problem = ""
@@ -67,8 +67,8 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         (self.calls, self.directory, self.room, self.clock) = (calls, directory, room, clock)
     }
 
-    /// Syncs the last segment of an earlier process. Called before the directory is read: a node must not build on
-    /// bytes or names that a power failure could still take away.
+    /// Syncs the last segment of an earlier process. Call it before reading the directory, so that recovery does not
+    /// rely on data that a power failure could still lose.
     func resync(_ newest: DataFile) throws(StoreError) {
         do throws(Refusal) {
             try retrying("fdatasync", newest.name) { () throws(SystemCode) in try calls.resync(newest.name) }
@@ -91,7 +91,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         case .finishSnapshot(let number): return finish(number)
         case .dropSnapshot(let number): if draft?.number == number { dropDraft() }
         case .remove(let files):
-            // One after the other: a power failure must not leave a gap between the files.
+            // Sync after each removal, so that a power failure cannot leave a gap in the sequence of files.
             for file in files {
                 remove(file.name)
                 try? calls.syncDirectory()
@@ -140,7 +140,8 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
             try sync(open)
         } catch {
             guard error.code.isFull else { throw error }
-            // The failed sync may have lost a part of the last block, which the next bytes write again.
+            // Discard the partial write. A failed sync may also have lost part of the last block, which the next append
+            // writes again.
             try truncate(&open)
             return false
         }
@@ -151,7 +152,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     private mutating func begin(_ name: String, _ bytes: [UInt8]) throws(Refusal) -> DiskResult {
         var next = try beginFile(name, bytes)
         if next == nil, var old = segment {
-            // The space that the old segment has reserved may be the last of the disk.
+            // The old segment's preallocated space may be all that is left on the disk. Free it and try again.
             try truncate(&old)
             segment = old
             next = try beginFile(name, bytes)
@@ -162,7 +163,8 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         return .committed(hasRoom: hasRoom(ahead: next.reserved - next.end))
     }
 
-    /// Makes a file with these bytes and syncs it and its name. Nil if there is no space; then there is no such file.
+    /// Creates a file with these bytes, and syncs it and its directory. Returns nil, leaving no file, if there is no
+    /// space.
     private mutating func beginFile(_ name: String, _ bytes: [UInt8]) throws(Refusal) -> Open? {
         guard var open = try createIfSpace(name) else { return nil }
         if try append(bytes, to: &open) {

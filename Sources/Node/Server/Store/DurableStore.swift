@@ -71,7 +71,7 @@ final class DurableStore {
         return results
     }
 
-    /// For `/health` and `/metrics`.
+    /// The disk's statistics, for `/health` and `/metrics`.
     var health: DiskHealth? { thread?.health() }
 
     /// Ends the thread, after at most one second for its remaining jobs.

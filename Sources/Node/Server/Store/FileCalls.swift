@@ -10,9 +10,10 @@ struct SystemCode: Error, Equatable {
     var isUnsupported: Bool { number == EOPNOTSUPP || number == ENOSYS || number == EINVAL }
 }
 
-/// The system calls that write to a data directory. Tests replace them by a disk that fails, forgets and loses power.
+/// The system calls that write to a data directory. Tests replace them with a simulated disk that injects errors and
+/// power failures.
 ///
-/// As with the system, `write` may take only a part of the bytes, and every call may be interrupted (`EINTR`).
+/// As with the real calls, `write` may write only some of the bytes, and every call may be interrupted (`EINTR`).
 protocol FileCalls: Sendable {
     /// Makes a new file, for its owner only. It must not exist yet.
     func create(_ name: String) throws(SystemCode) -> Int32
@@ -22,9 +23,9 @@ protocol FileCalls: Sendable {
     func reserve(_ file: Int32, from offset: Int, count: Int) throws(SystemCode)
     /// Gives the file this length.
     func truncate(_ file: Int32, to count: Int) throws(SystemCode)
-    /// Returns once the bytes and the length of the file are on the disk. For its name, see `syncDirectory`.
+    /// Syncs the file's contents and length. Its directory entry needs `syncDirectory`.
     func sync(_ file: Int32) throws(SystemCode)
-    /// Returns once all names are on the disk.
+    /// Syncs the directory's entries.
     func syncDirectory() throws(SystemCode)
     /// Renames a file. A file that has the new name is replaced.
     func rename(_ old: String, to new: String) throws(SystemCode)

@@ -44,7 +44,7 @@ struct LockMark: Equatable {
         return Array("\(marks) check=\(Self.check(marks))\npid=\(pid)\n".utf8)
     }
 
-    /// The process that a lock file names, if any.
+    /// The process id in a lock file, if there is one.
     static func pid(in bytes: [UInt8]) -> Int32? {
         let lines = bytes.split(separator: 0x0a).map { String(decoding: $0, as: UTF8.self) }
         return lines.count == 2 ? value(lines[1][...], "pid").flatMap { Int32($0) } : nil
@@ -54,7 +54,7 @@ struct LockMark: Equatable {
         word.hasPrefix("\(name)=") ? word.dropFirst(name.utf8.count + 1) : nil
     }
 
-    /// The checksum of the text before it.
+    /// The checksum that ends the first line, as 16 hexadecimal digits.
     static func check(_ text: String) -> String {
         let digits = String(XXH64.hash(Array(text.utf8).span.bytes), radix: 16)
         return String(repeating: "0", count: 16 - digits.utf8.count) + digits

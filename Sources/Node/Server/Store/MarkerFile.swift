@@ -5,11 +5,12 @@ import Engine
 import Glibc
 import Transport
 
-/// A `DecisionMarker` in a shared file mapping. A mark costs no system call, and the kernel keeps it when the process
-/// ends by a trap, the watchdog or the out-of-memory killer.
+/// A `DecisionMarker` in a shared file mapping. Setting it costs no system call, and the kernel preserves it when the
+/// process is ended by a trap, the watchdog or the out-of-memory killer.
 ///
-/// The file has slots of a fixed size: an id (8 bytes), the length of a name (2 bytes) and the name, in the machine's
-/// byte order. Slot 0 holds the decision in progress. The others hold the latest deaths, the newest first.
+/// The file has slots of a fixed size: an id (8 bytes), the length of a document's name (2 bytes) and the name, in the
+/// machine's byte order. Slot 0 holds the document that is being processed. The others hold the latest crashes, newest
+/// first.
 final class MarkerFile: DecisionMarker, @unchecked Sendable {
     private static let slots = 9
     private static let headerBytes = 10
@@ -19,15 +20,15 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
     private let path: String
     private let descriptor: Int32
     private let memory: UnsafeMutableRawPointer
-    /// The deaths of earlier processes.
+    /// The crashes of earlier processes.
     private(set) var deaths: [Death] = []
 
-    /// Opens or creates the file. A mark that the previous process has left becomes a death.
+    /// Opens or creates the file. A mark that the previous process left set is recorded as a crash.
     init(path: String) throws(Problem) {
         let descriptor = open(path, O_RDWR | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0o600)
         guard descriptor >= 0 else { throw Problem("\(path): \(String(cString: strerror(errno)))") }
         var status = stat()
-        // Without a data directory the file is in a place that other users can write.
+        // Check the owner: without a data directory, the file is in a directory that other users can write to.
         let isOwn = fstat(descriptor, &status) == 0 && status.st_uid == geteuid() && status.st_nlink == 1
         guard isOwn, flock(descriptor, LOCK_EX | LOCK_NB) == 0, posix_fallocate(descriptor, 0, Self.fileBytes) == 0,
             let memory = mmap(nil, Self.fileBytes, PROT_READ | PROT_WRITE, MAP_SHARED, descriptor, 0),
@@ -66,6 +67,6 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
 
     func end() { memory.storeBytes(of: 0, toByteOffset: 8, as: UInt16.self) }
 
-    /// Deletes the file on a graceful stop. By then its deaths are in the log.
+    /// Deletes the file on a graceful stop. By then the crashes that it recorded are in the replicated log.
     func remove() { unlink(path) }
 }

@@ -11,7 +11,7 @@ enum TenantDirectories {
 
     static func path(of realm: String, in directory: String) -> String { "\(directory)/\(name)/\(realm)" }
 
-    /// The realms that have data files in a node's directory, sorted. Removed tenants are included.
+    /// The ids of the tenants that have data files in a node's directory, sorted. Removed tenants are included.
     static func realms(in directory: String) throws(Problem) -> [String] {
         var found: [String] = []
         for realm in try entries(of: "\(directory)/\(name)").sorted() {
@@ -21,7 +21,7 @@ enum TenantDirectories {
         return found
     }
 
-    /// The keys that open a tenant's sealed records; nil if the cluster's keys are not available.
+    /// The keys that decrypt a tenant's records; nil if the cluster's keys are not available.
     static func secrets(of realm: String, from secrets: Cluster.Secrets?) -> Cluster.Secrets? {
         guard let secrets, let library = try? OpenSSL.shared.get() else { return nil }
         return Instance.secrets(of: realm, from: secrets, library)

@@ -12,13 +12,13 @@ struct StampOrder: Sendable {
         static func < (a: Self, b: Self) -> Bool { a.stamp < b.stamp }
     }
 
-    /// The queue of each log, by its slot, and the packed time that was added last.
+    /// For each log slot: its queue of positions, and the hybrid clock value of the last one.
     private var logs: ContiguousArray<(queue: ChunkedQueue<Int>, time: UInt64)> = []
     /// Earlier queues of logs whose stamps went backwards, which can happen if two processes wrote under one id.
     /// Starting a new queue keeps every queue sorted.
     private var ended: [ChunkedQueue<Int>] = []
 
-    /// Adds the next position of the log in a slot. `time` is the packed time of its stamp.
+    /// Adds the next position of the log in a slot. `time` is its stamp's hybrid clock value.
     mutating func append(_ position: Int, slot: Int, time: UInt64) {
         while logs.count <= slot { logs.append((ChunkedQueue(), 0)) }
         if time < exchange(&logs[slot].time, with: time) {
