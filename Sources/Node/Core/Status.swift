@@ -8,14 +8,14 @@ import Kit
 package struct KeyMaterial: Sendable {
     let bytes: [UInt8]
 
-    /// It takes 36 bytes.
+    /// `bytes` must be 36 random bytes.
     package init(_ bytes: [UInt8]) { self.bytes = bytes }
 }
 
 /// The measurements that need clocks and sockets, which the server attaches to `/health` and `/metrics`.
 package struct ServerStatus: Sendable {
     let connections: Int
-    /// The longest turn of the event loop in the last ten seconds.
+    /// The longest event loop iteration of the last ten seconds.
     let longestTurnMicroseconds: UInt64
     /// A disk fault that a tenant's core has found. The node's own core may not have written since.
     let tenantProblem: HealthProblem?
@@ -30,7 +30,8 @@ package struct ServerStatus: Sendable {
     }
 }
 
-/// The routes about the node itself and its cluster. They need the engine, so no service can have them.
+/// The routes for the node's health, metrics, members, keys and presence. They need the engine itself, to which
+/// services have no access.
 extension NodeCore {
     private typealias Entry = (Operation, Endpoint.Target)
 

@@ -5,22 +5,23 @@ import JSON
 
 /// The frames in which a node forwards requests to their coordinators.
 ///
-/// | frame | bytes |
-/// |---|---|
-/// | 0 request | number, the route's key, its path, query and header parameters, the caller with its grants, the body, the attachment, a version vector |
-/// | 1 decision | number, status, flags (1 proposal, 2 stamp, 4 entity tag), the stamp, the tag, the body, the head of the sender's log and, unless that is 0, the log's id |
-/// | 2 not now | number: the sender is not the coordinator, or has not read far enough |
-/// | 3 withdrawal | number: the request has ended without using its proposal |
+/// A frame starts with a byte for its kind and the request's number. The kinds are:
+/// - 0, request: the route's key; the path, query and header parameters; the caller with its grants; the body; the
+///   attachment; and a version vector.
+/// - 1, decision: the status; flags (1 proposal, 2 stamp, 4 entity tag); the stamp; the tag; the body; the head of the
+///   sender's log; and, unless that is 0, the log's id.
+/// - 2, not now: the sender is not the coordinator, or has not caught up.
+/// - 3, withdrawal: the request has ended without using its proposal.
 ///
 /// Numbers and counts are varints. Texts and bodies follow their length. The receiver of a request never passes it on,
-/// so requests cannot go in circles.
+/// so requests cannot loop.
 enum ForwardFrame: Sendable {
     struct Forwarded: Sendable {
         let key: String
         let parameters: RequestParameters
         let caller: Caller
         let body: [UInt8]
-        /// JSON; empty for none.
+        /// `Coordinator.attachment` as JSON; empty if there is none.
         let attachment: [UInt8]
         /// The entries that the coordinator must have read.
         let read: VersionVector
@@ -32,9 +33,10 @@ enum ForwardFrame: Sendable {
     case withdrawal(UInt64)
 
     static let type = Frame.FrameType(rawValue: 19)
-    /// Larger than any client request or document.
+    /// The size limit of a body in a frame. It exceeds that of any client request or document.
     static let maximumBodyBytes = 4 << 20
-    /// The limit of a request's head, in which each byte that is not UTF-8 is decoded as three.
+    /// The size limit of a parameter: three times the limit of an HTTP request's head, because an invalid UTF-8 byte is
+    /// decoded as the three bytes of U+FFFD.
     private static let maximumParameterBytes = 48 << 10
 
     func encode(into out: inout [UInt8]) {
@@ -78,7 +80,7 @@ enum ForwardFrame: Sendable {
         }
     }
 
-    /// Returns nil for a frame of a later version.
+    /// Decodes a frame. Returns nil for an unknown kind, which a later version may send.
     init?(_ bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         let kind = try cursor.u8(bytes)

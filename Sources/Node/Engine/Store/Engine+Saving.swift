@@ -17,7 +17,7 @@ extension Engine {
         let number: UInt64
         var snapshot: Snapshot
         var parts = 0
-        /// The position of the oldest entry held when it began.
+        /// The log position of the oldest entry in memory when the snapshot began.
         let start: Int
         /// Bytes submitted so far, which is also the offset of the next write.
         var bytes = 0
@@ -37,7 +37,7 @@ extension Engine {
         }
     }
 
-    /// The most parts that are submitted before waiting for the disk.
+    /// The maximum number of parts that are submitted before waiting for the disk.
     private static let partsInARow = 16
 
     mutating func beginSaving(_ reaction: inout Reaction) {

@@ -20,7 +20,8 @@ extension Engine {
         }
         let member = try name.map { (name) throws(NodeError) in try self.member(named: name) }
         let evicted = member?.replica
-        // An unlinked member would miss the new key and be locked out too. In a large cluster, neighbours relay keys.
+        // In a full mesh, a member without a link would miss the new key and be locked out along with the evicted one.
+        // In a larger cluster, neighbours relay the key.
         let unlinked = cluster.membership.members.first { member in
             cluster.mesh.isFull && member.isPresent && ![replica, evicted].contains(member.replica)
                 && cluster.mesh.link(to: member.replica) == nil
@@ -30,7 +31,7 @@ extension Engine {
                 "there is no link to \(unlinked.name) at the moment, so it would be evicted too; try again in a moment"
             )
         }
-        // The entry reaches the member before its link closes, so it learns the reason.
+        // Remove the member first, so that it receives the entry and learns the reason before its link closes.
         if let member { try removeFromRoster(member, &reaction) }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(to: key, evicting: evicted, now: reaction.now, into: &clusterEffects, &reaction.bytes)
@@ -92,7 +93,7 @@ extension Engine {
                 + "with --key-file")
     }
 
-    /// The one member with a name or id.
+    /// Finds another member by name or id. Throws if there is none, or if the name is ambiguous.
     private func member(named name: String) throws(NodeError) -> Member {
         let named = others(named: name)
         guard let member = named.first else {

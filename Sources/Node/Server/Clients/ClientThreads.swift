@@ -15,7 +15,7 @@ final class ClientThreads: Clients, LoopObserver {
     /// While a thread has more bytes to send than this, the core waits for it.
     private static let maximumUnsentBytes = 64 << 20
 
-    /// A task for an I/O thread.
+    /// Work that the node's loop sends to an I/O thread.
     enum Task: Sendable {
         /// Carry out these effects, whose ranges point into the bytes.
         case effects([Effect], [UInt8])
@@ -39,9 +39,9 @@ final class ClientThreads: Clients, LoopObserver {
 
     private let exchanges: [Exchange]
     private let threads: [ClientThread]
-    /// The effects of the current bytes, by thread.
+    /// For each thread, the effects whose ranges point into the current buffer.
     private var current: [[Effect]]
-    /// The bytes of each `begin` that is not finished. The last ones are current.
+    /// A stack with the buffer of each unfinished `begin` call. The last one is current.
     private var begun: [[UInt8]] = []
     private var outgoing: [[Task]]
     private let onDrained: () -> Void
@@ -58,8 +58,8 @@ final class ClientThreads: Clients, LoopObserver {
         for thread in threads { thread.start() }
     }
 
-    /// Passes on the older half of the clients' inputs, and schedules another turn for the rest. Called after the
-    /// node's loop was woken.
+    /// Passes the older half of the clients' inputs to the core, and wakes the loop again for the rest. Called after
+    /// the node's loop was woken.
     func takeInputs(_ feed: (NodeCore.Input, RawSpan) -> Void) {
         var (isDrained, hasMore) = (true, false)
         for exchange in exchanges {
@@ -71,7 +71,7 @@ final class ClientThreads: Clients, LoopObserver {
                 isDrained = isDrained && state.isDrained
                 return inputs
             }
-            // Each thread gets at least one input in each turn.
+            // Pass on at least one input from each thread, even if the loop is overdue.
             for (number, var batch) in inputs.enumerated() {
                 let isDone = (number == 0 || !loop.isOverdue) && batch.pass(to: feed, loop)
                 guard !isDone else { continue }
@@ -110,7 +110,7 @@ final class ClientThreads: Clients, LoopObserver {
         if queueCurrent(with: begun.removeLast()) { bytes = Array(likelySize: bytes.count) }
     }
 
-    /// Returns whether there was an effect.
+    /// Queues the current effects and their buffer for the threads. Returns whether there were any.
     @discardableResult private func queueCurrent(with bytes: [UInt8]) -> Bool {
         var isUsed = false
         for index in current.indices where !current[index].isEmpty {
@@ -136,7 +136,7 @@ final class ClientThreads: Clients, LoopObserver {
 
     var deadline: UInt64 { outgoing.allSatisfy(\.isEmpty) ? .max : 0 }
 
-    /// Hands this turn's effects to the threads.
+    /// Hands the effects of this event loop iteration to the threads.
     func endTurn(now: UInt64) {
         for (index, thread) in threads.enumerated() where !outgoing[index].isEmpty {
             let tasks = outgoing[index]
@@ -199,7 +199,8 @@ struct ClientInputs: Sendable {
         if case .request(_, let request, _, _, _) = input, request.isForCore { requestsStatus = true }
     }
 
-    /// Passes on inputs until the loop's turn is overdue, and at least one. Returns whether all were passed on.
+    /// Passes on at least one input, and more until the loop's iteration has run too long. Returns whether all were
+    /// passed on.
     mutating func pass(to feed: (NodeCore.Input, RawSpan) -> Void, _ loop: EventLoop) -> Bool {
         while passed < list.count {
             feed(list[passed].input, bytes.span.bytes.extracting(list[passed].body))
@@ -212,9 +213,9 @@ struct ClientInputs: Sendable {
 
 /// One I/O thread: a loop that serves clients and passes their inputs to the node's loop.
 private final class ClientThread: LoopObserver {
-    /// While the core has more bytes of inputs to read than this, the thread takes no more from clients.
+    /// The thread stops reading from clients while the core has more than this many bytes of its inputs pending.
     private static let maximumUnreadBytes = 16 << 20
-    /// Once this many posts have arrived, they go to the core without waiting for the end of the turn.
+    /// Once this many posts have arrived, they go to the core without waiting for the end of the event loop iteration.
     private static let postsPerBatch = 16
 
     private let side: ClientSide
@@ -224,7 +225,7 @@ private final class ClientThread: LoopObserver {
     private var inputs = ClientInputs()
     /// When the metrics were handed over, in microseconds of the loop's clock.
     private var metricsSentAt: UInt64 = 0
-    /// Whether any turn has run since then.
+    /// Whether the loop has run since the metrics were handed over, so that they may be outdated.
     private var hasMore = false
     /// The core's backlog of input bytes when this thread last checked.
     private var unreadBytes = 0
@@ -243,7 +244,8 @@ private final class ClientThread: LoopObserver {
         }
         side.loop.onWake = { [unowned self] in doTasks() }
         side.loop.onTurnMeasured = { [unowned self] took in self.side.turnEnded(took: took) }
-        // Added after the server, so that connections closed in this turn are among the inputs.
+        // Register after the server, so that connections that it closes in an iteration are among that iteration's
+        // inputs.
         side.loop.add(self)
     }
 
@@ -274,7 +276,7 @@ private final class ClientThread: LoopObserver {
 
     var deadline: UInt64 { !inputs.isEmpty ? 0 : hasMore ? metricsSentAt + 1_000_000 : .max }
 
-    /// Hands over this turn's remaining inputs, and blocks while the core is far behind.
+    /// Hands over the remaining inputs, and blocks while the core is far behind.
     func endTurn(now: UInt64) {
         hasMore = now < metricsSentAt + 1_000_000
         if !hasMore { sendMetrics() }
@@ -302,7 +304,7 @@ private final class ClientThread: LoopObserver {
             unreadBytes = state.inputBytes
             return state.inputs.count == 1
         }
-        // While it has other batches to take, the core's loop wakes itself.
+        // Wake the core only for the first batch. While more batches are pending, its loop wakes itself.
         if isFirst { node.wake() }
     }
 }
