@@ -64,7 +64,8 @@ public struct SWIM: Sendable {
         case left
     }
 
-    /// Runs without TCP links and therefore without cookies: every well-formed datagram is trusted.
+    /// The protocol state. It runs without TCP links, so it has no address verification and trusts every well-formed
+    /// datagram.
     private(set) var membership: Membership
 
     /// The time at which ``tick(now:)`` must next be called; nil after the node has left. Read it after every call.

@@ -11,8 +11,8 @@ package struct BridgeFilter: Sendable {
 
     var eventFilters: [EventFilter] { topics.map { .topic($0) } + scopes.map { .scope($0) } }
 
-    /// Whether a node would publish the event under a shared topic or scope. For a node, an event with a `scope` field
-    /// is a SEMP event even if it has a topic, and an event that repeats either field is invalid.
+    /// Whether the event's topic or scope is shared. This follows the node's rule that an event with a `scope` is a
+    /// SEMP event even if it also has a topic. Nodes reject an event that has either field twice.
     func includes(_ event: JSONValue) -> Bool {
         let isSEMP = event["scope"] != nil
         guard let address = event[isSEMP ? "scope" : "topic"]?.string else { return false }

@@ -2,17 +2,18 @@ import HyphaClient
 import CLISupport
 import JSON
 
-/// One direction of a bridge: republishes the events of one cluster in the other.
+/// One direction of a bridge: subscribes to the source cluster, and republishes its events in the target cluster.
 ///
-/// Events are written in one batch with the cursor that follows them, so after any outage the lane resumes exactly
-/// where it stopped.
+/// Each batch of events is written atomically together with the subscription's cursor, which is stored in the target's
+/// shared context. After an outage, the lane therefore resumes exactly where it stopped.
 package final class BridgeLane: Sendable {
     /// The shared context namespace for cursors. A key consists of the source cluster's name and the shared patterns.
     private static let namespace = "bridges"
     /// The limits of one batch.
     private static let maximumEvents = 500
     private static let maximumBytes = 2 << 20
-    /// How often an idle lane writes its cursor, which must advance because the source cluster drops old entries.
+    /// How often an idle lane stores its cursor. Without that, the cursor would fall behind the source cluster's
+    /// retention.
     private static let idleInterval = Duration.seconds(60)
 
     private let source: BridgeEnd

@@ -1,8 +1,10 @@
 import JSON
 
-/// An event as it crosses a bridge: the fields that its client published, and the cluster of origin.
+/// Converts an event for publication in another cluster. It removes the fields that the node added, and records the
+/// cluster of origin in the field `cell`.
 ///
-/// The event keeps its content and id on every path through the clusters, so a cluster that already has it ignores it.
+/// The event's id and content are the same on every path through the clusters, so a cluster that already has it ignores
+/// the duplicate.
 enum BridgedEvent {
     /// The fields that nodes add to an event.
     private static let ownMembers: Set<String> = ["timestamp", "origin", "replica", "seq", "stamp", "signals"]

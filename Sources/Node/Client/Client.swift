@@ -6,7 +6,7 @@ import Transport
 ///
 /// The client uses one node until that node fails, and then moves to the next. It retries a request with backoff until
 /// ``retryTimeout`` has passed, but never if that could execute the request twice (see ``Request/Retry``). Every
-/// request carries the causal tokens of earlier responses, so the client reads its own writes at whichever node.
+/// request carries the causal tokens of earlier responses, so the client reads its own writes at any node.
 ///
 /// Copies of a client share their connections, current node and causal tokens, and may be used from any task. Methods
 /// throw ``APIError``, ``ConnectionError`` or `CancellationError`.
@@ -81,7 +81,8 @@ public struct Client: Sendable {
         return response
     }
 
-    /// Makes later requests wait until their node has the writes that another client's ``Response/clock`` covers.
+    /// Makes later requests wait until their node has replicated the writes that `clock` covers. Pass the
+    /// ``Response/clock`` of another client to read that client's writes.
     public func observe(clock: String) { shared.clocks.withLock { $0.insert(clock, from: nil) } }
 
     /// Sends a request to one node and returns as soon as the response's head has arrived.
@@ -122,7 +123,7 @@ public struct Client: Sendable {
         .compactMap { name, value in value.map { (name, $0) } }
     }
 
-    /// Line breaks inside a line are dropped, so that no value can inject a header.
+    /// Encodes one line of a request head. Drops embedded line breaks, so that no value can inject a header.
     private static func encode(line: String) -> [UInt8] { line.utf8.filter { $0 != 13 && $0 != 10 } + [13, 10] }
 
     package static func randomID() -> String { UUID(random: Entropy.next(), Entropy.next()).text }
@@ -163,7 +164,8 @@ public struct Client: Sendable {
         advance(from: node)
     }
 
-    /// Concurrent requests that fail at the same node advance the client only once.
+    /// Moves to the next node if `node` is still the current one, so that concurrent failures advance the client only
+    /// once.
     private func advance(from node: NodeURL) {
         shared.nodeIndex.withLock { if nodes[$0] == node { $0 = ($0 + 1) % nodes.count } }
     }

@@ -4,7 +4,7 @@
 /// token of a read covers all tokens of its request, and the token of a write covers the earlier ones of the same node.
 struct ClockSet {
     struct Entry: Equatable {
-        /// Nil if the token did not come from a response of this client.
+        /// The node that issued the token; nil if it came from another client.
         let node: NodeURL?
         let token: String
     }

@@ -6,7 +6,7 @@ public struct APIError: Error, Equatable, CustomStringConvertible {
     public let status: Int
     /// A stable identifier such as `not_found`. Branch on this, because messages may change.
     public let code: String
-    /// An explanation for people.
+    /// A human-readable explanation.
     public let message: String
     /// The field, parameter or header at fault, if there is one.
     public let field: String?

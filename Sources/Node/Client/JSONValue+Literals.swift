@@ -17,6 +17,6 @@ extension JSONValue: CustomStringConvertible {
 }
 
 extension Duration {
-    /// The duration as the API's `_ms` fields take it.
+    /// The duration in whole milliseconds, for the API's `_ms` fields.
     var wholeMilliseconds: Int { Int(self / .milliseconds(1)) }
 }

@@ -12,8 +12,8 @@ extension Client {
         public enum Retry: Sendable {
             /// Executing the request twice has the same effect as executing it once.
             case idempotent
-            /// The client sends a random `Idempotency-Key`, by which every node recognizes a repetition. The API
-            /// reference shows which routes accept the header.
+            /// The client sends a random `Idempotency-Key`, so that any node can recognize a retry. The API reference
+            /// shows which routes accept the header.
             case withIdempotencyKey
             /// The request is retried only if it was not sent, or if the node declined to execute it.
             case ifNotExecuted
@@ -26,6 +26,8 @@ extension Client {
         /// Additional headers.
         public var headers: [(name: String, value: String)] = []
 
+        /// Creates a request.
+        ///
         /// - Parameter retry: By default, `.ifNotExecuted` for `POST` and `.idempotent` for all other methods.
         public init(_ method: Method, _ path: Path, body: JSONValue? = nil, retry: Retry? = nil) {
             (self.method, self.path, self.body) = (method, path, body)

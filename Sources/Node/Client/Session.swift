@@ -1,6 +1,6 @@
 import JSON
 
-/// A conversation with the cluster over `/ws` that outlives individual connections.
+/// A WebSocket session with the cluster (`/ws`) that survives the loss of individual connections.
 ///
 /// When its connection fails, the session connects to the next node and sends its opening message again. It tracks the
 /// cursor of the last message that it returned, so a subscription resumes exactly after that message. Subscriptions,
@@ -33,7 +33,7 @@ package actor Session {
     }
 
     /// Connects within the client's retry timeout, and waits until the node has confirmed the subscription. Returns the
-    /// messages that the consumer must still see.
+    /// messages that arrived before the confirmation.
     func subscribe() async throws -> [JSONValue] {
         try await client.withFailover(isIdempotent: true) { node in try await self.subscribe(at: node) }
     }
@@ -52,9 +52,9 @@ package actor Session {
         throw ConnectionError(.invalidResponse, node, "the subscription was not confirmed")
     }
 
-    /// Returns the next message, and reconnects for as long as that takes.
+    /// Returns the next message, reconnecting as often as needed.
     ///
-    /// - Throws: An ``APIError`` that another node would repeat, or `CancellationError`.
+    /// - Throws: An ``APIError`` that is not retryable, or `CancellationError`.
     package func next() async throws -> JSONValue {
         while true {
             let node = socket?.connection.node ?? client.currentNode
@@ -103,7 +103,8 @@ package actor Session {
         case "subscribed", "working": isConfirmed = true
         case "drain": throw ConnectionError(.closed, socket.connection.node, "the node is shutting down")
         case "error":
-            // The rejection of a later message does not end the session.
+            // An error ends the connection only if it rejects the opening message or is retryable. Others go to
+            // `onError`.
             let error = APIError(message)
             guard isConfirmed, !Client.isRetryable(error, isIdempotent: true) else { throw error }
             client.onError(error)

@@ -1,4 +1,4 @@
-/// The commands under one heading of the help. The program knows commands only through their groups.
+/// The commands under one heading of the help. A command is available only if it is listed in a group.
 package struct CommandGroup {
     let title: String
     package let commands: [any Command.Type]

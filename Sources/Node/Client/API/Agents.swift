@@ -1,6 +1,6 @@
 import JSON
 
-// Except for the shared context, these methods act for `agent`, which must be set.
+// The agent API. All methods except those for shared context require `agent` to be set.
 extension Client {
     var agentID: String {
         guard let agent else { preconditionFailure("this method needs a client with an `agent`") }
@@ -39,7 +39,7 @@ extension Client {
             try await request(
                 .post, "/api/chats", body: ["id": .string(chat), "chat_type": "group"], retry: .idempotent)
         } catch let error as APIError where error.status == 409 {
-            // Another agent has created the chat.
+            // The chat already exists, for example because another agent created it.
         }
         try await request(.put, "/api/chats/\(chat)/members/\(agentID)", body: [:])
     }

@@ -15,10 +15,11 @@ public final class AssignedTask: Sendable {
         token = Mutex(json["token"]?.wholeNumber ?? 0)
     }
 
-    /// The same for all attempts. Use it to deduplicate side effects, since a task may run more than once.
+    /// The task's id, which is the same for all attempts. Use it to deduplicate side effects, since a task may run more
+    /// than once.
     public var id: String { json["id"]?.string ?? "" }
     public var input: JSONValue { json["input"] ?? .null }
-    /// Counts from 1.
+    /// The number of this attempt, starting at 1.
     public var attempt: Int { json["attempt"]?.wholeNumber ?? 1 }
     /// The last value that an earlier attempt saved, or `.null`.
     public var checkpoint: JSONValue { json["checkpoint"] ?? .null }
@@ -46,7 +47,8 @@ public final class AssignedTask: Sendable {
         }
     }
 
-    /// Renews the lease after each third of its duration, until cancelled. Workflow steps have a fixed timeout instead.
+    /// Renews the lease whenever a third of its remaining time has passed, until cancelled. Does nothing for workflow
+    /// steps, which have a fixed timeout.
     func keepLease() async {
         guard json["execution_id"] == nil else { return }
         var expiry = json["deadline_at"]
@@ -68,7 +70,7 @@ public final class AssignedTask: Sendable {
         }
     }
 
-    /// The limits keep the delay reasonable if this machine's clock differs from the node's.
+    /// Returns a third of the time until `expiry`, clamped in case this machine's clock differs from the node's.
     private static func renewalDelay(before expiry: JSONValue?) -> Duration {
         let expiryMs = expiry?.string.flatMap { ISOTime.milliseconds($0) } ?? 0
         let remainingMs = Int(clamping: expiryMs) - Int(WallClock.milliseconds())
@@ -77,8 +79,8 @@ public final class AssignedTask: Sendable {
 }
 
 extension Client {
-    /// Sends a report on a task. A conflict is retried a few times with a fresh body, because the node may not have
-    /// replicated the assignment yet, or a new token may be on its way.
+    /// Sends a task update such as `complete` or `fail`. Retries a 409 up to five times with a rebuilt body, because
+    /// the node may not have replicated the assignment yet, or a new fencing token may be about to arrive.
     package func report(_ verb: String, onTask id: String, retry: Request.Retry, body: () -> JSONValue) async throws {
         var (backoff, conflicts) = (Backoff(), 0)
         while true {
@@ -97,11 +99,11 @@ extension Client {
 /// under the task's own retry settings.
 public struct TaskFailure: Error {
     public var reason: String
-    /// If false, the task fails for good.
+    /// If false, the task fails permanently.
     public var isRetryable: Bool
     /// Overrides the delay before the next attempt.
     public var retryAfter: Duration?
-    /// The task goes to another worker, and the attempt does not count.
+    /// If true, the task is reassigned and this attempt does not count as a failure.
     package var isLost = false
 
     public init(_ reason: String, isRetryable: Bool = true, retryAfter: Duration? = nil) {

@@ -47,7 +47,8 @@ public struct Subscription: AsyncSequence, AsyncIteratorProtocol, Sendable {
     }
 
     public enum Element: Equatable, Sendable {
-        /// Store the cursor together with the result of handling the event, to resume after a restart.
+        /// An event and its cursor. To resume after a restart, store the cursor together with the result of handling
+        /// the event.
         case event(Event, cursor: String)
         /// Retention has dropped log entries that the subscriber had not seen, so it may have missed events. Each
         /// range has the fields `replica`, `from` and `to`.
@@ -68,7 +69,8 @@ public struct Subscription: AsyncSequence, AsyncIteratorProtocol, Sendable {
 }
 
 extension Subscription.Element {
-    /// Nil for other messages, including the events that a new connection receives before it has subscribed.
+    /// Converts a WebSocket message. Returns nil unless it is a gap or an event with a cursor. Events without a cursor
+    /// are those that a new connection receives before it has subscribed.
     package init?(_ message: JSONValue) {
         if message["type"] == "event", let event = message["data"], let cursor = message["cursor"]?.string {
             self = .event(Event(json: event), cursor: cursor)
@@ -84,7 +86,7 @@ extension Subscription.Element {
 public struct Signal: Equatable, Sendable {
     public let scope: String
     public let pattern: String
-    /// From 0 to 1.
+    /// The current strength, from 0 to 1.
     public let strength: Double
 }
 

@@ -88,7 +88,7 @@ public actor Worker {
 
     private func stop(_ session: Session) async {
         self.session = nil
-        // Otherwise the cluster would assign the returned tasks to this worker again.
+        // Stop accepting work first, or the cluster would assign the returned tasks to this worker again.
         await session.send(["type": "work", "max": 0])
         for id in running.keys { withdraw(id) }
         for entry in running.values { await entry.execution.value }
@@ -118,7 +118,8 @@ public actor Worker {
         let outcome = await Self.run(handler, on: task)
         var report: Result<JSONValue, TaskFailure>? = outcome
         if case .failure = outcome, Task.isCancelled {
-            // A handler that was cancelled has not failed.
+            // Do not report cancellation as a failure. Return the task if the worker is stopping, and send nothing if
+            // the cluster withdrew it.
             report = session == nil ? .failure(.lost("the worker has stopped")) : nil
         }
         if case .failure? = report { reporting.insert(task.id) }
@@ -146,7 +147,7 @@ public actor Worker {
                 do {
                     try await task.report("complete", ["result": result])
                 } catch let error as APIError where [400, 413, 422].contains(error.status) {
-                    // Without a report, the task would stay claimed until its lease ends.
+                    // The node rejected the result. Fail the task, or it would stay claimed until its lease expires.
                     let failure = TaskFailure("the node rejected the result: \(error.message)", isRetryable: false)
                     await report(.failure(failure), for: task)
                 }

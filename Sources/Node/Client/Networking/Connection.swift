@@ -59,7 +59,8 @@ package actor Connection {
 
     deinit { close(descriptor) }
 
-    /// Calling `connect` again reports the result of the attempt in progress.
+    /// Connects without blocking. It calls `connect` repeatedly, because later calls return the status of the attempt
+    /// in progress.
     private func connect(to address: SocketAddress, until deadline: ContinuousClock.Instant) async throws {
         while address.withSockaddr(family: address.family, { Glibc.connect(descriptor, $0, $1) }) != 0 {
             let code = errno

@@ -28,7 +28,7 @@ struct BenchExecutionsCommand: Command {
         ] + Load.flags(\.load)
     }
 
-    /// Each step returns its input.
+    /// Builds a workflow of sequential steps, each of which receives the previous step's output.
     private func definition(run: UInt32) -> JSONValue {
         let all = (1...steps).map { number -> JSONValue in
             let input = number == 1 ? "{{input}}" : "{{s\(number - 1).output}}"

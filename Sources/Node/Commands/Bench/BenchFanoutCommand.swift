@@ -43,7 +43,7 @@ struct BenchFanoutCommand: Command {
         let subscribers = try Subscribers(self, run: run, loop: loop)
         let event = EventTemplate(run: run, nodes: load.nodes)
         let publishers = try Publishers(count: publishers, pipeline: 1, nodes: load.nodes, request: event, loop: loop)
-        // Wait until each node has notified its peers of the first subscribers with a filter.
+        // Give the nodes time to announce the new subscriptions to their peers.
         let settled = MonotonicClock.nanoseconds() + 300_000_000
         while MonotonicClock.nanoseconds() < settled { loop.turn(waitingAtMost: 10_000) }
 
@@ -89,7 +89,7 @@ struct BenchFanoutCommand: Command {
         while true {
             let due = times.start + UInt64(Double(publishers.sent) * 1e9 / rate)
             let now = MonotonicClock.nanoseconds()
-            // The loop waits in whole milliseconds, so it does not wait in the last one before an event is due.
+            // The loop's timeout has millisecond resolution. Round down, and busy-poll for the remainder.
             if due > now { return (due - now) / 1_000_000 * 1_000 }
             if !publishers.publishOnAny(at: due) { return 1_000 }
         }

@@ -8,9 +8,9 @@ struct BenchResult {
     let load: Load
     /// The name of the counted unit, in the plural.
     let unit: String
-    /// In nanoseconds, one for each counted unit.
+    /// The latency of each counted unit, in nanoseconds.
     let delays: DelayHistogram
-    /// Counts that should be zero.
+    /// Error counters, all of which are zero in a successful run.
     let faults: [(name: String, count: Int)]
     var firstError: String?
     /// The CPU time per unit, summed over all nodes; nil if not measured.
@@ -21,7 +21,7 @@ struct BenchResult {
     private var perSecond: Double { Double(delays.count) / load.seconds }
     private static let shares: [(String, Double)] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)]
 
-    /// Prints the result, and fails unless it is clean.
+    /// Prints the result. Throws a failure exit code if there were faults or no measurements.
     func report() throws(ExitCode) {
         printOutput(output(json: load.json))
         guard isClean else { throw .failure }
@@ -67,7 +67,7 @@ struct BenchResult {
     }
 }
 
-/// `1234567` as `1,234,567`.
+/// Formats a number with thousands separators, such as `1,234,567`.
 package func grouped(_ value: Int) -> String {
     let digits = Array(String(abs(value)))
     let text = digits.enumerated().reduce(into: "") { out, entry in

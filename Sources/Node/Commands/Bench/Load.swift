@@ -22,7 +22,8 @@ struct Load {
     }
 }
 
-/// When a benchmark warms up, measures and ends, in nanoseconds of the monotonic clock.
+/// The phases of a benchmark, in nanoseconds of the monotonic clock: warm-up from `start`, and measurement from `warm`
+/// until `stop`.
 struct Schedule {
     let start: UInt64
     let warm: UInt64
@@ -36,6 +37,5 @@ struct Schedule {
         stop = warm + UInt64(load.seconds * 1e9)
     }
 
-    /// Whether this moment belongs to the measurement.
     func isMeasured(_ nanoseconds: UInt64) -> Bool { nanoseconds >= warm && nanoseconds < stop }
 }

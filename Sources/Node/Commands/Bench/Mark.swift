@@ -1,8 +1,8 @@
-/// The mark of one benchmark event: 41 ASCII bytes in its payload. The width is fixed, so that the next event is made
-/// by overwriting the mark.
+/// A marker of 41 ASCII bytes in the payload of each benchmark event. Its width is fixed, so the next request can be
+/// built by overwriting it in place.
 ///
-/// `@@RRRRRRRR.PP.SSSSSSSS.TTTTTTTTTTTTTTTT@@` in hexadecimal: run, publisher, sequence number, and nanoseconds of the
-/// monotonic clock when the event was sent.
+/// The format is `@@RRRRRRRR.PP.SSSSSSSS.TTTTTTTTTTTTTTTT@@` in hexadecimal: run, publisher, sequence number, and the
+/// send time in nanoseconds of the monotonic clock.
 struct Mark: Equatable, Sendable {
     static let byteCount = 41
     /// A random id for this run, because other benchmarks may use the same cluster.
@@ -26,8 +26,8 @@ struct Mark: Equatable, Sendable {
         bytes[offset + 40] = 0x40
     }
 
-    /// Finds a mark of this run. `hint` is the offset of the last mark found, which is tried first: messages of one run
-    /// look alike.
+    /// Finds a marker of this run in a message. The offset of the previous match, `hint`, is tried first, because all
+    /// messages of a run have nearly the same layout.
     static func find(in bytes: RawSpan, run: UInt32, hint: inout Int) -> Mark? {
         if let mark = read(bytes, at: hint), mark.run == run { return mark }
         var offset = 0

@@ -2,7 +2,7 @@ import HyphaClient
 import CLISupport
 import Transport
 
-/// A request of a benchmark, as it is sent.
+/// A serialized HTTP request that a benchmark sends repeatedly.
 protocol BenchRequest {
     var bytes: [UInt8] { get }
     /// Writes the parts that differ from request to request.
@@ -61,7 +61,7 @@ final class Publishers: EventHandler {
 
     deinit { buffer.deallocate() }
 
-    /// Events posted by one connection.
+    /// The number of events that one connection has posted.
     func sequence(_ index: Int) -> UInt32 { states[index].sequence }
 
     /// Outstanding requests on open connections.
@@ -132,7 +132,7 @@ final class Publishers: EventHandler {
                 note(response, index)
             }
         }
-        // Removed in batches, since each removal moves the rest.
+        // Trim in batches, because removing from the front moves all remaining elements.
         if states[index].head > 1_024 {
             states[index].sentAt.removeFirst(states[index].head)
             states[index].head = 0
@@ -176,7 +176,6 @@ final class Publishers: EventHandler {
 
 /// A complete request that posts one event. The few parts that change are overwritten in place.
 struct EventTemplate: BenchRequest {
-    /// The request as it is sent.
     private(set) var bytes: [UInt8]
     private let scopeAt: Int
     private let traceAt: Int
@@ -199,7 +198,7 @@ struct EventTemplate: BenchRequest {
         (scopeAt, traceAt, markAt) = (offsets[1], offsets[3], offsets[5])
     }
 
-    /// Writes the parts that belong to this event.
+    /// Overwrites the scope, trace id and marker for the next event.
     mutating func fill(publisher: Int, sequence: UInt32, nanoseconds: UInt64) {
         bytes[scopeAt] = 0x30 + UInt8(sequence / 10 % 10)
         bytes[scopeAt + 1] = 0x30 + UInt8(sequence % 10)

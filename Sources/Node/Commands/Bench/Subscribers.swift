@@ -9,11 +9,11 @@ final class Subscribers {
     private var hint = 0
     private let publishers: Int
     private let run: UInt32
-    /// When to measure. Nil until the benchmark begins.
+    /// The measurement period; nil until the benchmark begins.
     var times: Schedule?
     /// Delays of the events that arrived during the measurement.
     private(set) var delays = DelayHistogram()
-    /// Events that arrived, without duplicates, measured or not.
+    /// The number of deliveries, including the warm-up but excluding duplicates.
     private(set) var delivered: UInt64 = 0
     private(set) var duplicates = 0
     private(set) var late = 0

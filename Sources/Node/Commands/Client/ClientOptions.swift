@@ -11,7 +11,7 @@ struct ClientOptions {
     /// The agent that sends the requests (`Hypha-Agent`).
     var agent: String?
 
-    /// Commands do not retry, so that the user learns of a problem at once.
+    /// A client that does not retry, so that commands report errors immediately.
     var client: Client { .forUser([node], agent: agent, retryTimeout: .zero) }
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, ClientOptions>) -> [Flag<Settings>] {
@@ -65,7 +65,7 @@ struct ClockOption {
     }
 }
 
-/// A value as one line of JSON.
+/// Formats a value as one line of JSON.
 package func line(_ value: JSONValue) -> String { String(decoding: value.encoded(), as: UTF8.self) + "\n" }
 
 /// The flag `--node` of commands that use several nodes.

@@ -29,7 +29,7 @@ extension ClientOptions {
         }
     }
 
-    /// Posts a value, and prints the id of the result.
+    /// Posts a value, and prints the id of the created resource, or the whole response with `--json`.
     func post(_ path: Client.Path, _ body: JSONValue) async throws {
         let stored = try await client.request(.post, path, body: body, retry: .withIdempotencyKey)
         printOutput(json ? line(stored) : "\(printable(stored["id"]?.plain ?? "done"))\n")

@@ -32,7 +32,7 @@ package struct KeySource {
         ]
     }
 
-    /// The first key that is found; nil if none was named.
+    /// Returns the key from `HYPHA_KEY`, `--key-file` or `--data`, in that order; nil if none is given.
     package func key() throws(Problem) -> String? {
         let surroundings = Surroundings.current
         if let key = surroundings.environment["HYPHA_KEY"], !key.isEmpty { return trimmed(key) }

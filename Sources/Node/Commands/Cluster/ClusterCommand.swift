@@ -75,7 +75,8 @@ package struct ClusterCommand: Command {
     func name(_ index: Int) -> String { "node-\(index + 1)" }
     func gossipAddress(_ index: Int) -> String { "127.0.0.1:\(gossipPort + index)" }
 
-    /// The first word of the line, sent to a node's standard input, that lists the peers it must treat as unreachable.
+    /// The command that simulates a partition. It is sent to a node's standard input, followed by the addresses of the
+    /// peers that the node must treat as unreachable.
     package static let cutOffOrder = "cut-off"
 
     /// The arguments of a node's process, without the name of the program.

@@ -30,7 +30,7 @@ func areDefaultNATSPortsFree(_ options: ClusterCommand) -> Bool {
         && (0..<options.nodes).allSatisfy { isFree(UInt16(wanted.natsPort + $0), kind: SOCK_STREAM) }
 }
 
-/// The flags that move the cluster to free ports.
+/// Returns a hint for an error message, with flags that would move the cluster to free ports.
 private func freePorts(_ options: ClusterCommand) -> String {
     for step in 1...50 {
         var moved = options

@@ -9,7 +9,7 @@ package struct Keyboard {
 
     init() { isTerminal = tcgetattr(STDIN_FILENO, &before) == 0 }
 
-    /// Whether this process may read the terminal now. A background process would be stopped.
+    /// Whether this process may read the terminal now. Reading from the background would suspend it with SIGTTIN.
     var isInForeground: Bool { isTerminal && tcgetpgrp(STDIN_FILENO) == getpgrp() }
 
     /// Turns off line buffering and echo. Ctrl-C and Ctrl-Z still work.
@@ -42,7 +42,7 @@ package struct Keyboard {
         return trimmed(readLine() ?? "")
     }
 
-    /// The keys that were pressed. Cursor and function keys, which begin with an escape, are left out.
+    /// Returns the keys pressed since the last call. Ignores escape sequences, such as cursor and function keys.
     func read() -> [UInt8] {
         var buffer = [UInt8](repeating: 0, count: 64)
         let count = buffer.withUnsafeMutableBytes { Glibc.read(STDIN_FILENO, $0.baseAddress, $0.count) }

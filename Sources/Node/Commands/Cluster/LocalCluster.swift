@@ -6,7 +6,8 @@ import JSON
 import Runner
 import Transport
 
-/// The processes of `hypha cluster`.
+/// Supervises the node processes of `hypha cluster`. A single `poll` loop forwards their logs and handles signals and
+/// key presses.
 struct LocalCluster {
     private enum Phase {
         /// Not all nodes see each other yet.
@@ -23,7 +24,7 @@ struct LocalCluster {
     /// The nodes in order, followed by the demo once it has started.
     private var children: [ChildProcess] = []
     private var phase = Phase.starting
-    /// When the nodes must be ready, or must have ended.
+    /// The deadline for the nodes to become ready or, during shutdown, to exit.
     private var deadline: Deadline
     /// When to poll the nodes for readiness again.
     private var nextCheck = Deadline(milliseconds: 0)
@@ -107,7 +108,7 @@ struct LocalCluster {
         while read(signals, &info, MemoryLayout<signalfd_siginfo>.size) == MemoryLayout<signalfd_siginfo>.size {
             switch (Int32(info.ssi_signo), phase) {
             case (SIGCHLD, _): continue
-            // Back in the foreground: the shell has used the terminal meanwhile.
+            // The process was resumed, and the shell may have reset the terminal's settings in the meantime.
             case (SIGCONT, _): keyboard.open()
             case (_, .ending):
                 announce("killing the nodes")
@@ -256,7 +257,7 @@ struct LocalCluster {
         }
     }
 
-    /// The nodes on this side of the partition.
+    /// The nodes that are on the same side of the partition as the given one.
     private func side(of index: Int) -> Range<Int> {
         let middle = (options.nodes + 1) / 2
         return index < middle ? 0..<middle : middle..<options.nodes
@@ -272,7 +273,7 @@ struct LocalCluster {
                 : "the partition is healed")
     }
 
-    /// The line that gives a node its currently unreachable peers.
+    /// Builds the `cut-off` command for a node, which lists the peers on the other side of the partition.
     private func cutOffOrder(_ index: Int) -> String {
         let others = isPartitioned ? nodes.filter { !side(of: index).contains($0) } : []
         return ([ClusterCommand.cutOffOrder] + others.map(options.gossipAddress)).joined(separator: " ")

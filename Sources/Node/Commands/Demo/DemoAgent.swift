@@ -125,7 +125,8 @@ struct DemoAgent {
         try await client.request(.post, path, body: body, retry: .withIdempotencyKey)
     }
 
-    /// Rejections are normal here: another agent may have the turn, or the node may be in a minority partition.
+    /// Runs an action and ignores API errors. They are expected here: another agent may have the turn, or the node may
+    /// be in a minority partition.
     private func ignoringRejection(_ action: () async throws -> Void) async throws {
         do { try await action() } catch is APIError {}
     }

@@ -6,13 +6,13 @@ import Kit
 
 extension Access {
     static let maximumRoles = 1_000
-    /// Revocations work even while the disk is full or lagging, because the targeted client could cause that.
+    /// The traits of routes that revoke or remove access. They work even while the disk or the document space is full,
+    /// or the disk lags, because the client that is being locked out could be the cause.
     private static let revoking = RequestTraits(.write, frees: true, needsWritable: false)
     private static let tag = Tag("Access")
     private static let manage = [Need.manage("access")]
     private static let unknown = "The name is unknown."
 
-    // Removals use `revoking`, because revoking a leaked token cannot wait for free document space.
     package static let routes: [Route<Self>] = [
         Route(.get, "/api/access/me", "Show the caller and its grants", tag: tag, needs: []) {
             (_, _: NoInput, tx) in .ok(Identity(caller: tx.caller))
@@ -100,7 +100,8 @@ extension Access {
     // MARK: - Shapes
 
     private static let grantForm = "`[not] VERB KIND PATTERN`, as in `write topic jobs.>`."
-    /// `Grant.init` checks the form. docs/reference/access.md explains the words.
+    /// The JSON schema of a grant. `Grant.init` does the actual validation. See docs/reference/access.md for the
+    /// syntax.
     private static let grantText = JSONType.text(
         bytes: 1...Name.maximumBytes,
         pattern: "^(not )?(read|write|act|manage|relay) (scope|topic|context|chat|task|group|memory|agent|cluster) "

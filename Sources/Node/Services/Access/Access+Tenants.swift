@@ -18,7 +18,8 @@ extension Access {
         DocumentKind.access.name(Name(tenantPrefix + name.text))
     }
 
-    /// The lowest number under this name that has not been removed. That tenant may not have been created yet.
+    /// Returns the lowest generation number of this tenant name that has not been removed: the number of the current
+    /// tenant, or of the next one to be created.
     private static func generation(_ name: Name, _ documents: DocumentMap) -> Int {
         documents.fields(of: tenantDocument(name), prefix: "removed.").count + 1
     }

@@ -10,7 +10,8 @@ extension Access {
     /// How long a token stays listed after it expires or is revoked, in milliseconds.
     private static let memoryMs: UInt64 = 7 * 86_400_000
 
-    /// Stores a token that the server generated, and returns its text. `revoke(for:)` revokes it by its `principal`.
+    /// Stores a token that the server generated, and returns the text for the client. If `principal` is given,
+    /// `revoke(for:)` revokes the token together with that principal. Also deletes tokens that ended over a week ago.
     package func issue(
         _ new: NewToken?, subject: Name, roles: [Name], grants: [String], untilMs: UInt64? = nil,
         for principal: Name? = nil, _ tx: inout Transaction

@@ -13,9 +13,9 @@ package struct Access: Service {
 
     private static let maximumKnown = 4_096
 
-    /// Caches the rights of verified credentials until a token, role or key changes.
+    /// Caches the rights of verified credentials. It is cleared when a token, role or key changes.
     private var known: [Credential: Rights] = [:]
-    /// The same cache for anonymous clients, by role and name.
+    /// Caches the rights of anonymous clients, by role and agent name.
     private var anonymous: [AnonymousRole: [Name: Rights]] = [:]
     /// The subjects of all tokens, loaded on demand. Anonymous clients may not use these names.
     private var tokenHolders: Set<Name>?
@@ -23,7 +23,7 @@ package struct Access: Service {
     package var refusals = RefusalAudit()
     /// The tenants last reported to the server.
     var tenants: [TenantIdentity] = []
-    /// The number of voters at the time of that report.
+    /// The number of voting cluster members when the tenants were last reported to the server.
     var tenantClusterSize = 0
     /// Tokens, roles or keys have changed since the connections were last checked.
     private var isStale = false
@@ -50,7 +50,8 @@ package struct Access: Service {
         return caller
     }
 
-    /// Returns the caller without verification if the client is local and anonymous, and such clients are operators.
+    /// Returns an unrestricted caller for a loopback client without a credential, if the node treats such clients as
+    /// operators (`--anonymous`). Otherwise returns nil.
     package static func localOperator(_ claim: Claim, anonymous: AnonymousRole) -> Caller? {
         guard case .loopback = claim.credential, anonymous == .operator else { return nil }
         return Caller(claim.agent, credential: .loopback, rights: .unrestricted)
@@ -88,7 +89,8 @@ package struct Access: Service {
         case .loopback: return try rights(of: claim.agent, role: tx.settings.anonymous, tx.documents)
         case .network: return try rights(of: claim.agent, role: tx.settings.networkAnonymous, tx.documents)
         case .tenant(let name, _, let issuedMs):
-            // The server starts a tenant's core only after this core has loaded its state.
+            // The tenant may exist without a running core yet: the server starts tenants' cores only after the main
+            // core has loaded its state.
             let exists = Self.identities(tx.documents).contains { $0.name == name && issuedMs >= $0.notBeforeMs }
             if exists || tx.cluster.isCatchingUp {
                 throw .unavailable("this node has not started the tenant \(name.shown); retry, or use another node")
@@ -186,7 +188,7 @@ package struct Access: Service {
         if case .membersChanged = occurrence, !tenants.isEmpty, !tx.cluster.isCatchingUp { announceTenants(&tx) }
     }
 
-    /// Replaces the trusted keys of one source.
+    /// Replaces the trusted signing keys from one source, and schedules a check of all open connections.
     package mutating func trust(
         _ signers: Set<String>, from source: SignerSource, _ tx: inout Transaction
     ) {
@@ -282,7 +284,7 @@ package struct Access: Service {
         out.counter("access_limited_total", "Requests refused by a caller's rate limit.", rates.refused)
     }
 
-    /// The names of the tokens, roles or tenants, in order.
+    /// Returns the sorted names of the access documents with a prefix: all tokens, all roles or all tenants.
     static func names(_ prefix: String, _ documents: DocumentMap) -> [Name] {
         documents.names(prefix: DocumentKind.access.name(Name(prefix))).map { Name(bytes: $0) }.sorted()
     }

@@ -41,7 +41,7 @@ struct Token: JSONView {
     let grants: [String]
     let createdMs, untilMs: UInt64
     let revokedMs: UInt64?
-    /// The token's identity in another service. The token is revoked together with that identity.
+    /// The identity in another service for which the token was issued. Revoking that identity revokes the token.
     let principal: Name?
 
     static let schemaName: String? = "Token"
@@ -85,7 +85,8 @@ package enum AgentGrants {
         + readAndWrite([
             "cluster votes", "scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >",
         ])
-    /// SEMP's graph, the memory of the user named after the agent, and that of requests without a tenant and user.
+    /// Grants for the knowledge graph, for the memory of the user with the agent's name, and for the default memory,
+    /// which serves requests that name no tenant and user.
     static let memory = readAndWrite([
         "memory graph", "memory *.{me}",
         "memory 00000000-0000-0000-0000-000000000000.00000000-0000-0000-0000-000000000001",

@@ -17,7 +17,8 @@ package struct Author: Hashable, JSONRecord {
     fileprivate var grants: [String] = []
     /// The token whose revocation ends the author's access, and its expiry.
     fileprivate var token: Name?, untilMs: UInt64?
-    /// For a JSON Web Token, a certificate or an anonymous agent. Removing any signer ends access (`SignerRecord`).
+    /// The ids of the signers that vouched for a JSON Web Token, a certificate or an anonymous agent. The author loses
+    /// access if any of them is no longer trusted (see `SignerRecord`).
     fileprivate var signers: [String]?
 
     /// The stored form. Clients see only `name`.
@@ -104,7 +105,8 @@ package struct Authors: Sendable {
         // A token's document is deleted a week after the token ends. If it is gone before expiry, it was revoked.
         if try Token(id, tx.documents).map({ $0.revokedMs != nil }) ?? (untilMs > nowMs) { return true }
         guard untilMs <= nowMs else { return false }
-        // The work of an expired token stops when the last of the subject's later tokens is revoked.
+        // The token expired without being revoked, so its work continues. To let operators stop that work, it counts as
+        // revoked once the subject's newer tokens have all been revoked.
         let all = try Token.all(tx.documents)
         tx.meter.charge(steps: 100 * all.count)
         let own = all.filter { $0.subject == author.subject }

@@ -9,10 +9,10 @@ import JSON
 /// request and is refused until the debt is paid. The bucket also limits how long one caller can occupy a loop
 /// iteration by pipelining expensive requests.
 package struct RateLimiter: Sendable {
-    /// The defaults for each millisecond of a window: 100,000 requests and about 1 GiB in 10 s.
+    /// The default limits per millisecond of window length. For a 10 s window, they are 100,000 requests and 1 GiB.
     private static let requestsPerMs = 10
     private static let bytesPerMs = (1 << 30) / 10_000
-    /// About half of a CPU core.
+    /// The refill rate of the token bucket, equivalent to about half of a CPU core.
     private static let stepsPerMs = 5_000
     private static let bucketSteps = Meter.stepsPerUnit
     /// The maximum number of callers counted separately. Additional callers share one account until others go idle.
@@ -28,10 +28,12 @@ package struct RateLimiter: Sendable {
 
     private var accounts: [Name: Account] = [:]
     private var nextSweep = Instant(microseconds: 0)
-    /// The number of refusals since the start.
+    /// The number of requests refused since the node started.
     private(set) var refused = 0
 
-    /// - Throws: 429, with the seconds until a retry can succeed. Refused requests are not counted.
+    /// Counts requests and their bytes against a caller's limits. Refused requests are not counted.
+    ///
+    /// - Throws: 429, with the seconds until a retry can succeed.
     package mutating func charge(requests: Int, bytes: Int, to rights: Rights, now: Instant) throws(NodeError) {
         let limits = rights.limits
         if accounts.count >= Self.maximumAccounts, now >= nextSweep {

@@ -11,7 +11,8 @@ package struct RefusalAudit: Sendable {
     private static let maximumOrigins = 100
     private static let windowMs: UInt64 = 60_000
 
-    /// The type of the event, and the field that names the origin.
+    /// The source of refusals, such as one subject, token or host. `type` is the type of the audit event, and `field`
+    /// is the event field that holds `name`.
     private struct Origin: Hashable, Comparable, Sendable {
         let type: String
         let field: String

@@ -18,11 +18,13 @@ struct SignerRecord: Sendable {
     private static let nodes = Table(.access, "node", .list(of: .text))
 
     private var removed: Set<String> = []
-    /// True once a signer has vouched for a client. Until then there is no work to stop, so nothing is recorded.
+    /// True once a client has been authenticated through a signer. Before that, no work depends on a signer, so nothing
+    /// is recorded.
     private var isNeeded = false
     private var isStale = true
 
-    /// The signer of a client without a credential; nil unless its role is `agent`.
+    /// Returns the pseudo-signer of an anonymous client: the flag that gives it the role `agent`. Nil for other
+    /// clients.
     static func signer(ofAnonymous credential: Credential, _ settings: NodeSettings) -> String? {
         switch credential {
         case .loopback where settings.anonymous == .agent: "--anonymous"

@@ -99,7 +99,8 @@ extension Accounts {
             ).omitting(json: "{}"),
         ]
 
-        /// Without `showsShare`, the response is the same at all nodes that see the same cluster members.
+        /// Reads an agent's account. `showsShare` adds the credits that this node can spend by itself, which differ
+        /// from node to node.
         init(of agent: Name, showsShare: Bool = true, _ tx: borrowing Transaction) throws(NodeError) {
             let (name, credits) = (DocumentKind.account.name(agent), try Accounts.credits(of: agent, tx))
             (self.agent, balance) = (agent, try Accounts.balance(credits, of: name, tx))

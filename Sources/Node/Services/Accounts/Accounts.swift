@@ -38,10 +38,11 @@ package struct Accounts: Service {
         try BoundedCounter("credits", of: DocumentKind.account.name(agent), tx) ?? BoundedCounter()
     }
 
-    /// The credits of an account, less its rewards that were paid twice.
+    /// Returns an account's balance: its credits minus any task rewards that were released twice.
     ///
-    /// A restored disk image or a removed node can release a reward again. The debt stays in the account, which
-    /// outlasts the task. Rewards that are still reserved cover it until they are released too.
+    /// A node that was restored from a disk image or removed from the cluster can release a reward a second time. The
+    /// excess of released over reserved credits is then charged to the account, since the task may no longer exist. It
+    /// shows only once it exceeds the rewards that are still reserved.
     static func balance(
         _ credits: BoundedCounter, of account: String, _ tx: borrowing Transaction
     ) throws(NodeError) -> Int64 {
@@ -50,7 +51,7 @@ package struct Accounts: Service {
         return credits.value - max(0, released - reserved)
     }
 
-    /// The change that increments a grow-only counter.
+    /// Returns the document change that adds `amount` to one of the account's grow-only counters.
     private static func count(
         _ amount: Int, in name: String, of account: String, _ tx: borrowing Transaction
     ) throws(NodeError) -> DocumentMap.Change {
@@ -108,7 +109,8 @@ package struct Accounts: Service {
         ]
     }
 
-    /// Returns nil if the event is hidden or is not on `topic`, where clients cannot publish.
+    /// Parses the credit or debit event at a log position. Returns nil if `reader` may not see it, or if it is not on
+    /// `topic`. Clients cannot publish on that topic, so they cannot forge an entry.
     static func movement(
         at position: Int, for reader: Caller, _ tx: borrowing Transaction
     ) throws(NodeError) -> (id: UUID, atMs: UInt64, movement: Movement)? {
@@ -122,7 +124,8 @@ package struct Accounts: Service {
         }
     }
 
-    /// The result of an attempt for which `take` has returned false.
+    /// Builds the result for a debit that exceeds this node's share of the credits: a request to peers for more, and
+    /// the error to return if they do not provide it.
     package static func lacking<Body>(
         _ amount: Int, of agent: Name, _ tx: borrowing Transaction
     ) throws(NodeError) -> Spent<Body> {
@@ -137,7 +140,7 @@ package struct Accounts: Service {
     }
 
     /// Debits an account from this node's share. Returns false if the share is too small; the request can then wait for
-    /// more (`lacking`). Throws if the total balance is too low.
+    /// more from peers (see `lacking`). Throws if the total balance is too low.
     package static func take(
         _ amount: Int, from agent: Name, _ reason: Reason, id: UUID? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {

@@ -8,8 +8,8 @@ package struct AgentChanges {
     /// The fields of a JSON object, in order.
     package typealias Fields = [(key: Name, value: JSONValue)]
 
-    /// Limits on the elements of a set, the fields of an object, and the fields that one request changes, which must
-    /// fit into one put.
+    /// Limits on the elements of a set, the fields of an object, and the fields that one request may change. A
+    /// request's changes must fit into one log entry.
     package static let maximumSetMembers = 1_000
     private static let maximumMembers = 256
     private static let maximumChanges = 4_000
@@ -24,7 +24,7 @@ package struct AgentChanges {
         view = AgentView(agent, tx.documents)
     }
 
-    /// The changes for one put; empty if the document is already up to date.
+    /// Returns the accumulated changes, which are empty if the document is already up to date.
     func finished() throws(NodeError) -> [DocumentMap.Change] {
         guard list.count <= Self.maximumChanges else {
             throw NodeError(

@@ -21,7 +21,7 @@ struct AgentIndex: Sendable {
     private struct Entry: Sendable {
         /// The agent's terms in ascending order, kept so that the agent can be removed from their lists.
         var terms: [UInt32] = []
-        /// When the agent was last known to be alive, in milliseconds since the Unix epoch (`AgentView.aliveMs`).
+        /// When the agent was last known to be alive, in milliseconds since the Unix epoch.
         var aliveMs: UInt64 = 0
         var exists = false
     }
@@ -29,7 +29,7 @@ struct AgentIndex: Sendable {
     /// Documents that have changed since they were last read.
     var stale = StaleDocuments()
 
-    /// By agent id. Agents and terms are numbered in the order in which they were first seen.
+    /// The entries by agent id. An agent's or term's index in its map is its *number*, assigned when first seen.
     private var entries = ByteMap<Entry>()
     private var terms = ByteMap<OrderedNumbers>()
     private var all = OrderedNumbers()
@@ -50,7 +50,7 @@ struct AgentIndex: Sendable {
         guard !stale.isEmpty else { return }
         let (keys, isEverything) = stale.take()
         if !isEverything { for key in keys { read(key.bytes, documents) } }
-        // Removed agents and terms keep their numbers until most numbers are unused.
+        // Removed agents and terms keep their numbers. Rebuild the index once more than half of the numbers are unused.
         guard isEverything || entries.count > 2 * count + 1_024 || terms.count > 2 * usedTerms + 1_024 else { return }
         (entries, terms, all, usedTerms) = (ByteMap(), ByteMap(), OrderedNumbers(), 0)
         for key in documents.names(prefix: DocumentKind.agent.prefix) { read(key, documents) }
@@ -139,7 +139,7 @@ struct AgentIndex: Sendable {
             .map { Name(bytes: $0.0.dropFirst()) }
     }
 
-    /// A term's number, for repeated calls to `has`; nil if no agent ever had the term.
+    /// Returns a term's number, or nil if no agent ever had the term. Look it up once for repeated calls to `has`.
     func term(_ kind: AgentTerm, _ text: Name) -> UInt32? {
         let key = [kind.rawValue] + text.text.utf8
         return terms.index(of: key.span.bytes).map { UInt32($0) }

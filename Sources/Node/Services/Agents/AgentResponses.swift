@@ -52,7 +52,7 @@ struct Manifest: JSONView {
         .computed("updated_at", \.agent.updatedMs, .time),
     ]
 
-    /// `chats` are the agent's chats. They are listed as rooms, in addition to the stored rooms.
+    /// `room_participation` lists both the agent's `chats` and the rooms stored in its document.
     init(_ agent: AgentView, chats: [Name], _ tx: borrowing Transaction) {
         (profile, focus) = (Profile(agent, tx), AttentionQueue.focus(of: agent.id, tx))
         rooms = Set(agent.names(.room) + chats.filter { tx.may(.read, .chat, $0) }).sorted()

@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import JSON
 
-/// An agent as its document describes it. Shown as a manifest or a public profile, and by adapters.
+/// A parsed agent document. Manifests, public profiles and the adapters' agent formats are rendered from it.
 package struct AgentView: Sendable {
     /// An element of a set or a field of an object, with its value as JSON. Elements of sets have the value `true`.
     package typealias Member = (name: Name, value: [UInt8])
@@ -38,7 +38,7 @@ package struct AgentView: Sendable {
         (self.values, self.members) = (values, members)
     }
 
-    /// - Throws: 404 for an agent that was never introduced.
+    /// Reads an agent's document. Throws 404 if the agent is not registered.
     package init(existing id: Name, _ tx: borrowing Transaction) throws(NodeError) {
         guard let view = AgentView(id, tx.documents) else { throw .unknownAgent(id) }
         self = view
@@ -68,7 +68,7 @@ package struct AgentView: Sendable {
 
     func names(_ field: AgentField) -> [Name] { self[field].map(\.name) }
 
-    /// Each capability as its agent has described it, or else its name.
+    /// The capabilities as JSON: the full record for those with a description, and only the name for the others.
     package var capabilities: [Encoded<AgentCapability>] {
         self[.capability].map { Encoded(bytes: $1 == Self.isMember ? $0.encoded() : $1) }
     }

@@ -31,7 +31,8 @@ extension Agents {
         view.status == "offline" || isSilent(view.id, since: view.aliveMs, tx)
     }
 
-    /// The same check using the index, which must be up to date. `offline` is the term for that status.
+    /// Like `isOffline(_:_:)`, but reads the index, which must be up to date. `number` is the agent's number in the
+    /// index, and `offline` is the number of the search term for the status `offline`.
     private func isOffline(_ number: UInt32, _ offline: UInt32?, _ tx: borrowing Transaction) -> Bool {
         index.has(number, offline) || isSilent(index.id(number), since: index.aliveMs(number), tx)
     }
@@ -42,13 +43,12 @@ extension Agents {
         tx.nowMs > aliveMs + Self.offlineAfterMs && !tx.clients.presence.isOnline(agent(), now: tx.now)
     }
 
-    /// Lists the agents that match a filter in the shape that `show` gives them. Agents that the caller may not read
-    /// are omitted.
+    /// Lists the agents that match a filter, and renders each with `show`. Omits agents that the caller may not read.
     package mutating func list<Item>(
         _ filter: AgentFilter, _ tx: inout Transaction, _ show: (Agents, AgentView, inout Transaction) throws -> Item
     ) throws(NodeError) -> Response<[Item]> {
         index.refresh(tx.documents)
-        // Agents become offline as time passes, without a write.
+        // An agent can go offline without a write, so liveness is not a search term and is checked for each agent.
         let offline = index.term(.status, "offline")
         let ids = find(
             [(.status, filter.status), (.type, filter.type), (.resource, filter.resource)],
@@ -61,7 +61,7 @@ extension Agents {
         }
     }
 
-    /// Returns the least busy agent with a capability, in the shape that `show` gives it.
+    /// Finds the least busy agent with a capability, and renders it with `show`.
     package mutating func leastBusy<Item>(
         _ query: LeastBusyQuery, _ tx: inout Transaction, _ show: (Agents, AgentView, inout Transaction) throws -> Item
     ) throws -> Response<Load<Item>> {
@@ -101,7 +101,7 @@ extension Agents {
                 return true
             }
             let mail = mailboxes.load(of: id, tx)
-            // Rendezvous hashing (Thaler, Ravishankar, 1998): a new agent takes over its own keys and moves no others.
+            // Rendezvous hashing (Thaler, Ravishankar, 1998): adding an agent moves keys only to that agent.
             let weight = ~XXH64.avalanche(seed ^ XXH64.hash(bytes.span.bytes))
             let load: Rank = (isBusy, tasks.claimedCount(by: id), mail.waiting, mail.messages, weight)
             if best.map({ load < $0.load }) ?? true { best = (id, load) }

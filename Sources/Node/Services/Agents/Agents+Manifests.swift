@@ -39,7 +39,7 @@ extension Agents {
         try tx.caller.check(is: agent)
         var changes = AgentChanges(of: agent, tx)
         if isPatch, changes.view == nil { throw .unknownAgent(agent) }
-        /// Nil if a patch leaves the field as it is.
+        /// The new value of a field: nil to leave it unchanged, or `empty` to clear it.
         func value<Value>(_ given: Value??, or empty: Value) -> Value? {
             isPatch && given == nil ? nil : (given ?? nil) ?? empty
         }
@@ -52,7 +52,8 @@ extension Agents {
         if let set = value(draft.activities, or: []) { changes.replace(.activity, with: set) }
         let chats = try tx.with(Chats.self) { $0.chats(of: agent, $1) }
         if let set = value(draft.rooms, or: []) {
-            // A client may send back the chats from a response. Store a chat as a room only if it was already stored.
+            // Responses list the agent's chats as rooms, and a client may send that list back. Do not store those chats
+            // as rooms.
             let shown = Set(chats).subtracting(changes.view?.names(.room) ?? [])
             changes.replace(.room, with: set.filter { !shown.contains($0) })
         }

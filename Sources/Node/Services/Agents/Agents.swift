@@ -4,8 +4,11 @@ import Engine
 import JSON
 import Kit
 
-/// Agents (docs/reference/agents.md): clients that introduced themselves. An agent is one document, `agent/<id>`, which
-/// is shown as a manifest and as a public profile.
+/// The agent registry (docs/reference/agents.md).
+///
+/// Each registered agent is one replicated document, `agent/<id>`, from which its manifest and public profile are
+/// rendered. Every element of a set is a separate field (`AgentField`), so concurrent updates at different nodes merge.
+/// Searches use an `AgentIndex` that each node derives from the documents.
 package struct Agents: Service {
     package static let declarations = Declarations(
         reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered"])],
@@ -18,7 +21,7 @@ package struct Agents: Service {
     private static let maximumBytes = 4 << 20
 
     var index = AgentIndex()
-    /// Introductions rejected because the agent limit was reached.
+    /// The number of registrations rejected because the agent limit was reached.
     private var refused = 0
     /// Retired agents whose sessions at this node must be closed.
     private var retired: [Name] = []
@@ -50,8 +53,8 @@ package struct Agents: Service {
     package mutating func advance(_ tx: inout Transaction) {
         if !tx.cluster.isCatchingUp { index.refresh(tx.documents) }
         for agent in retired where !tx.agents.exists(agent) {
-            // An adapter's client removes its agent while its stream is open. It closes the stream itself, and would
-            // reconnect if the node closed it.
+            // Skip adapter streams. Their clients deregister before closing the stream, and would reconnect if the node
+            // closed it first.
             for session in tx.clients.sessions.ids(of: agent) {
                 guard let form = tx.clients.sessions[session]?.form, form != .adapterStream else { continue }
                 tx.clients.end(session, code: 1_000, "the agent retired")
@@ -111,7 +114,8 @@ package struct Agents: Service {
         // A new agent is in no chat.
         let manifest = Manifest(view, chats: [], tx).encoded()
         var fields: [(key: String, value: JSONValue)] = [("agent_id", .name(agent))]
-        // The event nests the manifest two levels deeper. If it were rejected, the agent would not be announced.
+        // Include the manifest only if the event stays within the size and nesting limits, since publishing would fail
+        // otherwise. The event adds two levels of nesting.
         if manifest.count <= Self.maximumPublishedBytes, let manifest = try? JSONValue(manifest),
             manifest.isNested(atMost: JSONScanner.maximumDepth - 2)
         {

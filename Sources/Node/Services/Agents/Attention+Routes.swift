@@ -84,7 +84,7 @@ struct DialogueView: JSONView {
     static let schemaName: String? = "Dialogue"
     static let fields: [JSONField<Self>] = [
         .computed("dialogue_id", \.dialogue.id, .anyName),
-        // More digits would only be noise.
+        // Rounded to three decimal places.
         .computed("priority", { Double(Int($0.priority * 1_000 + 0.5)) / 1_000 }, .number(0...10)),
         .computed("last_interaction_at", \.dialogue.lastMs, .time),
         .computed("importance", \.dialogue.importance, .number(0...10)),

@@ -76,7 +76,7 @@ package struct Attention: Service {
         if let next { changes.append(AttentionQueue.focusField.set(next.id)) }
         guard !changes.isEmpty else { return nil }
         let name = DocumentKind.attention.name(agent)
-        // An agent with a full queue can still change its focus.
+        // Check the size only when saving state, so that an agent with a full queue can still change its focus.
         if hasState { try tx.checkSize(of: name, after: changes, atMost: maximumBytes, "an attention queue") }
         let stamp = try tx.put(name, changes)
         if next != nil { try publishFocus(of: agent, &tx) }
@@ -88,7 +88,8 @@ package struct Attention: Service {
         try view.publishStatus(before: view.status, by: tx.caller, &tx)
     }
 
-    /// Returns the queue. With `showsFocus`, the focused dialogue is listed separately, and only it includes its state.
+    /// Renders an agent's attention queue. With `showsFocus`, the response has the focused dialogue and its saved state
+    /// in a separate field, and omits the state from the queue's entries.
     static func show(_ agent: Name, showsFocus: Bool = false, _ tx: inout Transaction) throws(NodeError)
         -> AttentionView
     {

@@ -15,13 +15,13 @@ struct AttentionQueue: Sendable {
 
     struct Dialogue: JSONRecord, Equatable {
         var id: Name = ""
-        /// 0 to 10.
+        /// The importance that the agent assigned, from 0 to 10.
         var importance = 5.0
-        /// Milliseconds since the Unix epoch.
+        /// The deadline, in milliseconds since the Unix epoch.
         var deadlineMs: UInt64?
-        /// How close its partners are to the agent, 0 to 1.
+        /// How close the agent's relationship with the other participants is, from 0 to 1.
         var relation = 0.5
-        /// When the agent last attended to it, in milliseconds since the Unix epoch.
+        /// The time of the last interaction, in milliseconds since the Unix epoch.
         var lastMs: UInt64 = 0
         /// Opaque state that the agent needs to resume the dialogue.
         var state = JSONValue.null
@@ -55,7 +55,7 @@ struct AttentionQueue: Sendable {
 
     /// Sorted bytewise by id.
     private(set) var dialogues: [Dialogue] = []
-    /// The dialogue that the agent attends to now; nil if there is none.
+    /// The dialogue that the agent is currently working on.
     private(set) var focus: Dialogue?
     /// The time of the last write, in milliseconds since the Unix epoch; nil if there was none.
     private(set) var updatedMs: UInt64?
@@ -73,7 +73,7 @@ struct AttentionQueue: Sendable {
         focus = try Self.focusField.value(in: fields).flatMap { self[$0] }
     }
 
-    /// The id of the dialogue that an agent attends to; nil for none.
+    /// Returns the id of the dialogue that an agent is currently working on, without parsing the whole queue.
     static func focus(of agent: Name, _ tx: borrowing Transaction) -> Name? {
         do throws(NodeError) {
             // One side of a partition may have dropped the dialogue that the other side focused.

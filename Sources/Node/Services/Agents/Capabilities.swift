@@ -28,7 +28,7 @@ extension AgentCapability {
         }
     }
 
-    /// The value of its field in the agent's document.
+    /// The value that is stored for this capability in the agent's document.
     package var stored: [UInt8] { if case .second = self { encoded() } else { AgentView.isMember } }
 }
 
@@ -102,7 +102,7 @@ extension Agents {
 
     private func capability(_ name: Name, _ included: [Name], _ tx: borrowing Transaction) -> Capability {
         let agents = find([], capability: name, atMost: Self.maximumShown, tx)
-        // Use a description from one of the agents, if there is any.
+        // The description comes from the first agent that provides one.
         var about: String?
         let slice = tx.meter.slice()
         for agent in agents where about == nil {

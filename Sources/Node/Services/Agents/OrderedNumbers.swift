@@ -20,7 +20,7 @@ struct OrderedNumbers: Sendable {
         let at = isLast ? chunks[chunk].count : chunks[chunk].partitionPoint { isBefore(number, $0) }
         chunks[chunk].insert(number, at: at)
         guard chunks[chunk].count > Self.maximumChunk else { return }
-        // A chunk that is filled in order stays full.
+        // When appending, split off only the last element, so that sequential inserts produce full chunks.
         let end = isLast ? Self.maximumChunk : Self.maximumChunk / 2
         chunks.insert(Array(chunks[chunk][end...]), at: chunk + 1)
         chunks[chunk].removeSubrange(end...)

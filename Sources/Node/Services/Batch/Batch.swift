@@ -54,10 +54,11 @@ package struct Batch: Service {
                 }
                 return results
             }
-            // Stamps from earlier requests are already final.
+            // Replace the provisional stamps of staged writes with their final ones. A stamp that is not in `stamps`
+            // belongs to an earlier request, and is already final.
             return results.map { WriteResult(status: $0.status, id: $0.id, stamp: $0.stamp.map { stamps[$0] ?? $0 }) }
         } catch {
-            // `Contexts` has recorded namespaces whose creation was just rolled back.
+            // The batch was rolled back. Make `Contexts` reload the namespaces that it recorded during staging.
             try tx.with(Contexts.self) { contexts, tx in
                 for namespace in namespaces { contexts.apply(.document(.context, key: namespace), tx) }
             }
@@ -87,7 +88,7 @@ package struct Batch: Service {
         return found
     }
 
-    /// The kind and the method of a write, and the object that describes it.
+    /// Parses one element of `writes`. Returns its type, its HTTP method, and the JSON object with its arguments.
     private static func identify(
         _ value: JSONScanner.Value, _ body: RawSpan
     ) throws(NodeError) -> (kind: any Write.Type, method: String, thing: JSONScanner.Value) {

@@ -5,7 +5,8 @@ import Graph
 import JSON
 import Kit
 
-/// One kind of write in a batch, which is `{"method": …, THING: …}`.
+/// One kind of write in a batch. Its JSON form is `{"method": "PUT", "context": {…}}`, where `thing` is the name of the
+/// second field and `methods` lists the allowed values of the first.
 protocol Write: JSONRepresentable {
     static var thing: String { get }
     static var methods: [String] { get }
@@ -31,7 +32,7 @@ struct WriteResult: JSONView {
 
 /// The schema of the request body. `Batch.run` enforces it.
 struct NewBatch: JSONRecord {
-    /// The first kind listed for each `thing` supplies its default method.
+    /// All kinds of write. If a write omits `method`, it gets the first method of the first kind with its `thing`.
     static let kinds: [any Write.Type] = [
         Encoded<NewEvent>.self, Contexts.Write.self, Contexts.Key.self, Graph.NewNode.self, Graph.Patch.self,
         Graph.NodeID.self, NewEdge.self, Edges.self,
@@ -40,7 +41,7 @@ struct NewBatch: JSONRecord {
     private struct Of<Thing: Write>: JSONRecord {
         var thing: Thing?, method = ""
 
-        /// Such as `BatchDeleteEdge`.
+        /// The name in the OpenAPI document, such as `BatchDeleteEdge`.
         static var requestSchemaName: String? {
             "Batch"
                 + [Thing.methods[0], Thing.thing].map { $0.prefix(1).uppercased() + $0.dropFirst().lowercased() }

@@ -24,7 +24,7 @@ struct Chat: Sendable {
         static let createdMs = Stored<UInt64>(.chat, "created", .count)
         static let topic = Stored(.chat, "topic", .text)
         static let processor = Stored(.chat, "processor", ChatProcessor.jsonType)
-        /// `NewChat.fingerprint` of the request that created the chat.
+        /// The fingerprint of the request that created the chat, used to recognize retries (`NewChat.fingerprint`).
         static let request = Stored(.chat, "request", .text)
         static let bornPrefix = "born/"
     }
@@ -36,9 +36,9 @@ struct Chat: Sendable {
     private(set) var join = ChatJoin.invite
     private(set) var creator: Name = ""
     private(set) var topic: String?
-    /// Reviews messages before they are stored.
+    /// The agent that reviews messages before they are stored, if any.
     private(set) var processor: ChatProcessor?
-    /// A packed time.
+    /// When the chat was created, as a packed time (the stamp's milliseconds and counter in one integer).
     private(set) var createdAt: UInt64 = 0
     private(set) var createdMs: UInt64 = 0
 
@@ -69,7 +69,7 @@ struct Chat: Sendable {
         return participants.index(of: agent, default: Participant())
     }
 
-    /// Records that an agent was introduced or has retired.
+    /// Records whether a participant is a registered agent, and recomputes the owner and acting admin.
     mutating func set(_ participant: Int, isAgent: Bool) {
         guard participants.values[participant].isAgent != isAgent else { return }
         participants.values[participant].isAgent = isAgent
@@ -133,7 +133,8 @@ struct Chat: Sendable {
     /// Whether a message belongs to this chat and not to a deleted chat with the same id.
     func includes(_ entry: ChatTimeline.Entry) -> Bool { exists && entry.time >= createdAt }
 
-    /// Whether the sender was not a member when the message was sent.
+    /// Whether the sender was outside the chat when the message was sent, for example because another node had removed
+    /// it.
     func isAfterRemoval(_ entry: ChatTimeline.Entry) -> Bool { self[Int(entry.sender)].wasOut(at: entry.time) }
 
     /// How many messages an agent has sent since it was removed.
@@ -214,7 +215,7 @@ struct Chat: Sendable {
         let before = self[number].inThrough
         participants.values[number].membership = membership
         participants.values[number].changed = stamp
-        // From this time on, the cached unread counts may assume an outdated membership.
+        // Invalidate the cached unread counts for the messages that this membership change can affect.
         timeline.recount(from: max(self[number].firstMessage, min(before, self[number].inThrough)))
     }
 

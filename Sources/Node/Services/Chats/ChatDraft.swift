@@ -55,7 +55,7 @@ struct ChatDraft: EventDraft {
     /// The fencing token of the sender's turn.
     let token: Int?
 
-    /// Whether a stored event is a message of this sender in this chat.
+    /// Whether the stored event `json` is a chat message with the same chat and sender as this draft.
     func isCopy(of json: RawSpan) -> Bool {
         guard let view = EventView(json), view.kind == .chat else { return false }
         return json.extracting(view.address).isEqual(to: chat)
@@ -132,7 +132,7 @@ struct ChatDraft: EventDraft {
     }
 }
 
-/// The shape that `ChatDraft` enforces, for the API reference.
+/// The request schema of a chat message, for the API reference only. `ChatDraft` does the parsing.
 struct NewChatMessage: JSONRecord {
     private var id: UUID?, from: Name?, to: Name?, type: Name = "text", content = JSONValue.null, isPrivate = false
     private var token: Int?, context: JSONValue?, metadata: JSONValue?, chat: Name?
@@ -150,7 +150,7 @@ struct NewChatMessage: JSONRecord {
     ]
 }
 
-/// The shape of a stored message with its status. Responses copy it from the log.
+/// The response schema of a chat message, for the API reference only. Responses copy the stored JSON from the log.
 struct ChatMessage: JSONView {
     private let id: UUID, chat: Name, from: Name, to: Name, type: String, content: JSONValue, isPrivate: Bool
     private let context: JSONValue?, metadata: JSONValue?, token: Int?

@@ -24,7 +24,8 @@ struct ChatIndex: Sendable {
     private var filedThrough = 0
     /// The node's replica id when the index was built. A cloned node takes a new id.
     private var replica = ReplicaID(0)
-    /// Deliveries that no receipt covers yet: packed times by chat and participant.
+    /// Delivery receipts that are still to be written: the packed time of the last delivered message, by chat and
+    /// participant.
     var pendingReceipts: [Int: [Int: UInt64]] = [:]
 
     var count: Int { order.count }
@@ -43,7 +44,7 @@ struct ChatIndex: Sendable {
     /// The chats in which an agent's membership is active.
     func chats(of agent: Name) -> [Int] { memberships[agent] ?? [] }
 
-    /// A place in the order of creation, which is the same at every node.
+    /// A pagination cursor: a chat's creation time and id. Chats sort in the same order on every node.
     struct Position: JSONRecord {
         var time: UInt64 = 0, key: Name = ""
 
@@ -54,7 +55,8 @@ struct ChatIndex: Sendable {
         Position(time: all.values[chat].createdAt, key: Name(bytes: all.keys[chat]))
     }
 
-    /// Up to `most` wanted chats before a position, newest first. `candidates` narrows the search.
+    /// Returns up to `most` chats that satisfy `isWanted` and precede `end`, newest first. If `candidates` is given,
+    /// only those chats are considered.
     func newest(_ most: Int, before end: Position?, among candidates: [Int]?, where isWanted: (Int) -> Bool) -> [Int] {
         func entry(_ chat: Int) -> (createdAt: UInt64, chat: Int) { (all.values[chat].createdAt, chat) }
         let sorted = candidates?.map(entry).sorted { isBefore($0, $1.createdAt, all.keys[$1.chat]) } ?? order
@@ -171,7 +173,7 @@ struct ChatIndex: Sendable {
         if let chat = all.index(of: id.bytes.span.bytes) { all.values[chat].hasStaleReceipts = true }
     }
 
-    /// Records that an agent was introduced or has retired.
+    /// Records in each of an agent's chats that the agent has registered or retired.
     mutating func note(_ agent: Name, isAgent: Bool) {
         for chat in chats(of: agent) {
             if let participant = all.values[chat].participant(agent) {

@@ -28,7 +28,7 @@ enum ChatAction: String, Sendable {
     case write = "send messages"
     case invite = "add members"
     case remove = "remove members"
-    /// Give a member another role, up to admin.
+    /// Change a member's role to any role except owner.
     case setRole = "change roles"
     /// Change the topic and the join policy.
     case edit = "change the chat"
@@ -47,7 +47,7 @@ enum ChatJoin: String, CaseIterable {
 }
 
 enum ChatType: String, CaseIterable {
-    /// Between two agents.
+    /// A chat between exactly two agents.
     case `private`
     case group
 }

@@ -42,7 +42,7 @@ struct ChatTimeline: Sendable {
         let count: UInt32
     }
 
-    /// Counts of the messages in a chunk that can be unread.
+    /// Cached message counts of one chunk. They give a member's unread count without a scan of the entries.
     private struct Summary: Sendable {
         /// Messages that all members may read.
         var shared = 0
@@ -189,8 +189,8 @@ struct ChatTimeline: Sendable {
         }
     }
 
-    /// Counts the messages after a packed time that a participant should read: from others, not private between others,
-    /// and sent while their senders were members.
+    /// Counts a participant's unread messages after the packed time `mark`. Excludes its own messages, private messages
+    /// to others, and messages for which `wasOut` reports that the sender was not a member.
     mutating func unread(
         by participant: Int, after mark: UInt64, _ log: borrowing LogReader,
         _ wasOut: (_ sender: Int, UInt64) -> Bool

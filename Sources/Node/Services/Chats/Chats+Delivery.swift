@@ -70,7 +70,7 @@ extension Chats {
             }
             if index[chat].isAfterRemoval(entry) { out.append(constant: ",\"after_removal\":true") }
             out.append(constant: "},")
-            // The fields that the accepting node added, such as the time and the origin, come last.
+            // Copy the remaining fields, from `timestamp` on, which the accepting node appended.
             out.append(copying: json.extracting(fields.timestampKey..<json.byteCount))
         }
         return out
@@ -159,7 +159,8 @@ extension Chats {
         receiptsDue = index.pendingReceipts.isEmpty ? nil : max(later, next)
     }
 
-    /// Writes participants' receipts as packed times, and removes their older receipts from logs that have ended.
+    /// Writes read or delivery receipts (selected by `prefix`) for the given participants. Each log writes its own
+    /// field, so this also removes obsolete fields left by this node's earlier logs and by former members.
     mutating func writeReceipts(
         _ chat: Int, _ times: [Int: UInt64], _ prefix: String, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {

@@ -31,7 +31,7 @@ struct UnreadInChat: JSONView {
     ]
 }
 
-/// The request names the agent, and the response adds the counts.
+/// Both the request and the response of the unread count route. The handler fills in `chats`.
 struct Unread: JSONRecord {
     var agent: Name = "", chats: [UnreadInChat] = []
 
@@ -59,7 +59,7 @@ extension Chats {
         guard processor != nil,
             let stored = tx.events.read(at: known, for: .node, { draft.isCopy(of: $0) ? $0.array : nil })
         else { return try store(draft, bytes, &tx) }
-        // The processor may have changed the stored message, so the response can reveal more than the request contains.
+        // The processor may have changed the message, so returning the stored version requires read access.
         try tx.check(.read, .chat, id)
         return .ok(Encoded(stored: stored))
     }
@@ -130,7 +130,7 @@ extension Chats {
         if let reader, let last = found.last(where: { $0.sender != UInt32(reader.participant) }) {
             noteDelivered(number, reader.participant, last.time, tx)
         }
-        // All of them count as delivered now, so the meter may not end this page early.
+        // These messages are now marked as delivered, so all must be returned even if the work limit is exceeded.
         let messages = found.compactMap { entry in
             tx.events.read(at: entry.position, for: .node) { json in
                 Encoded(
@@ -200,7 +200,8 @@ extension Chats {
 struct ChatProgress {
     enum Status: String, CaseIterable { case sent, delivered, read }
 
-    /// The lowest packed time among all members, the member that has it, and the lowest among the other members.
+    /// Tracks the two lowest receipt times among the members. This gives the minimum over all members except one (a
+    /// message's sender) in constant time.
     private struct Lowest {
         var first = UInt64.max
         var participant = -1

@@ -18,14 +18,16 @@ struct ChatProcessor: JSONRecord, Equatable {
         .field("otherwise", \.otherwise, .choice, "How to handle a message if no reply arrives in time."),
     ]
 
-    /// The node will publish on the topic on behalf of each sender.
+    /// Throws unless the caller may publish on the processor's topic, because the node will publish there for each
+    /// sender.
     func checkRights(_ tx: borrowing Transaction) throws(NodeError) { try tx.posting.checkMayPublish(on: topic) }
 }
 
-/// Limits the messages that wait for a processor. The waiting requests hold the messages themselves.
+/// Tracks the number and size of the messages that wait for a processor, in order to limit them. The messages
+/// themselves are held by their parked requests.
 struct MessagesInProcess: Sendable {
     private static let maximum = 4_096
-    /// All waiting messages can become due in the same loop iteration.
+    /// Limits the total size, because all waiting messages may have to be stored in a single loop iteration.
     private static let maximumBytes = 32 << 20
 
     private var messages: [RequestID: (bytes: Int, due: Instant)] = [:]
@@ -49,7 +51,8 @@ struct MessagesInProcess: Sendable {
         if messages.isEmpty { wake = nil }
     }
 
-    /// The core can refuse a waiting request without running its handler again.
+    /// Drops the entries whose deadline has passed. This is needed because the core can fail a parked request without
+    /// running its handler, which would normally remove the entry.
     mutating func removeOverdue(_ now: Instant) {
         guard let wake, wake <= now else { return }
         for (request, message) in messages where message.due <= now { remove(request) }
@@ -89,7 +92,8 @@ extension Chats {
         return Self.awaitReply(to: message)
     }
 
-    /// The continuation also runs when the time is up, and then never waits again.
+    /// Parks the request until the processor replies. The continuation also runs on timeout, and then completes the
+    /// request.
     private static func awaitReply(to message: Pending) -> Posted {
         .wait(
             for: .correlation(Name(message.event.text)), ms: message.processor.timeoutMs,

@@ -3,7 +3,7 @@ import JSON
 
 /// Permission checks. An error message names the members that have the permission.
 extension Chats {
-    /// The number of a chat that exists.
+    /// Returns a chat's number in the index. Throws 404 if the chat does not exist.
     func chat(_ id: Name) throws(NodeError) -> Int {
         guard let chat = index.chat(id) else {
             throw .notFound(
@@ -13,7 +13,7 @@ extension Chats {
         return chat
     }
 
-    /// The calling member; nil for an operator, who has all permissions.
+    /// Returns an agent's membership in a chat, or nil for an operator (`agent` is nil). Throws for a non-member.
     func member(_ chat: Int, _ agent: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Member? {
         guard let agent else { return nil }
         guard !agent.isEmpty else {

@@ -50,7 +50,7 @@ extension Chats {
             .get, "/api/chats/{id}", "Get a chat", about: "For its members, and for all agents if the chat is open.",
             tag: tag, needs: [reads], statuses: [200: "The chat.", 403: forbidden, 404: unknown],
             handler: served { try $0.show($1, $2) }),
-        // The response shows the whole chat.
+        // Also needs read access, because the response contains the whole chat.
         Route(
             .patch, "/api/chats/{id}", "Change a chat's topic, and who may join",
             about: "A merge patch (RFC 7396), for the owner and admins.", tag: tag, needs: [writes, reads],

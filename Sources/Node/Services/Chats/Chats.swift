@@ -5,8 +5,13 @@ import JSON
 import Kit
 
 /// Chats, their members and their messages (docs/reference/chats.md).
+///
+/// A chat's settings and members are a replicated document, its messages are events in the log, and its receipts are a
+/// second document. Any node accepts a message without coordination, so a removed member can still post on the other
+/// side of a partition. Such messages are kept, but only admins see them. Requests are served from a `ChatIndex` that
+/// each node derives from the documents and the log. `Turns` decides who may speak.
 package struct Chats: Service {
-    /// The member that makes a request.
+    /// A chat member: its participant number and its role.
     typealias Member = (participant: Int, role: ChatRole)
 
     package static let declarations = Declarations(
@@ -170,7 +175,7 @@ package struct Chats: Service {
 
     /// Removes a retiring agent from its chats and publishes the changes.
     ///
-    /// - Throws: 503 if the meter interrupts the work. The agent stays out of the chats that it has left.
+    /// - Throws: 503 if the meter interrupts the work. A retry continues with the remaining chats.
     package mutating func retire(_ agent: Name, _ tx: inout Transaction) throws(NodeError) {
         for id in chats(of: agent, tx) {
             guard !tx.meter.isExhausted else {
@@ -184,7 +189,8 @@ package struct Chats: Service {
 }
 
 extension Conflict {
-    /// A role is removed only with its member, so one side removed an agent while the other side changed its role.
+    /// Reclassifies a conflict on a role field in which one value is "removed". Roles are only removed together with
+    /// their member, so one side of a partition removed the agent while the other changed its role.
     fileprivate var asRoleOfRemoved: Conflict {
         guard let agent = detail.dropping(prefix: Chat.Field.roles.prefix), kept == "removed" || lost == "removed"
         else {

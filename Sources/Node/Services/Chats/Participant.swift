@@ -52,7 +52,7 @@ struct Participant: Sendable {
     var changed = HybridTimestamp(time: 0, replica: ReplicaID(0))
     var role: ChatRole?
     var roleStamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
-    /// Whether the agent was introduced and has not retired. Kept up to date only for agents with a membership.
+    /// Whether the agent is registered. Only maintained for agents that have a membership.
     var isAgent = false
     /// The packed time of its earliest message.
     var firstMessage = UInt64.max
@@ -75,7 +75,7 @@ struct Participant: Sendable {
         return membership.away.contains { $0.from < time && time < $0.to }
     }
 
-    /// `wasOut` is always false before this packed time.
+    /// The packed time up to which the agent is known to have had no absence: `wasOut` is false for earlier times.
     var inThrough: UInt64 { membership == nil ? 0 : min(changed.time, membership?.away.first?.from ?? .max) }
 }
 
@@ -88,9 +88,9 @@ struct Receipt {
     let isRead: Bool
     /// The byte range of the agent's name within the field name.
     let agent: Range<Int>
-    /// The log that wrote it.
+    /// The id of the log, and thus the node, that wrote the receipt.
     let log: ReplicaID
-    /// A packed time.
+    /// The packed time up to which messages were read or delivered.
     let time: UInt64
 
     /// Nil for a malformed field.

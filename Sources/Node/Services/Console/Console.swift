@@ -4,21 +4,25 @@ import Gossip
 import JSON
 import Kit
 
-/// How each node of the cluster sees the others. The node that is asked passes the question on to its peers, over their links,
-/// so it does not matter where they listen for clients.
+/// Serves `/api/cluster/views`, which shows how each node sees the others.
+///
+/// The node that receives the request polls its peers over the peer links, so the client does not have to reach them.
+/// One poll is a *round*. It ends when all polled peers have responded, or after a timeout.
 package struct Console: Service {
-    /// How long peers have to answer, in milliseconds.
+    /// The timeout of a round, in milliseconds.
     private static let patienceMs: UInt64 = 700
     private static let roundEnded = WaitKey.condition("views", "")
-    /// The most members shown. Of more, these are some near ones, and those with which something is wrong.
+    /// The maximum number of members shown. In a larger cluster, this node shows itself, some linked peers, and members
+    /// that are not alive.
     private static let maximumShown = 64
 
-    /// The result of the last round of questions. All clients that ask during a round get its result.
+    /// The result of the last round. All requests that arrive during a round share its result.
     private var result = Views()
     private var rounds = 0
     private var views: [ReplicaID: NodeView] = [:]
     private var shown: [ReplicaID] = []
-    /// Peers that have not answered the last question yet. They are not asked again before they do, however many ask here.
+    /// Peers that have not responded to the last poll. They are not polled again until they respond or their link
+    /// closes.
     private var silent: Set<ReplicaID> = []
     private var deadline: Instant?
 
@@ -75,7 +79,7 @@ package struct Console: Service {
         endRound(tx)
     }
 
-    /// The members to show.
+    /// Selects the members to show (see `maximumShown`).
     private static func choose(_ tx: borrowing Transaction) -> [ReplicaID] {
         let members = tx.cluster.members
         guard members.count > maximumShown else { return members.map(\.replica) }

@@ -1,4 +1,4 @@
-/// The console: one page without anything from elsewhere.
+/// The web console: a single HTML page with its style sheet and script inlined.
 package enum ConsolePage {
     package static let html: [UInt8] = {
         let page = PackageResources.console_html.split(separator: UInt8(ascii: "\n"), omittingEmptySubsequences: false)
@@ -8,7 +8,8 @@ package enum ConsolePage {
                 separator: "\n".utf8))
     }()
 
-    /// Its scripts are its own, and it talks to nodes alone.
+    /// The `Content-Security-Policy`. It allows only inline scripts and styles, but connections to any host, because
+    /// the page contacts other nodes.
     package static let securityPolicy =
         "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src http: https: ws: wss:; "
         + "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"

@@ -4,7 +4,8 @@ import Gossip
 
 /// How one node sees the cluster.
 struct NodeView: Equatable, Sendable {
-    /// How many entries it has read, of all logs. In a quiet cluster, equal numbers mean equal logs.
+    /// The total number of entries that the node has read from all logs. While there are no writes, equal numbers
+    /// indicate equal logs.
     var read: UInt64
     var states: [(member: ReplicaID, state: MemberState)]
 
@@ -14,7 +15,7 @@ struct NodeView: Equatable, Sendable {
 }
 
 extension NodeView {
-    /// What a node takes these members for.
+    /// Creates this node's view of the given members.
     init(_ tx: borrowing Transaction, of members: [ReplicaID]) {
         self.init(
             read: tx.events.vector.entries.reduce(0) { $0 + $1.sequence },
@@ -22,7 +23,7 @@ extension NodeView {
     }
 }
 
-/// What consoles send their counterparts. On the wire, after the frame's type:
+/// A request for a peer's view of the cluster, or the response. The encoding after the frame type is:
 ///
 /// | first byte | then |
 /// |---|---|
@@ -33,7 +34,7 @@ enum ViewFrame: Equatable {
     case view(NodeView)
 
     static let type = Frame.FrameType(rawValue: 22)
-    /// More members than are asked about at once.
+    /// The decoding limit for the number of members in a frame, well above the number that a node requests.
     private static let maximumMembers = 1_024
 
     func encode(into out: inout [UInt8]) {
@@ -53,7 +54,7 @@ enum ViewFrame: Equatable {
         }
     }
 
-    /// Nil for a frame of a later version.
+    /// Decodes a frame. Returns nil for an unknown kind, which a later version may send.
     init?(_ bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         switch try cursor.u8(bytes) {

@@ -5,7 +5,7 @@ import JSON
 /// The preconditions of a request for a key (RFC 9110, section 13.1). A key's entity tag is the stamp of its last
 /// write.
 struct Condition: JSONRecord {
-    /// Empty if the header is missing.
+    /// The values of `If-Match` and `If-None-Match`; empty if the header is missing.
     private var match = "", noneMatch = ""
 
     /// `*`, or a list of entity tags (RFC 9110, section 8.8.3).

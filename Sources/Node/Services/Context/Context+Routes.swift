@@ -62,7 +62,7 @@ extension Contexts {
                 413: tooLong, 507: "There are too many namespaces or keys.",
             ], coordinated: ifConditional
         ) { try $0.write(.set, $1.write, if: $1.condition, &$2) }.with { $0.headers = ["ETag"] },
-        // The response shows the whole value, so it needs `read`, too.
+        // Also needs read access, because the response contains the whole value.
         Route(
             .patch, keyPath, "Change a part of a key's value",
             about: "`value` is a JSON merge patch (RFC 7396), which is applied to this node's current value.", tag: tag,

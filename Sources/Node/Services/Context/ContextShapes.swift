@@ -7,7 +7,7 @@ extension Contexts {
     /// The maximum time to live of a key, in milliseconds: ten years.
     package static let maximumTTL = 10 * 366 * 86_400_000
 
-    /// A segment of a topic that is not a wildcard.
+    /// A regular expression for one topic segment that is not a wildcard.
     private static let segment = "([^.*>][^.]*|[*>][^.]+)"
     private static let namespaceAbout = "Dot-separated segments, for example `global` or `team.alpha`."
     private static let namespacePattern = JSONType.name(bytes: 1...1_010, pattern: "^\(segment)(\\.\(segment))*$")
@@ -20,7 +20,7 @@ extension Contexts {
                     + "\(Name.maximumBytes - SystemTopic.contextPrefix.utf8.count) bytes in total")
         }, write: { $0 })
 
-    /// Keys and writers become parts of an event, whose limits apply to the escaped text.
+    /// Checks the length of a key or agent name after JSON escaping, because change events store it in that form.
     private static func check(_ name: Name, _ field: StaticString) throws(NodeError) {
         guard (1...Name.maximumBytes).contains(name.canonical.count) else {
             throw .invalid(field: field, "must have 1 to \(Name.maximumBytes) bytes")
@@ -173,7 +173,8 @@ extension Contexts {
         ]
     }
 
-    /// Decoded from a change event, and encoded with the fields of the event's `data` at the top level.
+    /// One change in a namespace's history. It is decoded from a `ContextChanged` event, and encoded with the fields of
+    /// the event's `data` moved to the top level.
     struct HistoryEntry: JSONRecord {
         struct Change: JSONRecord {
             var action = Action.set, key: Name = "", old = JSONValue.null, new = JSONValue.null, agent: Name?

@@ -116,7 +116,8 @@ package struct Contexts: Service {
     /// The kinds of changes in a history.
     package enum Action: String, CaseIterable, Sendable { case set, update, delete, expire }
 
-    /// The coordinator of a conditional write. It serializes them, so only one of two conflicting writes succeeds.
+    /// Returns the coordinator for a conditional write, or nil for an unconditional one. The coordinator serializes the
+    /// conditional writes to a key, so only one of two conflicting writes succeeds.
     static func coordinator(of key: Key, _ condition: Condition, _ tx: borrowing Transaction) -> Coordinator? {
         guard !condition.isEmpty else { return nil }
         return Coordinator(
@@ -133,7 +134,7 @@ package struct Contexts: Service {
         return action == .delete ? .noContent(stamp: reply.stamp) : .with(reply, EntryView(key: key.name, entry: entry))
     }
 
-    /// Changes a key and publishes the change. Returns the head of the response.
+    /// Changes a key unconditionally and publishes the change. Returns the response's status and stamp.
     package mutating func write(_ action: Action, _ write: Write, _ tx: inout Transaction) throws(NodeError) -> Reply {
         try change(action, write, &tx).reply
     }
@@ -175,7 +176,8 @@ package struct Contexts: Service {
     static func publish(
         _ action: Action, _ key: Key, from old: JSONValue?, to new: JSONValue, by agent: Name?, _ tx: inout Transaction
     ) throws(NodeError) {
-        // A record would be rendered and parsed once more, and the values can be large.
+        // Build a `JSONValue` directly. A record type would serialize and parse the values again, and they can be
+        // large.
         let data: JSONValue = [
             "namespace": .string(key.namespace.text), "action": .string(action.rawValue), "key": .string(key.name.text),
             "old_value": old ?? .null, "new_value": new, "agent_id": .optional(agent?.text),

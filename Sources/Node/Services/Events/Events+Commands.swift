@@ -53,17 +53,19 @@ extension Events {
 }
 
 extension Call {
-    /// The session of a command on `/ws` that is never forwarded.
+    /// Returns the WebSocket session that sent this command. Throws if the call did not come directly from a local
+    /// session.
     package func requireSession() throws(NodeError) -> SessionID {
         guard case .command(let session, _) = client else { throw .invalid("this command is available only on /ws") }
         return session
     }
 }
 
-/// A command with an `event` and one optional field. It is read in one pass, without building a tree.
+/// A WebSocket command that has an `event` and one optional field, such as `ack`. It is parsed in one pass, without
+/// building a JSON tree.
 package struct EventCommand {
     package let event: Range<Int>
-    /// Nil if the field is missing or null.
+    /// The value of the optional field; nil if it is missing or null.
     package let option: JSONScanner.Value?
     let ref: [UInt8]?
 
@@ -118,7 +120,7 @@ package struct FilterFields: JSONRecord {
         return [try Filter(one)]
     }
 
-    /// Reads an element of `filters`. The errors of `Filter` name the field `filter`.
+    /// Parses one element of `filters`, and rewrites the field path in errors from `filter` to `filters[index]`.
     private static func filter(at index: Int, _ json: JSONValue) throws(NodeError) -> Filter {
         do { return try Filter(json) } catch {
             guard let field = error.field, let rest = field.dropping(prefix: "filter") else { throw error }

@@ -86,7 +86,7 @@ extension Events {
 
 /// The part of the history that an event list covers.
 struct EventWindow: JSONRecord {
-    /// SEMP's lists of a scope or a trace are complete by default.
+    /// The default limit is the maximum, because SEMP clients expect the complete list for a scope or trace.
     var paging = Page<HybridTimestamp>(limit: Paging.maximumLimit)
     var before: String?
 
@@ -95,7 +95,7 @@ struct EventWindow: JSONRecord {
         .inline(\.paging),
     ]
 
-    /// The page whose cursor takes `before` into account.
+    /// Returns the paging options, with `before` as the cursor if the request has none.
     func page(_ tx: borrowing Transaction) throws(NodeError) -> Page<HybridTimestamp> {
         var page = paging
         if page.cursor == nil { page.cursor = try tx.events.stamp(before: before) }

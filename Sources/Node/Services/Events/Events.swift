@@ -12,7 +12,7 @@ package struct Events: Service {
 
     static func post(_ parameters: RequestParameters, _ body: RawSpan, _ tx: inout Transaction) throws(NodeError) {
         guard let id = tx.call.request else { throw .invalid("events can be posted only in a separate request") }
-        // `Content-Type` is this route's only header, and a lookup would hash its name.
+        // `Content-Type` is the only header that this route declares, so avoid the cost of a lookup by name.
         if let type = parameters.headers.values.first, isLines(type) {
             return try tx.posting.post(lines: body, respondingTo: id)
         }
@@ -51,7 +51,7 @@ package struct Events: Service {
         return try page.response(copying: found, tx)
     }
 
-    /// The newest events on a topic, or those that the caller may read on the topics of a pattern.
+    /// Lists the newest events on a topic. For a pattern, lists those on all matching topics that the caller may read.
     static func list(
         matching topic: Name, _ window: EventWindow, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Encoded<AnyEvent>]> {

@@ -28,7 +28,7 @@ extension Graph {
         {
             (_, node: NodeID, tx) in .ok(try Node(existing(node.id, tx), tx))
         },
-        // The response shows the whole node, so it needs `read`, too.
+        // Also needs read access, because the response contains the whole node.
         Route(
             .patch, "/api/graph/nodes/{id}", "Change a graph node",
             about: """
@@ -70,7 +70,7 @@ extension Graph {
 
     // MARK: - Shapes
 
-    /// A node id used for a lookup. An id that is not a UUID is treated as an unknown node.
+    /// The JSON type of a node id in a lookup. It accepts any text, so that a malformed id gives 404 instead of 400.
     package static let reference = JSONType.text(bytes: 0...Int.max, format: "uuid")
 
     /// The response to a write. It has only the id if the caller may not read the graph.

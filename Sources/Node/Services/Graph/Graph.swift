@@ -3,11 +3,12 @@ import Engine
 import JSON
 import Kit
 
-/// SEMP's graph. Each node is a document, with one field for its type, one for each field of its data, and one for each
-/// edge. Concurrent changes to different fields are both kept, even across a partition. Within a field, the last write
-/// wins.
+/// The knowledge graph of the SEMP protocol.
+///
+/// Each graph node is a document, with one field for its type, one for each field of its data, and one for each edge.
+/// Concurrent changes to different fields are both kept, even across a partition. Within a field, the last write wins.
 package struct Graph: Service {
-    /// The id of the written node, and the head of the response.
+    /// The id of the written node, and the response's status and stamp.
     package typealias Written = (id: UUID, reply: Reply)
 
     package static let declarations = Declarations(reportedFields: [.node: .all])
@@ -21,7 +22,8 @@ package struct Graph: Service {
     static let maximumFields = 4_000
     /// Limits the size of a node with its data and edges, because each response contains the whole node.
     private static let maximumNodeBytes = 8 << 20
-    /// No request body can produce more data than this, so larger nodes are not compared with a repeated POST.
+    /// An upper bound on the data that one POST can create. A larger node cannot be the result of the same request, so
+    /// the check for retries does not parse it.
     private static let maximumPostedBytes = 2 << 20
 
     package init() {}
@@ -95,7 +97,8 @@ package struct Graph: Service {
             return (id, Reply(status: 200, stamp: created))
         }
         let fields = new.data.map { set($0, to: $1) }
-        // Keep edges that a peer added before it learned of a removal, because they were confirmed to its client.
+        // Do not clear the document first. It may hold edges that a peer added before it learned that the node was
+        // removed, and the peer has acknowledged those writes.
         let stamp = try tx.put(name, [.create, .set(field: typeField, value: new.type.canonical)] + fields)
         return (id, Reply(status: 201, stamp: stamp))
     }

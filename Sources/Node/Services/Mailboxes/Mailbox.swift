@@ -30,13 +30,14 @@ struct Mailbox: Sendable {
         let receiver: UInt64
         let type: MessageType
         let priority: UInt8
-        /// Other nodes have accepted the same message. Taking any copy takes all of them.
+        /// Whether other nodes have accepted the same message, for example after a client's retry. Taking any copy
+        /// takes all of them.
         var hasCopies: Bool
 
         static func hash(_ agent: Name) -> UInt64 { XXH64.hash(agent.bytes.span.bytes) }
     }
 
-    /// Messages from this packed time on belong to the mailbox; nil if it is not open.
+    /// When the mailbox was opened, as a packed time; nil if it is not open. Earlier messages do not belong to it.
     private(set) var opened: UInt64?
     /// The node that the document names as coordinator.
     private(set) var coordinator: ReplicaID?
@@ -75,7 +76,8 @@ struct Mailbox: Sendable {
         }
     }
 
-    /// Whether this version opens earlier than the other one, or lacks a message that the other one marks as taken.
+    /// Whether messages that were excluded in an `earlier` state of this mailbox may be waiting again, because the
+    /// opening time moved back or a message is no longer marked as taken.
     func mayRestoreMessages(since earlier: Mailbox) -> Bool {
         guard let opened else { return false }
         return opened < earlier.opened ?? .max
@@ -104,7 +106,7 @@ struct Mailbox: Sendable {
 }
 
 extension Mailbox.Entry {
-    /// Nil if the fields are not those of a message.
+    /// Builds the index entry of a stored message. Returns nil if a required field is missing.
     init?(_ fields: MessageFields, _ json: RawSpan, at position: Int, hasCopies: Bool, _ tx: borrowing Transaction) {
         guard let sender = fields[.sender], let receiver = fields[.receiver],
             let type = fields[.messageType].flatMap({ MessageType($0, json) })

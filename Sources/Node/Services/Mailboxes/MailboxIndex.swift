@@ -23,13 +23,13 @@ struct MailboxIndex: Sendable {
     private var past: [Mailbox.Entry] = []
     /// Messages before this log position have been indexed.
     private var end = 0
-    /// Documents to read before their mailboxes are used.
+    /// Mailboxes whose documents have changed, and must be reloaded before use.
     private var stale = StaleDocuments()
     /// Agents with more waiting messages than `mailboxSize`.
     private var overfull: Set<Name> = []
     private var directCount = 0
 
-    /// Counts only mailboxes whose documents have been read.
+    /// The number of open mailboxes, among those whose documents have been loaded.
     private(set) var openCount = 0
     /// The number of messages seen, by type.
     private(set) var byType = Array(repeating: 0, count: MessageType.allCases.count)

@@ -49,7 +49,7 @@ extension Mailboxes {
         return try query.page.response(copying: found, tx, isReversed: isBackward)
     }
 
-    /// Whether a message belongs to a run, given as canonical text.
+    /// Whether a message's `run_id` equals `run`, which is canonical JSON text.
     private static func isOf(_ run: [UInt8], _ json: RawSpan) -> Bool {
         guard let value = (try? MessageFields(json))?[.runID], value.kind == .string else { return false }
         return json.extracting(value.inner).isEqual(to: run)
@@ -97,9 +97,10 @@ extension Mailboxes {
             mailboxes: index.openCount, waiting: index.countWaiting(tx), dropped: index.droppedCount)
     }
 
-    /// The messages that the caller may read, up to the size limit of a response.
+    /// Reads the messages at the given positions that the caller may see, up to the size limit of a response.
     ///
-    /// Unlike a `Page`, this is not truncated by the meter, because a take would lose the rest.
+    /// Unlike a `Page`, the result is not cut short by the work limit: the messages are marked as taken, so any that
+    /// were omitted would be lost.
     static func messages(_ positions: some Sequence<Int>, _ tx: borrowing Transaction) -> Response<Messages> {
         var (messages, bytes) = (Messages(), 0)
         for position in positions where bytes < Self.maximumTakenBytes {

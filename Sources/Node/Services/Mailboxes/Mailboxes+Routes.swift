@@ -141,7 +141,7 @@ struct MailboxQuery: JSONRecord {
 }
 
 struct Peek: JSONRecord {
-    /// A place in the delivery order.
+    /// A pagination cursor: the priority and stamp of the last message returned.
     struct Position: JSONRecord {
         var priority: UInt8 = 0, stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
 

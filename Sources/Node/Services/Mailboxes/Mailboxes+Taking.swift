@@ -13,24 +13,27 @@ protocol TakeInput: JSONRecord {
     func mailbox(_ tx: borrowing Transaction) throws(NodeError) -> Name
 }
 
-/// Taking from a mailbox, at any node.
+/// Taking messages from a mailbox, at any node.
 ///
-/// The mailbox's coordinator reserves messages for a client. The client's node then marks them as taken in the
-/// mailbox's document, and responds. So the write is in that node's log before the client has the messages, and
-/// messages reserved for a lost client or node become available again. As long as all nodes agree on the coordinator,
-/// no message is taken twice. During a partition there may be two coordinators, and both may hand out the same message.
+/// A take has two steps. First, the mailbox's coordinator reserves messages for the client. Then the client's node
+/// marks them as taken in the mailbox's document, and responds. The write is therefore in that node's log before the
+/// client gets the messages, and messages that were reserved for a lost client or node become available again.
+///
+/// As long as all nodes agree on the coordinator, no message is taken twice. During a partition there may be two
+/// coordinators, and both may hand out the same message.
 extension Mailboxes {
-    /// The part of a take that only the receiving node knows (`Coordinator.attachment`).
+    /// The data that the client's node attaches to a take request when it forwards it to the coordinator.
     private struct Context: JSONRecord {
         var agent: Name = ""
-        /// For each log, the last entry that retention has dropped at that node. The coordinator may still hold it.
+        /// For each log, the last entry that retention has dropped at the client's node. The coordinator may still hold
+        /// such entries, but must not reserve them.
         var dropped: [EntryName] = []
 
         static let fields: [JSONField<Self>] = [
             .required("agent", \.agent, .name), .required("dropped", \.dropped, entryNames),
         ]
 
-        /// Nil unless the request has a coordinator.
+        /// Returns the context of the current request; nil if no coordinator was chosen for it.
         static func of(_ tx: borrowing Transaction) throws(NodeError) -> Context? {
             guard let json = tx.call.attachment as? JSONValue else { return nil }
             return try Context(json: json, .stored)
@@ -59,7 +62,8 @@ extension Mailboxes {
         Coordination(by: { try $0.locate($1, &$2) }, confirm: { try $0.confirm($1, $2, &$3) })
     }
 
-    /// Returns nil at the receiving node if the client has to wait, and at a peer that is not ready.
+    /// Finds the coordinator for a take. Returns nil on the client's node if a long poll must keep waiting, and on a
+    /// peer that is not ready to decide.
     private mutating func locate(_ input: some TakeInput, _ tx: inout Transaction) throws(NodeError) -> Coordinator? {
         var context = Context()
         if let known = try Context.of(tx) { context.agent = known.agent } else { context.agent = try input.mailbox(tx) }
@@ -68,7 +72,8 @@ extension Mailboxes {
             guard tx.cluster.canDecide, index.mailbox(of: agent, tx) != nil else { return nil }
             return Coordinator(coordinator(of: agent, tx), of: subject)
         }
-        // A mailbox that is closed while the client waits stays closed.
+        // Open the mailbox only on the first run of the request, so that one that is closed during a long poll stays
+        // closed.
         if tx.now == tx.call.startedAt { try open(agent, &tx) }
         guard !mustWait(input, for: agent, tx) else { return nil }
         guard index.mailbox(of: agent, tx) != nil else {
@@ -80,7 +85,8 @@ extension Mailboxes {
         guard node != tx.cluster.me || tx.cluster.isStale else {
             return Coordinator(node, of: subject, attachment: context.json)
         }
-        // The coordinator must have read this node's writes, and the messages that wait here.
+        // Before it decides, the coordinator must have replicated this node's writes and the messages that are waiting
+        // here.
         var read = VersionVector()
         read.advance(tx.cluster.myLog, to: tx.events.head(of: tx.cluster.myLog))
         for name in Self.names(of: index.waiting(for: agent, tx), tx) { read.advance(name.log, to: name.sequence) }
@@ -95,8 +101,8 @@ extension Mailboxes {
         if case .peer(let peer, let number) = tx.call.client {
             return reserve(input, context, for: Reservations.Request(peer: peer, number: number), &tx)
         }
-        // When the core retries a forwarded request, it also runs it here if `locate` no longer names a coordinator.
-        // The handler cannot wait then, but `confirm` can.
+        // On a retry, the core runs the request locally if `locate` returned nil. The handler cannot wait in that case,
+        // so return an empty proposal and let `confirm` wait.
         guard coordinator(of: agent, tx) == tx.cluster.me, !mustWait(input, for: agent, tx) else {
             return .proposed([:])
         }
@@ -118,7 +124,7 @@ extension Mailboxes {
             settle(agent, found.waiting, taken: [], dropped: found.excess, &tx)
         }
         if !entries.isEmpty {
-            // Twice the peer's timeout.
+            // Hold the reservation for twice the time that the peer waits for the response.
             let until = tx.now.advanced(milliseconds: tx.settings.ackTimeoutMs * 2)
             reservations.add(
                 Reservations.Reservation(request: request, entries: entries, until: until), of: agent, now: tx.now)
@@ -126,7 +132,8 @@ extension Mailboxes {
         return .proposed((try? JSONValue(Self.entryNames.encoded(entries))) ?? [:])
     }
 
-    /// Takes the messages that the coordinator has reserved, once this node has read them.
+    /// The second step of a take, on the client's node: takes the messages that the coordinator has reserved. Returns
+    /// nil until this node has replicated them.
     private mutating func confirm(
         _ input: some TakeInput, _ proposal: JSONValue, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Messages>? {
@@ -134,7 +141,8 @@ extension Mailboxes {
         guard let agent = try Context.of(tx)?.agent, tx.cluster.canDecide,
             reserved.allSatisfy({ tx.events.hasRead($0) })
         else { return nil }
-        // Waiting withdraws the reservation. The wait ends immediately if the client has closed its side or timed out.
+        // Nothing was reserved, or the long poll's client is closing. Going back to waiting releases any reservation,
+        // and ends immediately if the client has closed its side or timed out.
         guard !reserved.isEmpty, !(input.waitMs > 0 && tx.call.isClosing) else { return Self.wait(input, for: agent) }
         let waiting = index.waiting(for: agent, tx)
         // This leaves out messages that another client has taken meanwhile, or that the log has dropped.
@@ -142,7 +150,8 @@ extension Mailboxes {
         guard chosen.isEmpty else {
             return try hand(Selection(waiting: waiting, chosen: chosen, excess: []), of: agent, &tx)
         }
-        // After a partition, the coordinator may not know yet that they were taken.
+        // All reserved messages are gone. After a partition, the coordinator may not know yet that they were taken, so
+        // retry until the timeout.
         guard tx.now < tx.call.startedAt.advanced(milliseconds: UInt64(input.waitMs) + tx.settings.ackTimeoutMs) else {
             throw .unavailable(
                 "the coordinator of the mailbox of \(agent.shown) offers only messages that no longer exist; nothing "
@@ -172,7 +181,8 @@ extension Mailboxes {
 
     // MARK: - Waiting
 
-    /// Whether a long poll must keep waiting: there is no matching message, or its client may have disconnected.
+    /// Whether a long poll must keep waiting: no message matches, or the client may have disconnected, in which case
+    /// taken messages would be lost.
     private mutating func mustWait(_ input: some TakeInput, for agent: Name, _ tx: borrowing Transaction) -> Bool {
         guard input.waitMs > 0 else { return false }
         return tx.call.isClosing || Self.inOrder(index.waiting(for: agent, tx), input.type, tx).isEmpty
@@ -261,7 +271,8 @@ extension Mailboxes {
                     known.tried(sequence, attempt: 0, from: first)
                 }
                 known.pass(end, from: first)
-                // A message can precede `first`: a merge moves the floor of a log past entries that are still held.
+                // Settle each message explicitly, because it can precede `first`: a merge can advance a log's floor
+                // past entries that are still held.
                 for sequence in sequences { known.pass(sequence, from: sequence) }
                 settled.merge(known)
                 changes += receipts.changes(storing: settled, for: log, tx)

@@ -15,7 +15,7 @@ package struct Mailboxes: Service {
     var index = MailboxIndex()
     var reservations = Reservations()
     var counters = (refusedMailboxes: 0, taken: 0, dropped: 0, shown: 0)
-    /// The time of the next such check.
+    /// When overfull mailboxes are next trimmed.
     private var dropDue: Instant?
 
     package init() {}
@@ -30,7 +30,8 @@ package struct Mailboxes: Service {
 
     // MARK: - Sending
 
-    /// Accepts a message. For a duplicate, returns the originally stored message with status 200.
+    /// Accepts a message, and opens the receiver's mailbox if needed. For a duplicate, returns the originally stored
+    /// message with status 200.
     mutating func post(_ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> (status: UInt16, event: [UInt8])
     {
         let draft = try MessageDraft(bytes)
@@ -39,7 +40,7 @@ package struct Mailboxes: Service {
         if receiver == MailboxIndex.everybody {
             try tx.checkIsNotDenied(.write, .agent, nil)
         } else if !isRepeated, !tx.documents.exists(DocumentKind.mailbox.name(receiver)) {
-            // A refused message must not open a mailbox.
+            // Validate first, so that a rejected message does not open a mailbox.
             try tx.posting.check(draft, bytes)
             try open(receiver, &tx)
         }
@@ -69,7 +70,8 @@ package struct Mailboxes: Service {
 
     // MARK: - Mailboxes
 
-    /// The key of an agent's mailbox: its name as canonical JSON text. This module names agents by that key.
+    /// Returns the key of an agent's mailbox: the agent's name with JSON escapes, as events store it. Most `agent`
+    /// parameters in this module are such keys.
     static func key(of agent: Name) throws(NodeError) -> Name {
         let key = agent.canonical
         guard !key.isEmpty, key.count <= Name.maximumBytes else {

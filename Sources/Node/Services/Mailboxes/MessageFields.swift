@@ -71,7 +71,7 @@ struct Message: JSONView {
     ]
 }
 
-/// The schema that `MessageDraft` accepts.
+/// The request schema of a message, for the API reference only. `MessageDraft` does the parsing.
 struct NewMessage: JSONRecord {
     private var sender: Name = "", receiver: Name = "", type = MessageType.request, content = JSONValue.null
     private var id: UUID?, run: Name?, correlation: Name?, metadata: JSONValue?, priority = MessageDraft.defaultPriority

@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Quarantines documents that crash the process while they are being decided (docs/operations/quarantine.md).
+/// Quarantines documents whose processing crashes the node (docs/operations/quarantine.md).
 ///
 /// At startup, the server reports which documents were being decided when earlier processes died (`Death`). The service
 /// adds these deaths to the replicated document `quarantine/<document>`, so deaths at different nodes add up. At
@@ -20,9 +20,9 @@ package struct Quarantine: Service {
     private static let died = Table<String?>(.quarantine, "death", .nullable(.text))
     private static let announced = Stored(.quarantine, "announced", .bool)
 
-    /// The documents that have a record of deaths, or a death at this node.
+    /// The documents that have a crash record, or that have crashed this node.
     private var suspects: Set<Name> = []
-    /// The suspects have to be checked again. With `isListStale`, the set itself has to be reloaded, too.
+    /// Whether the suspects must be checked again. If `isListStale` is also set, `suspects` is reloaded first.
     private var isStale = true
     private var isListStale = true
     /// When to retry a failed write.
@@ -31,7 +31,8 @@ package struct Quarantine: Service {
 
     package init() {}
 
-    /// The deaths that count for a document, each with its id and the name of its node.
+    /// Returns the unreleased crashes attributed to a document, each with its id and the name of the crashed node.
+    /// Includes this node's crashes that are not recorded yet.
     static func deaths(of document: Name, _ tx: borrowing Transaction) throws(NodeError) -> [(id: Name, node: String)] {
         let recorded = try died.entries(of: document, tx)
         let own = tx.settings.deaths.filter { Name($0.document) == document }.map { "\($0.id)" as Name }
@@ -53,7 +54,8 @@ package struct Quarantine: Service {
         }
     }
 
-    /// Updates `ClusterState.quarantined`. It must run before the services that decide.
+    /// Updates `ClusterState.quarantined`. It must run before the services that process documents, so that they skip
+    /// quarantined ones.
     package mutating func advance(_ tx: inout Transaction) {
         guard isStale || wake.map({ $0 <= tx.now }) ?? false else { return }
         if isListStale { suspects = Set(tx.keys(of: .quarantine) + tx.settings.deaths.map { Name($0.document) }) }
@@ -82,7 +84,8 @@ package struct Quarantine: Service {
         let name = DocumentKind.quarantine.name(document)
         guard tx.documents.exists(document.text) else {
             if tx.documents.exists(name) { try tx.put(name, [.remove]) }
-            // An in-memory node may still receive the document from its peers.
+            // Keep a suspect that has crashed this node. A node without a disk may still receive the document from its
+            // peers.
             if !tx.settings.deaths.contains(where: { Name($0.document) == document }) { suspects.remove(document) }
             return
         }
@@ -127,7 +130,7 @@ package struct Quarantine: Service {
         if deleting {
             stamp = try tx.put(document.text, [.remove])
         } else {
-            // Released deaths stay in the record, or their nodes would report them again.
+            // Set released crashes to null instead of removing them. Otherwise their nodes would record them again.
             let changes = try Self.deaths(of: document, tx).map { Self.died[$0.id].set(nil) }
             stamp = try tx.put(DocumentKind.quarantine.name(document), [.create, Self.announced.unset] + changes)
         }

@@ -2,8 +2,8 @@ import CRDT
 import Engine
 import JSON
 
-/// Connects queue groups with clients of another protocol. Such clients get events in frames of that protocol, and the
-/// adapter decides when an event is acknowledged (`Queues.ack`).
+/// Connects queue groups to clients of another protocol, such as NATS. The adapter sends events in that protocol's
+/// format, and decides when an event is acknowledged (`Queues.ack`).
 package protocol ConsumerAdapter {
     /// Determines which events of a sticky group go to the same consumer.
     func affinity(of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction) -> Affinity

@@ -16,7 +16,8 @@ extension GroupDecider {
         counters.rejected += 1
         release(key)
         if let at = index(of: consumer) { consumers[at].credit = 0 }
-        // The consumer did not get the entry, so the attempt does not count, unless it may still accept a resent copy.
+        // The consumer did not receive the event, so do not count the attempt. The exception is an assignment that was
+        // sent twice, since the other copy may still be accepted.
         if !item.wasResent { items[key]?.attempt = attempt - 1 }
         items[key]?.state = .waiting
         retry(key)
@@ -35,7 +36,8 @@ extension GroupDecider {
         }
         counters.acked += 1
         guard item.wasTried else {
-            // Earlier entries have not been handed out yet, so this one is skipped when its turn comes.
+            // The entry has not been handed out yet. Settling it now would also settle earlier entries, so remember the
+            // acknowledgement and skip the entry when it comes up.
             if acked.insert(key).inserted { ackedOrder.append(key) }
             return
         }

@@ -8,26 +8,27 @@ extension GroupDecider {
             .union(view.orphans).union(view.writers.keys).sorted()
     }
 
-    /// Whether any node has settled an entry.
+    /// Whether any node has settled an entry. An entry is *settled* once it needs no further delivery, for example
+    /// because it was acknowledged.
     func isSettled(_ key: EntryKey) -> Bool {
         mine[key.log]?.isSettled(key.sequence) == true || others[key.log]?.isSettled(key.sequence) == true
     }
 
-    /// The highest attempt of an open entry at any node; nil if the entry was never tried.
+    /// The highest attempt number that any node has recorded for an unsettled entry; nil if it has no record.
     func attempt(of key: EntryKey) -> UInt32? {
         let own = mine[key.log]?.attempt(of: key.sequence)
         guard let theirs = others[key.log]?.attempt(of: key.sequence) else { return own }
         return max(own ?? 0, theirs)
     }
 
-    /// The join of all known progress in a log.
+    /// The group's progress in a log: this node's record merged with those of all other nodes.
     func joined(_ log: ReplicaID) -> Settled {
         var joined = mine[log] ?? Settled()
         if let theirs = others[log] { joined.merge(theirs) }
         return joined
     }
 
-    /// The coordinator of a log's untried entries; nil if there is currently none.
+    /// The node that coordinates the entries of a log that have never been delivered; nil if there is currently none.
     mutating func coordinator(ofLog log: ReplicaID) -> ReplicaID? {
         if let known = coordinators[log] { return known }
         let found = findCoordinator(of: log)
@@ -53,10 +54,11 @@ extension GroupDecider {
         return { XXH64.avalanche(name ^ XXH64.avalanche(log.rawValue ^ XXH64.avalanche($0.rawValue))) }
     }
 
-    /// The multiple of `takeoverStep` after which this node counts its attempts when it takes over an entry.
+    /// Returns the attempt number from which this node continues counting when it takes over an entry.
     ///
-    /// Like ballot numbers in Paxos, the multiples are divided among the members, in the order of succession with the
-    /// writer last. So two nodes that take over at once never use the same attempt.
+    /// The result is a multiple of `takeoverStep` above `attempt`. Like ballot numbers in Paxos, the multiples are
+    /// divided among the members, here in takeover order with the log's writer last. Two nodes that take over at the
+    /// same time therefore never use the same attempt number.
     mutating func takeoverBase(of log: ReplicaID, after attempt: UInt32) -> UInt32 {
         let members = UInt32(view.roster.count + (view.roster.contains(view.me) ? 0 : 1))
         if ranks[log] == nil {
@@ -69,7 +71,8 @@ extension GroupDecider {
         return min(step, .max / Self.takeoverStep - 1) * Self.takeoverStep
     }
 
-    /// The coordinator of an entry: the present node that tried it in the latest takeover, or else its log's.
+    /// Returns the coordinator of one entry. Among the present nodes that have delivered it, the one with the latest
+    /// takeover keeps it. If there is none, the coordinator of the entry's log is responsible.
     mutating func coordinator(of key: EntryKey) -> ReplicaID? {
         var best: (takeovers: UInt32, isWriter: Int, node: ReplicaID)?
         func consider(_ node: ReplicaID, _ attempt: UInt32?) {
@@ -92,7 +95,8 @@ extension GroupDecider {
         dirty.insert(key.log)
     }
 
-    /// Merges the progress of other nodes in a log into this node's own. Settled entries stay settled, the rest open.
+    /// Merges the other nodes' progress in a log into this node's record if they are further ahead. Their attempt
+    /// numbers are not copied, so this node does not claim their unsettled entries.
     mutating func adopt(_ log: ReplicaID) {
         guard let theirs = others[log], theirs.through > (mine[log]?.through ?? 0) else { return }
         mine[log, default: Settled()].merge(theirs.untried)
@@ -116,8 +120,8 @@ extension GroupDecider {
         if isNews { reconsider(log, into: &effects) }
     }
 
-    /// Drops items that are settled or that another node coordinates now, and looks for entries that this node
-    /// coordinates now.
+    /// Re-evaluates a log after the progress or the cluster has changed. Drops the items that are now settled or
+    /// coordinated elsewhere, and requests a scan for entries that this node has become responsible for.
     mutating func reconsider(_ log: ReplicaID, into effects: inout [Effect]) {
         let freshBefore = freshCount
         for key in items.keys.filter({ $0.log == log }).sorted() where isSettled(key) || coordinator(of: key) != view.me
@@ -125,8 +129,8 @@ extension GroupDecider {
             revoke(key, into: &effects)
             remove(key)
         }
-        // An entry that is found again must not keep its old place in the queue: it could overtake an earlier entry of
-        // its log, which would settle that entry.
+        // Remove dropped entries from the queue. If one were found again and kept its old position, it could be
+        // delivered before an earlier entry of its log, which would then wrongly count as settled.
         if freshCount < freshBefore { fresh = fresh.filter { items[$0] != nil } }
         var lowest: UInt64?
         for entry in (mine[log]?.open ?? []) + (others[log]?.open ?? []) {
@@ -143,8 +147,10 @@ extension GroupDecider {
         if let lowest { effects.append(.look(EntryKey(log: log, sequence: lowest))) }
     }
 
-    /// Discards the entries that were found but never handed out, so that they are found again together with earlier
-    /// ones. Handing one out first would settle all entries before it.
+    /// Clears the buffer of undelivered entries, so that the next scan refills it in log order.
+    ///
+    /// This is needed when earlier entries may have joined the group. Progress is a high-water mark, so delivering a
+    /// buffered entry first would mark those earlier entries as settled.
     mutating func startOver() {
         for (key, item) in items where !item.wasTried { remove(key) }
         fresh = ChunkedQueue()

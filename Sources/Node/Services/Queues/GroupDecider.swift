@@ -7,15 +7,15 @@ struct ClusterView: Equatable, Sendable {
     var me: ReplicaID
     /// The members that are present, including this node.
     var present: Set<ReplicaID> = []
-    /// Logs whose writers have been absent long enough for another node to coordinate them.
+    /// Logs whose writers have been absent for so long that another node may take over.
     var orphans: Set<ReplicaID> = []
     /// Whether this side of a partition sees more than half of the cluster.
     var hasMajority = false
-    /// The log that this node currently writes. Entries of its earlier logs may have been handed out before it started.
+    /// The log that this node currently writes. Entries in its earlier logs may have been delivered before the restart.
     var log = ReplicaID(0)
-    /// The writer of each held log whose id differs from the writer's id.
+    /// Maps each log to the node that wrote it, if their ids differ.
     var writers: [ReplicaID: ReplicaID] = [:]
-    /// The members of the roster, present or not.
+    /// All members of the cluster, including absent ones.
     var roster: Set<ReplicaID> = []
 
     func writer(of log: ReplicaID) -> ReplicaID { writers[log] ?? log }
@@ -33,21 +33,26 @@ package struct Affinity: Equatable, Sendable {
     package static let none = Affinity(key: 0)
 }
 
-/// One node's share of a queue group: it hands out each event that it coordinates to one consumer, and retries until
-/// the event is acknowledged.
+/// The coordinator's side of a queue group on one node. It assigns each event that the node coordinates to one
+/// consumer, and retries until the event is acknowledged.
 ///
-/// The writer of a log coordinates its entries. If the writer is gone, the next node in rendezvous order does (Thaler
-/// and Ravishankar, 1998). An entry stays with the present node that tried it in the latest takeover. Progress is a
-/// CRDT (`Settled`) for each log and coordinator. A node that takes over starts from the join of all of them.
+/// The node that wrote a log coordinates its entries. If it is gone, the next node in rendezvous order takes over
+/// (Thaler and Ravishankar, 1998). An entry that was already delivered stays with the node that delivered it, as long
+/// as that node is present.
+///
+/// Each coordinator records its progress in each log as a CRDT (`Settled`): a high-water mark, and the entries below it
+/// that are still *open*. All other entries below the mark are *settled* and are never delivered again. A node that
+/// takes over starts from the merge of all records.
 ///
 /// This is a pure state machine: events, consumer changes and acknowledgements go in, and messages to nodes come out.
-/// Entries are handed out in log order, retries first.
+/// Entries are assigned in log order, retries first.
 struct GroupDecider: Sendable {
     /// The limit on buffered entries that were never handed out. Later ones are found again by scanning the log.
     static let window = 512
     /// The maximum number of entries that are handed out and unacknowledged.
     static let maximumOpen = 4_096
-    /// The attempts of each takeover begin at a multiple of this.
+    /// A takeover raises the attempt number to a multiple of this, so the remainder is the count of attempts since the
+    /// takeover.
     static let takeoverStep: UInt32 = 1_000
     /// The maximum number of remembered acknowledgements for entries that this node does not coordinate.
     static let maximumAcked = 4_096
@@ -55,9 +60,9 @@ struct GroupDecider: Sendable {
     enum Input {
         /// An entry that belongs to the group is at this log position.
         case found(EntryKey, position: Int, affinity: Affinity = .none)
-        /// An entry that was found or tried does not belong to the group, or has become a dead letter.
+        /// Settle this entry without delivering it: it does not belong to the group, or has become a dead letter.
         case void(EntryKey)
-        /// Entries before this one are no longer held.
+        /// Retention has dropped the entries of this log before the given sequence number.
         case dropped(ReplicaID, before: UInt64)
         /// A consumer joined the group. It accepts up to `limit` events at a time.
         case joined(ConsumerID, limit: Int)
@@ -95,7 +100,7 @@ struct GroupDecider: Sendable {
         var attempt: UInt32
         var state = State.waiting
         var due: Instant?
-        /// Whether the entry is recorded in this node's progress.
+        /// Whether the entry is recorded as open in this node's progress. False until its first delivery or a takeover.
         var wasTried: Bool
         /// Whether this attempt was sent again over a new link.
         var wasResent = false
@@ -141,23 +146,24 @@ struct GroupDecider: Sendable {
     var options: GroupOptions
     var view: ClusterView
     var items: [EntryKey: Item] = [:]
-    /// The number and order of the items that were never handed out.
+    /// The number of items that were never assigned. `fresh` has them in log order, and may also have removed items.
     var freshCount = 0
     var fresh = ChunkedQueue<EntryKey>()
-    /// Items to retry, by descending position, so the last one is next.
+    /// Items to retry, sorted by descending log position so that the oldest can be popped from the end.
     var retries: [(position: Int, key: EntryKey)] = []
     var delayed: [(due: Instant, key: EntryKey)] = []
     var deadlines = ChunkedQueue<AckDeadline>()
     /// The consumers in the whole cluster, sorted by id.
     var consumers: [Consumer] = []
-    /// The start of the search for the next consumer. Ties are broken round-robin.
+    /// The index at which the search for the next consumer starts, so that ties are broken round-robin.
     var cursor = 0
     var unreachable: Set<ReplicaID> = []
-    /// The version vector of each node that created the group, at the time of creation.
+    /// The group's starting point: the version vector of its creating node at that time. There are several if the group
+    /// was created on both sides of a partition.
     var creatorVectors: [VersionVector] = []
     /// This node's progress in each log.
     var mine: [ReplicaID: Settled] = [:]
-    /// The stored progress of other nodes, by log and node. `others` is its join for each log.
+    /// The stored progress of other nodes, by log and node. `others` holds their merged progress for each log.
     var written: [ReplicaID: [ReplicaID: Settled]] = [:]
     var others: [ReplicaID: Settled] = [:]
     /// Caches the coordinator of each log for the current view.
@@ -168,7 +174,7 @@ struct GroupDecider: Sendable {
     var coordinated: Set<ReplicaID> = []
     var acked: Set<EntryKey> = []
     var ackedOrder = ChunkedQueue<EntryKey>()
-    /// Logs whose progress has to be written; immediately if `isUrgent`.
+    /// Logs whose progress must be written to the group's document. With `isUrgent`, the write is not delayed.
     var dirty: Set<ReplicaID> = []
     var isUrgent = false
     var counters = Counters()
@@ -220,7 +226,7 @@ struct GroupDecider: Sendable {
         case .nack(let key, let attempt, let delayMs):
             guard let item = items[key], attempt == 0 || item.attempt <= attempt else { return }
             if item.attempt < attempt {
-                // The consumer's node has delivered a higher attempt from another coordinator.
+                // Another coordinator has already delivered the event with a higher attempt number. Continue above it.
                 guard item.isAssigned(at: node) else { return }
                 let base = takeoverBase(of: key.log, after: attempt)
                 items[key]?.attempt = base
@@ -317,7 +323,7 @@ struct GroupDecider: Sendable {
             (item.state, item.due, item.wasTried, item.wasResent) = (.assigned(consumer), due, true, false)
             items[key] = item
             note(key, item.attempt)
-            // Other nodes must learn of a takeover before one of them takes over, too.
+            // Write a takeover immediately, so that other nodes learn of it before they also take over.
             if item.attempt >= Self.takeoverStep { isUrgent = true }
             counters.delivered += 1
             if item.attempt > 1 { counters.redelivered += 1 }
@@ -325,7 +331,7 @@ struct GroupDecider: Sendable {
             consumers[at].credit -= 1
             cursor = at + 1
             deadlines.append(AckDeadline(due: due, key: key))
-            // Most entries are acknowledged in time, and their deadlines can be discarded.
+            // Compact the queue. Most deadlines belong to entries that were acknowledged long before.
             if deadlines.count > 2 * Self.maximumOpen { deadlines = deadlines.filter { items[$0.key]?.due == $0.due } }
             effects.append(assignment(key, item.attempt, consumer))
         }

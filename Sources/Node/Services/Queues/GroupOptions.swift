@@ -45,7 +45,8 @@ package struct GroupOptions: JSONRecord, Equatable {
     var filter: [UInt8] = []
     /// The time that a consumer has to acknowledge an event.
     var ackDeadlineMs: UInt64 = 30_000
-    /// The number of delivery attempts before an event becomes a dead letter.
+    /// The number of delivery attempts before an event becomes a dead letter (it is published on `deadLetterTopic` and
+    /// not delivered again).
     var maxAttempts: UInt32 = 5
     var deadLetterTopic: Name = ""
     var takeover = Takeover.afterDead

@@ -6,7 +6,7 @@ import JSON
 /// How a consumer's events are acknowledged.
 package enum AckMode: Sendable {
     case byClient
-    /// An event is acknowledged once it has left this process.
+    /// An event is acknowledged automatically once it has been written to the client's socket.
     case onceSent
     /// The adapter that sends the events acknowledges them (`ConsumerAdapter`).
     case byAdapter
@@ -23,7 +23,7 @@ struct LocalConsumers: Sendable {
 
     enum Effect: Equatable {
         case send(ReplicaID, GroupMessage)
-        /// Send this event to its consumer as soon as this node has read it, then call `sent`.
+        /// Send this event to its consumer as soon as this node has replicated it, then call `sent`.
         case deliver(EntryKey)
         /// Call `emptied` once the session's pending output has left this process.
         case notify(SessionID)
@@ -44,12 +44,14 @@ struct LocalConsumers: Sendable {
         /// The client's connection is applying backpressure.
         var isFull = false
         var inFlight = 0
-        /// For `onceSent`: events sent before the last `notify`, and since.
+        /// For `onceSent`: `leaving` has the events that the pending `notify` covers, and `following` those sent after
+        /// it.
         var leaving: [EntryKey] = []
         var following: [EntryKey] = []
         /// Coordinators whose events were rejected and that wait for capacity, in order.
         var waiting: [ReplicaID] = []
-        /// Coordinators that may underestimate this consumer's free capacity.
+        /// Coordinators that set this consumer's credit to zero after a rejection, and need an update once it has
+        /// capacity.
         var underestimating: Set<ReplicaID> = []
     }
 
@@ -60,7 +62,8 @@ struct LocalConsumers: Sendable {
     /// The most recent acknowledgements, each with the event's coordinator.
     private(set) var recent: [(key: EntryKey, coordinator: ReplicaID)] = []
     private var recentKeys: Set<EntryKey> = []
-    /// The last attempt of events that consumers here received and did not acknowledge, and their order of arrival.
+    /// The last attempt number of each event that a local consumer received but did not acknowledge. `failedOrder` is
+    /// the eviction order.
     private var failed: [EntryKey: UInt32] = [:]
     private var failedOrder = ChunkedQueue<EntryKey>()
 
@@ -77,7 +80,7 @@ struct LocalConsumers: Sendable {
         consumers[session] = Consumer(limit: limit, acks: acks)
     }
 
-    /// Removes a consumer. The coordinators learn of that from this node's roster.
+    /// Removes a consumer. The coordinators learn of this through `Presence`, so no message is sent.
     mutating func close(_ session: SessionID) {
         guard consumers.removeValue(forKey: session) != nil else { return }
         for (key, delivery) in deliveries where delivery.session == session { forget(key, delivery) }
@@ -94,7 +97,7 @@ struct LocalConsumers: Sendable {
         _ key: EntryKey, attempt: UInt32, to session: SessionID, deadlineMs: UInt64, by coordinator: ReplicaID,
         now: Instant, into effects: inout [Effect]
     ) {
-        // The event was already acknowledged. That message is in transit, or was lost with a link.
+        // The event was already acknowledged, but the acknowledgement is in transit or was lost. Send it again.
         if recentKeys.contains(key) { return effects.append(.send(coordinator, .ack(key))) }
         // The assignment is a duplicate, or its coordinator is unaware of another coordinator's attempts.
         if deliveries[key] == nil, let last = failed[key], attempt <= last {
@@ -123,7 +126,7 @@ struct LocalConsumers: Sendable {
         }
         deliveries[key] = Delivery(coordinator: coordinator, attempt: attempt, session: session, until: until)
         expiries.append(AckDeadline(due: until, key: key))
-        // Most events are acknowledged in time, and their deadlines can be discarded.
+        // Compact the queue. Most deadlines belong to events that were acknowledged long before.
         if expiries.count > 2 * deliveries.count + 4_096 {
             expiries = expiries.filter { deliveries[$0.key]?.until == $0.due }
         }
@@ -190,7 +193,8 @@ struct LocalConsumers: Sendable {
         for key in consumer.leaving where deliveries[key]?.session == session { _ = ack(key, into: &effects) }
     }
 
-    /// Returns a session's events to their coordinators after it read too slowly and its output was dropped.
+    /// Returns a session's in-flight events to their coordinators. Called when the client read too slowly and its
+    /// pending output was dropped.
     mutating func overran(_ session: SessionID, into effects: inout [Effect]) {
         for key in deliveries.filter({ $0.value.session == session }).keys.sorted() {
             _ = nack(key, delayMs: 0, into: &effects)
@@ -204,7 +208,8 @@ struct LocalConsumers: Sendable {
         for entry in recent where entry.coordinator == node { effects.append(.send(node, .ack(entry.key))) }
     }
 
-    /// Sends the recent acknowledgements for lost coordinators to the remaining nodes, since one of them takes over.
+    /// Sends recent acknowledgements whose coordinators are `gone` to all remaining `nodes`, since any of them may take
+    /// over.
     func lost(_ gone: Set<ReplicaID>, _ nodes: [ReplicaID], into effects: inout [Effect]) {
         for entry in recent where gone.contains(entry.coordinator) {
             for node in nodes { effects.append(.send(node, .ack(entry.key))) }

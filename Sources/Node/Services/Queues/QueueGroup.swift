@@ -19,13 +19,15 @@ struct QueueGroup: Sendable {
 
     var options: GroupOptions
     var filter: Filter
-    /// By creating log. Both sides of a partition, or a node and its disk image, may each create the group.
+    /// The group's starting points, keyed by the log that created it. There are several if both sides of a partition,
+    /// or a node and its clone, each created the group.
     var since: [ReplicaID: Since] = [:] { didSet { decider.creatorVectors = since.values.map(\.read) } }
     var decider: GroupDecider
     var consumers = LocalConsumers()
     /// The log position from which scanning must continue; nil if the scan is complete.
     var backlog: Int?
-    /// Events assigned to consumers here that were not sent yet, because this node has not read them.
+    /// Events that are assigned to local consumers but not sent yet, for example because this node has not replicated
+    /// them.
     var undelivered: [EntryKey] = []
     /// The earliest time for the next progress write.
     var mayWrite = Instant(microseconds: 0)
@@ -46,7 +48,7 @@ struct QueueGroup: Sendable {
         }
     }
 
-    /// Extends the backlog to include a position of the log.
+    /// Schedules a scan that starts at this log position or earlier.
     mutating func scan(from position: Int) { backlog = min(backlog ?? position, position) }
 
     /// The time of the next progress write; nil if there is nothing to write.

@@ -26,7 +26,7 @@ extension Queues {
             me: tx.cluster.me, present: nodes.available, hasMajority: nodes.hasMajority, log: tx.cluster.myLog,
             roster: nodes.roster)
         let profile = tx.settings.profile
-        // A node that has just started does not know yet which other nodes there are.
+        // Allow no takeover right after startup, when this node does not know the other members yet.
         let settledAt = tx.cluster.nodeStartedAt.advanced(milliseconds: profile.suspicionMinMs)
         var absent: [ReplicaID: Instant] = [:]
         nextOrphan = nil
@@ -36,8 +36,8 @@ extension Queues {
             guard node != new.me, !new.present.contains(node) else { continue }
             let since = absentSince[log] ?? now
             absent[log] = since
-            // A member that died or left has already had its timeout, but the last acknowledgements that it received
-            // must reach the other nodes. Gossip about an unknown writer may still be in transit.
+            // A known member has already timed out, so wait only for its last acknowledgements to reach the other
+            // nodes. Wait longer for an unknown writer, because gossip about it may still be in transit.
             let isKnown = tx.cluster.member(node) != nil
             let waitMs = isKnown ? profile.gossipIntervalMs * 2 : profile.suspicionMinMs
             let due = max(since.advanced(milliseconds: waitMs), settledAt)

@@ -111,14 +111,14 @@ extension Queues {
                 "\"\(options.deadLetterTopic)\" is not a topic; use dot-separated segments without * and >, such as "
                     + "builds.failed")
         }
-        // Nodes publish on this topic on the group's behalf.
+        // Nodes publish dead letters on the creator's behalf, so the creator must be allowed to publish on the topic.
         try tx.posting.checkMayPublish(on: options.deadLetterTopic.text)
         if groups.count >= Self.maximumGroups { deleteIdlestGroup(&tx) }
         guard groups.count < Self.maximumGroups else {
             throw .conflict(
                 "the limit of \(groups.count) groups is reached; delete an unused one")
         }
-        // The ordinary vector omits logs that have ended, but their entries predate the group, too.
+        // Include logs that have ended, which the ordinary version vector omits. Their entries also predate the group.
         var since: [UInt8] = []
         tx.events.vectorWithEndedLogs.encode(into: &since)
         try tx.put(
@@ -174,8 +174,8 @@ extension Queues {
         return .sent
     }
 
-    /// Two nodes may have accepted one id, and both copies may have been handed out. A client names only the id, so its
-    /// acknowledgement counts for all of them.
+    /// Acknowledges the duplicates of an event. Two nodes may have accepted the same event id, and both copies may have
+    /// been delivered. A client acknowledges by id, so that covers all copies.
     private mutating func ackCopies(
         of key: EntryKey, id: UUID, in name: String, _ tx: inout Transaction
     ) {
@@ -198,7 +198,8 @@ extension Queues {
             isHere =
                 delayMs.map { consumers.nack(key, delayMs: $0, into: &effects) } ?? consumers.ack(key, into: &effects)
         }
-        // If it is not here, a consumer on another node has it, or the deadline has passed.
+        // No local consumer has the event: a consumer on another node has it, or its deadline has passed. Notify the
+        // coordinator.
         guard !isHere, groups[name]?.decider.isSettled(key) == false else { return }
         let coordinator = groups[name]?.decider.coordinator(of: key)
         if delayMs == nil { groups[name]?.consumers.remember(key, coordinator: coordinator ?? key.log) }

@@ -16,7 +16,7 @@ extension Queues {
         guard !tx.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &tx) }
         let topic = options.deadLetterTopic.canonical
         let seed = Array("\(name)\0\(id.text)".utf8)
-        // Every node computes the same id, so two nodes that publish the dead letter publish one event.
+        // The id is deterministic, so if two nodes publish this dead letter, the copies are deduplicated.
         var letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
         var isDone = Self.isDeadLetter(at: position, on: nil, tx)
         if !isDone, let known = tx.events.position(of: letterID) {

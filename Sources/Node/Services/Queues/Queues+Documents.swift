@@ -5,7 +5,8 @@ import Gossip
 import JSON
 import Kit
 
-/// Each group is stored in a document, in which every node records its progress.
+/// Loading and storing groups. Each group is one document with the fields `options`, `since/<log>` for its starting
+/// point, and `p/<log>/<node>` for each node's progress in each log.
 extension Queues {
     static let storedOptions = Stored<GroupOptions>(.group, "options", .record)
 
@@ -19,7 +20,8 @@ extension Queues {
             }
             keys = Set((stored + groups.keys).map { Name($0) }).sorted()
             (seenMembers, seenLogs) = (-1, -1)
-            // Events that arrived with the replaced state were never offered to the groups.
+            // The state was replaced, for example by a snapshot. Its events were never offered to the groups, so rescan
+            // the log.
             for name in groups.keys.sorted() {
                 groups[name]?.backlog = tx.events.positions.lowerBound
                 touched.insert(name)
@@ -87,7 +89,7 @@ extension Queues {
     private mutating func add(
         _ name: String, _ options: GroupOptions, _ filter: Filter, _ tx: inout Transaction
     ) {
-        // Without groups, the view of the cluster is not kept up to date.
+        // The cluster view is not maintained while there are no groups, so force an update.
         if groups.isEmpty { seenLogs = -1 }
         groups[name] = QueueGroup(name: name, options: options, filter: filter, view: view)
         index.insert(filter, name)
@@ -156,7 +158,8 @@ extension Queues {
         return idle.sorted { ($0.since, $0.created) < ($1.since, $1.created) }.map { ($0.since, $0.name) }
     }
 
-    /// Deletes a temporary group, unless a member is missing: its clients may consume the group.
+    /// Deletes a temporary group. Does nothing while a cluster member is unreachable, because the group may have
+    /// consumers there.
     private mutating func delete(_ name: String, _ tx: inout Transaction) {
         guard !tx.cluster.isMemberMissing,
             (try? tx.cluster.checkWritable()) != nil,

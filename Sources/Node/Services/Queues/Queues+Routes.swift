@@ -8,7 +8,7 @@ import Kit
 extension Queues {
     private static let tag = Tag("Queue groups", label: "groups", readsAgent: false)
     private static let noGroup = "There is no such group."
-    /// Progress is written later, so a node that cannot write now still accepts acknowledgements.
+    /// The traits of `ack` and `nack`. They work even while the node cannot write, because progress is written later.
     private static let settling = RequestTraits(.write, needsWritable: false)
 
     package static let routes: [Route<Self>] = [
@@ -198,7 +198,8 @@ struct Settlement: JSONView {
     ]
 }
 
-/// Consumers and progress cover the whole cluster, as far as this node knows. Totals cover only this node.
+/// A queue group in API responses. Its consumers and progress cover the whole cluster, as far as this node knows. Its
+/// totals cover only this node.
 private struct GroupView: JSONView {
     struct Consumer: JSONView {
         let node: String, id: ConsumerID, limit: Int, inFlight: Int
@@ -235,7 +236,7 @@ private struct GroupView: JSONView {
         .computed("in_flight", \.group.decider.inFlight, .count),
         .computed("pending", { $0.group.decider.items.count - $0.group.decider.inFlight }, .count),
         .computed("has_more", { $0.group.backlog != nil }, .bool, "More events may wait in the log."),
-        // A rejected event was not delivered.
+        // Exclude assignments that the consumer's node rejected, since they never reached a client.
         .computed("delivered", { $0.totals.delivered - $0.totals.rejected }, .count),
         .computed("acked", \.totals.acked, .count), .computed("redelivered", \.totals.redelivered, .count),
         .computed("dead_lettered", \.totals.deadLettered, .count),

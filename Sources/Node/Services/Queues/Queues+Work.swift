@@ -17,7 +17,8 @@ extension Queues {
         advance(&adapter, &tx)
     }
 
-    /// Performs all work that is due. Once an adapter has called this, it must do so every time it advances.
+    /// Performs all work that is due. The first call with an adapter disables the core's own call, so the adapter must
+    /// then call this in each of its own `advance` calls.
     package mutating func advance(_ adapter: inout some ConsumerAdapter, _ tx: inout Transaction) {
         if !hasAdapter { hasAdapter = type(of: adapter) != NoAdapter.self }
         followNodeID(tx)
@@ -92,8 +93,8 @@ extension Queues {
         return worked
     }
 
-    /// Marks the start of work on a group for the `DecisionMarker`. Returns false in safe mode, or if the group is
-    /// quarantined. Work on a quarantined group resumes when it is released.
+    /// Records the group in the `DecisionMarker`, so that a crash can be attributed to it. Returns false if the group
+    /// must be skipped because the node is in safe mode or the group is quarantined.
     private mutating func beginDeciding(_ name: String, _ tx: borrowing Transaction) -> Bool {
         guard !tx.settings.isSafeMode else { return false }
         guard !tx.cluster.isQuarantined(.group, Name(name)) else {
@@ -163,7 +164,7 @@ extension Queues {
         var effects: [GroupDecider.Effect] = []
         func isWanted(_ position: Int) -> Bool {
             guard tx.events.holds(position), tx.events.index.isCanonical(position) else { return false }
-            // A node that starts from an old backup finds its events before it learns that their log has expired.
+            // A node that was restored from an old backup can find events before it learns that their log has expired.
             let entry = tx.events.name(ofEntryAt: position)
             return !Receipts.isExpired(entry.log, entry.sequence, tx)
         }
@@ -203,7 +204,7 @@ extension Queues {
         }
     }
 
-    /// The same for all groups that a session consumes.
+    /// Updates the local consumers of every group that a session consumes.
     mutating func update(
         _ session: SessionID, _ tx: inout Transaction,
         _ body: (inout LocalConsumers, inout [LocalConsumers.Effect]) -> Void
@@ -239,14 +240,14 @@ extension Queues {
                 undeliveredEnd = tx.events.index.end
                 continue
             }
-            // The event reached this node so late that the consumer could not acknowledge it in time.
+            // Less than a quarter of the acknowledgement deadline remains, so return the event for a new attempt.
             guard delivery.until.milliseconds(since: tx.now) > (groups[name]?.options.ackDeadlineMs ?? 0) / 4
             else {
                 update(name, &tx) { _ = $0.nack(key, delayMs: 0, into: &$1) }
                 continue
             }
-            // The consumer's grants cover the group's filter at the time it joined. They may not cover every dead
-            // letter, or a different filter that the group gets when a partition heals.
+            // The consumer's grants were checked against the group's filter when it joined. They may not cover a dead
+            // letter, or a different filter that the group got when a partition healed.
             guard tx.events.isReadable(position, for: tx.clients.caller(of: delivery.session)) else {
                 update(name, &tx) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
                 continue
@@ -303,8 +304,8 @@ extension Queues {
                 tx.events.read(at: event.position, for: .node) { index.match(event.view, $0, into: &names) } ?? 0
             for name in names {
                 guard groups[name]?.backlog == nil, !tx.meter.isOver(offering), beginDeciding(name, tx) else {
-                    // The group finds this event and later ones by scanning the log. A scan requested earlier in this
-                    // iteration may start after the event.
+                    // Leave this event and later ones to a log scan. Make sure that the scan starts here, since one
+                    // that is already scheduled may start later.
                     groups[name]?.scan(from: event.position)
                     touch(name)
                     continue

@@ -12,27 +12,31 @@ extension DocumentKind {
 /// Queue groups: each event that matches a group's filter is delivered to one of the group's consumers in the cluster
 /// at a time, until one acknowledges it.
 ///
+/// Events are not copied into a queue. They stay in the log, and a group stores only its progress. Each node runs two
+/// state machines per group: a `GroupDecider` assigns the events that the node coordinates, and `LocalConsumers` tracks
+/// the events that its own clients hold. They exchange `GroupMessage`s, within a node and between nodes.
+///
 /// `apply` and `notice` only record changes; `advance` does all the work.
 package struct Queues: Service {
     package static let declarations = Declarations(reportedFields: [.group: .only(["options"])])
     /// If the two sides of a partition together create more groups than this, only the newest are used.
     package static let maximumGroups = 1_024
 
-    /// Keyed by valid names (`GroupName`).
+    /// The groups by name. All keys satisfy `GroupName.isValid`.
     var groups: [String: QueueGroup] = [:]
     /// Groups that were skipped because they are quarantined.
     var quarantined: Set<String> = []
     /// Finds the groups whose filters match an event.
     var index = FilterIndex<String>()
     package internal(set) var followedEvents: EventKinds = []
-    /// Groups named `PREFIX AGENT/…` belong to that agent, and are deleted after an hour without a consumer. An adapter
-    /// creates them for short-lived clients, and sets this prefix in `configure`.
+    /// The name prefix of temporary groups, which an adapter creates for short-lived clients. A group named
+    /// `<prefix><agent>/…` belongs to that agent, and is deleted after an hour without a consumer.
     package var temporaryPrefix: String?
-    /// An adapter calls `advance`, so the core's own call does nothing.
+    /// Whether an adapter drives `advance`. If so, the core's own call does nothing.
     var hasAdapter = false
     /// When temporary groups are checked next.
     var idleDue: Instant?
-    /// Temporary groups that were deleted, and groups that were dropped here for any reason.
+    /// The number of temporary groups that this node has deleted. `dropCount` counts groups unloaded for any reason.
     package internal(set) var expiredCount = 0
     package internal(set) var dropCount = 0
 
@@ -49,7 +53,7 @@ package struct Queues: Service {
     /// Groups with undelivered events, and the end of the log at the last delivery attempt.
     var undelivered: Set<String> = []
     var undeliveredEnd = 0
-    /// The budget of this loop iteration for delivering, scanning and dead letters.
+    /// The work budget of this loop iteration for deliveries, scans and dead letters.
     var slice = Meter.Slice.empty
     /// Some deliveries were postponed to the next loop iteration.
     var hasPostponedDeliveries = false
@@ -64,7 +68,7 @@ package struct Queues: Service {
     var view = ClusterView(me: noNode)
     /// For each log with an absent writer: the start of the absence, by this node's clock.
     var absentSince: [ReplicaID: Instant] = [:]
-    /// The time at which the next of these logs becomes an orphan.
+    /// The next time at which a log with an absent writer becomes eligible for takeover.
     var nextOrphan: Instant?
     /// The change counts of members and logs at the time `view` was computed.
     var seenMembers = -1
@@ -106,7 +110,7 @@ package struct Queues: Service {
     func checkOwner(of name: String, _ tx: borrowing Transaction) throws(NodeError) {
         guard let rest = temporaryPrefix.flatMap(name.dropping(prefix:)) else { return }
         let agent = String(rest[..<(rest.lastIndex(of: "/") ?? rest.endIndex)])
-        // `~` starts the hash of a name, which could be any agent's.
+        // A name that starts with `~` is a hash, which could belong to any agent. Require the grant for all agents.
         try tx.check([agent.hasPrefix("~") ? Need.all(.act, .agent, ">") : Need.act(as: Name(agent))])
     }
 

@@ -23,7 +23,7 @@ package struct Replies: Service {
         weak var arrival: Arrival?
     }
 
-    /// By `Pending.key`.
+    /// The replies that requests are waiting for, by `Pending.key`.
     private var expected: [Name: Expected] = [:]
     /// The time of the next sweep of deallocated arrivals.
     package private(set) var wake: Instant?
@@ -35,7 +35,7 @@ package struct Replies: Service {
         ]
     }
 
-    /// A request whose event has been published. It is also the response if no reply comes.
+    /// A request that has been published and awaits its reply. It is also the body of the 504 response on timeout.
     private struct Pending: JSONView {
         let id: UUID, topic: Name, correlation: Name, type: Name?, timeoutMs: Int
         /// The reply topic was generated for this request alone, so the client needs no grant to read the reply.
@@ -60,7 +60,8 @@ package struct Replies: Service {
 
     private typealias Answer = Response<Encoded<BusEvent>>
 
-    /// A waiting request writes nothing more, so only `ask` checks that the node can write.
+    /// The route does not require a writable node, because a waiting request writes nothing. `ask` checks that itself
+    /// before it publishes.
     package static let routes: [Route<Self>] = [
         Route(
             .post, "/api/request", "Publish a bus event, and wait for its reply",
@@ -136,8 +137,10 @@ package struct Replies: Service {
         return .object(fields)
     }
 
-    /// Whether an event that precedes a request has the same reply topic and correlation id. The client chooses the id
-    /// of its request, so it could otherwise claim the topic on which another client waits.
+    /// Whether an earlier event already uses this request's reply topic and correlation id.
+    ///
+    /// The reply topic is derived from the request id, which the client chooses. Without this check, a client could
+    /// reuse another client's id and read its reply.
     private static func isTopicUsed(_ request: Pending, _ tx: borrowing Transaction) -> Bool {
         var since: HybridTimestamp?
         if let position = tx.events.position(of: request.id) {
@@ -186,7 +189,7 @@ package struct Replies: Service {
         }
     }
 
-    /// The first reply at or after `event`, which matches the request's key.
+    /// Returns the first reply at or after `event`, the event that woke the request.
     private static func answer(
         _ request: Pending, from event: AppliedEvent, _ tx: borrowing Transaction
     ) throws(NodeError) -> Answer? {
@@ -216,7 +219,8 @@ package struct Replies: Service {
         return found
     }
 
-    /// Joins canonical texts, which never contain a line break. An empty type matches any type.
+    /// Builds the key on which a request waits. The parts are canonical JSON text, so they cannot contain the line
+    /// break that separates them. An empty type matches any type.
     private static func key(_ topic: [UInt8], _ correlation: [UInt8], _ type: [UInt8]) -> Name {
         Name(bytes: Array([topic, correlation, type].joined(separator: [0x0a])))
     }

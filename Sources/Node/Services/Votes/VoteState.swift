@@ -8,7 +8,7 @@ extension DocumentKind {
     static let vote = DocumentKind(rawValue: "vote")
 }
 
-/// The terms of a vote that are stored exactly as the client gave them.
+/// The question, options and electorate of a vote, stored exactly as the client gave them.
 struct Motion: Equatable, JSONRecord {
     var question = "", options: [Name] = [], chat: Name?, voters: [Name] = [], quorum = 1
 
@@ -27,7 +27,8 @@ struct Motion: Equatable, JSONRecord {
 /// The terms of a vote. They never change.
 struct VoteTerms: JSONRecord {
     var id: Name = "", by: Name = "", motion = Motion(), deadlineMs: UInt64 = 0
-    /// The duration that the request gave in place of a deadline. A retry has the same duration, and a later deadline.
+    /// The duration, if the request gave one instead of a deadline. It is stored to recognize a retry, whose computed
+    /// deadline would differ.
     var closesInMs: UInt64?
 
     static let times = 100...31_536_000_000
@@ -43,7 +44,7 @@ typealias Ballot = (key: Name, value: Int)
 
 /// The ballots that one node has counted at the end of a vote.
 struct VoteResult: JSONRecord {
-    /// Stored in the field name.
+    /// The log of the node that counted. It is stored in the field's name, not in its value.
     var log = ReplicaID(0)
     var ballots: [Ballot] = [], atMs: UInt64 = 0
 
@@ -66,7 +67,8 @@ struct VoteState: JSONView {
     /// How long a vote is kept after its end, in milliseconds: a week.
     static let keptMs: UInt64 = 7 * 86_400_000
 
-    /// The names of all voters must fit into a result, even if both sides of a partition accept ballots.
+    /// Limits the total size of the voters' names, so that a result fits into one write even if both sides of a
+    /// partition accept ballots.
     static let maximumBallotBytes = 512 << 10
     /// The size of the voters' names as JSON, where an escape takes up to six bytes.
     var ballotBytes: Int { ballots.reduce(0) { $0 + $1.key.canonical.count } }
@@ -95,7 +97,8 @@ struct VoteState: JSONView {
         self.init(terms, created: created, documents.leads)
         cancelledMs = fields.first { $0.name == Self.cancelledField.name }?.wallMs
         published = try Self.publishedField.value(in: fields)
-        // Both sides of a partition may have opened a vote under this id, with different options.
+        // Ignore ballots for unknown options. Both sides of a partition may have opened a vote with this id and
+        // different options.
         let options = Dictionary(uniqueKeysWithValues: zip(terms.motion.options, 0...))
         ballots = try Self.ballotTable.entries(in: fields).compactMap { entry in
             options[entry.value].map { (entry.key, $0) }
@@ -114,9 +117,9 @@ struct VoteState: JSONView {
         }
     }
 
-    /// The ballots that count. A vote that ended early, because all voters had voted, keeps the ballots of that moment.
-    /// A deadline excludes none: nodes accept ballots only before it, so a ballot that replicates later was cast in
-    /// time.
+    /// The ballots that count. If the vote ended early because everyone had voted, these are the ballots at that
+    /// moment. If it ended at the deadline, all ballots count, including those replicated later: no node accepts a
+    /// ballot after the deadline.
     private var counted: [Ballot] {
         guard let result else { return ballots }
         guard result.atMs >= terms.deadlineMs else { return result.ballots }

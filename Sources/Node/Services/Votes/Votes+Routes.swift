@@ -58,7 +58,8 @@ extension Votes {
     private static let tag = Tag("Votes")
     private static let (current, unknown, ended) = ("The vote.", "Unknown vote, chat or agent.", "The vote has ended.")
 
-    /// The handlers check the grants, which depend on whether the vote is held in a chat.
+    /// The routes declare no grants. The handlers check them, because they depend on whether the vote is held in a
+    /// chat.
     package static let routes: [Route<Self>] = [
         Route(
             .post, "/api/votes", "Open a vote", about: "A request with an `id` may be repeated.", tag: tag, needs: [],

@@ -33,7 +33,8 @@ package struct Votes: Service {
 
     package init() {}
 
-    /// Wakes the requests that wait for a vote's end. Waiting for the document would run them after every ballot.
+    /// The key on which requests wait for a vote to end. Waiting on the document instead would wake them after every
+    /// ballot.
     private static func end(of id: Name) -> WaitKey { .condition("vote-ended", id) }
 
     // MARK: - Requests

@@ -5,9 +5,9 @@ import Kit
 /// A pure state machine that decides which agent has the turn in one chat. It takes the document's state and an input,
 /// and returns the fields to write and the events to publish.
 ///
-/// A node writes only its own field, and the grant with the highest token wins, or its `Ending`. Decisions from both
-/// sides of a partition can therefore be merged. A turn that is still held under a lower token is then revoked by the
-/// node that granted it, or by the coordinator if that node is gone.
+/// Each node writes its decisions to its own field, so decisions from both sides of a partition can be merged. The
+/// grant with the highest fencing token wins, unless a later decision ends that grant (`Ending`). A turn that is still
+/// held under a lower token is then revoked by the node that granted it, or by the coordinator if that node is gone.
 struct TurnDecider: Sendable {
     enum Input: Sendable {
         /// The document, the chat's members or the cluster's members may have changed. `gone` lists the agents that
@@ -53,7 +53,7 @@ struct TurnDecider: Sendable {
         (self.chat, self.state, self.cluster) = (chat, state, cluster)
     }
 
-    /// Whether the chat is strict and this node has no majority. Then no turn expires here.
+    /// Whether the chat is strict and this node cannot reach a majority. In that case, it does not expire turns.
     var lacksMajority: Bool { state.rules.strict && !cluster.majority.isHere }
 
     mutating func handle(_ input: Input, into effects: inout [Effect]) throws(NodeError) {
@@ -72,7 +72,7 @@ struct TurnDecider: Sendable {
         case .grant(let agent, let by): try grant(agent, by: by, into: &effects)
         case .release(let agent, let token): try release(agent, token, into: &effects)
         case .revoke(let by):
-            // A repeated command.
+            // The turn is already revoked, so treat this as a retry.
             if state.highest?.state == .revoked { return }
             guard state.granted != nil else {
                 throw .conflict("no agent has the turn in chat \(chat.shown), so there is nothing to revoke")
@@ -94,7 +94,7 @@ struct TurnDecider: Sendable {
     private mutating func ask(_ agent: Name, _ priority: Int, into effects: inout [Effect]) throws(NodeError) {
         // A minority must not even confirm a turn, because the majority may have moved on.
         if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
-        // A repeated command.
+        // The agent already has the turn, so treat this as a retry.
         if let granted = state.granted, granted.agent == agent { return }
         let known = state.position(of: agent).map { state.queue[$0] }
         if known?.priority == priority { return advance(into: &effects) }
@@ -144,7 +144,7 @@ struct TurnDecider: Sendable {
             dequeue(agent, into: &effects)
             return publish("speaker_released", agent, by: agent, reason: "left the queue", into: &effects)
         }
-        // A repeated command.
+        // The agent has already released the turn, so treat this as a retry.
         if let highest, highest.agent == agent, highest.state == .released,
             token ?? highest.token == highest.token
         {
@@ -235,7 +235,7 @@ struct TurnDecider: Sendable {
 
     private mutating func confirm(into effects: inout [Effect]) {
         guard let proposal = state.proposal else { return }
-        // The turn gets a new token here, which a majority must store as well.
+        // Another node made the proposal. Propose it again with this node's token, which a majority must also store.
         if proposal.node != cluster.me, state.rules.strict {
             return give(proposal.agent, by: proposal.proposer, into: &effects)
         }
@@ -251,7 +251,7 @@ struct TurnDecider: Sendable {
         _ how: TurnGrant.State, by: Name?, _ reason: String? = nil, into effects: inout [Effect]
     ) {
         guard let granted = state.granted else { return }
-        // A turn that another node granted ends with a higher token.
+        // Ending another node's grant needs a higher token, so that this decision outranks it.
         let token = granted.node == cluster.me ? granted.token : nextToken
         var ended = TurnGrant(
             node: cluster.me, agent: granted.agent, token: token, lease: granted.lease, state: how, seen: seen)

@@ -39,7 +39,7 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
         case superseded
     }
 
-    /// Stored in the field name.
+    /// The deciding node. It is stored in the field's name, not in its value.
     var node = ReplicaID(0)
     var agent: Name = ""
     var token = FencingToken.lowest
@@ -54,7 +54,7 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
     /// The time of the write, in milliseconds since the Unix epoch; 0 if not yet written.
     var writtenMs: UInt64 = 0
 
-    /// The proposer, or `true` for a proposal without one.
+    /// The stored form of `isProposal` and `proposer`: the proposer's name, or `true` if the node proposed by itself.
     private var proposal: Either<Name, Bool>? {
         get { isProposal ? proposer.map { .first($0) } ?? .second(true) : nil }
         set {
@@ -92,7 +92,7 @@ struct TurnState: Equatable, Sendable {
     static let queueTable = Table(.turn, "queue", Waiting.jsonType)
     /// The last decision of each node, by `<node>[/<log>]`.
     static let grantTable = Table(.turn, "grant", TurnGrant.jsonType)
-    /// The node that is coordinator while it is present, as 16 hexadecimal digits without quotes.
+    /// The field that names the preferred coordinator, as a replica id of 16 hexadecimal digits (not JSON).
     static let coordinatorField = "owner"
     static let maximumQueue = 1_000
     static let priorities = 0...10

@@ -5,7 +5,8 @@ import Kit
 /// A request that the coordinator of a chat's turns decides.
 protocol TurnRequest: JSONRecord {
     var chat: Name { get }
-    /// `actor` is the calling agent, or the name of the node for an operator.
+    /// Converts the request to an input for the decider. `actor` is the calling agent or, for an operator, the node's
+    /// name.
     func input(_ rules: TurnRules, by caller: Caller, actor: Name) throws(NodeError) -> TurnDecider.Input
 }
 
@@ -88,7 +89,7 @@ struct Speaker: JSONView {
     }
 
     let chat: Name, state: TurnState, holder: TurnGrant?, coordinator: String
-    /// The agent that has requested the turn with this request.
+    /// The agent that requested the turn. Set only in the response to such a request.
     var asker: Name?
 
     static let schemaName: String? = "Speaker"

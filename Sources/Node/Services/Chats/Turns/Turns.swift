@@ -38,11 +38,12 @@ package struct Turns: Service {
         return .ok(speaker(state, in: path.id, state.holder(at: tx.nowMs), tx))
     }
 
-    /// Rejects a message sent out of turn, according to this node's state. `token` is the message's fencing token.
+    /// Throws if an agent may not post in a chat because it does not have the turn, according to this node's replica.
+    /// `token` is the fencing token that the message carries, if any.
     static func checkTurn(
         _ agent: Name, _ role: ChatRole, in chat: Name, token: Int?, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        // Skip the queue, which may be long.
+        // Load only the grants and the rules. The queue may be long, and is not needed here.
         var state = try TurnState(tx.documents.fields(of: DocumentKind.turn.name(chat), prefix: grantPrefix))
         state.rules = try TurnState.rulesField.value(of: chat, tx) ?? state.rules
         if let proposal = state.proposal {
@@ -129,12 +130,13 @@ package struct Turns: Service {
         return try Self.response(to: request, tx).map { .ok($0, stamp: stamp) } ?? .proposed(stamp: stamp)
     }
 
-    /// Nil while the request has to wait for the confirmation of a proposal.
+    /// Builds the response to a request. Returns nil while a proposed turn still awaits confirmation by a majority.
     static func response(to request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError) -> Speaker? {
         let state = try TurnState(of: request.chat, tx)
         var speaker = speaker(state, in: request.chat, state.proposal == nil ? state.granted : nil, tx)
         switch try input(of: request, state.rules, tx) {
-        // Only a strict request can wait, and a request that makes a chat strict is not itself strict.
+        // Never wait here: a request that makes a chat strict was not dispatched as strict, and only strict requests
+        // can wait.
         case .setRules: return speaker
         case .ask(let agent, _): speaker.asker = agent
         default: break
@@ -215,7 +217,8 @@ package struct Turns: Service {
             try Chats.publishUpdate(
                 of: decider.chat, event.change, event.agent, by: event.by ?? Name(tx.settings.name), more, &tx)
             published[event.change, default: 0] += 1
-            // The agent may have released the turn in time across a partition, and a penalty cannot be undone.
+            // Penalize an expired turn only if the expiry is certain. The agent may have released the turn in time on
+            // the other side of a partition, and a penalty cannot be undone.
             let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
             let hasYielded = event.change == "speaker_released" && event.grant != nil
             guard hasYielded || event.change == "speaker_expired" && isCertain, let agent = event.agent else {
@@ -264,7 +267,8 @@ package struct Turns: Service {
                 tx.cluster.noteConflict(conflict)
             }
             guard !decides || tx.documents.exists(DocumentKind.chat.name(chat)) else {
-                // The chat was deleted. The removal causes another call.
+                // The chat was deleted, so delete its turns. That write triggers another reconciliation, which cleans
+                // up the indexes.
                 try tx.put(name, [.remove])
                 return .onChange
             }
