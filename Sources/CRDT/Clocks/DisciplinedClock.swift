@@ -86,7 +86,8 @@ package struct DisciplinedClock: Equatable, Sendable {
         return correction
     }
 
-    /// Returns the adjustment that the votes of non-followers call for, or nil if the clock should stay as it is.
+    /// Returns the offset correction in milliseconds that the peers' clocks call for, or nil if none is needed. Only
+    /// peers that use their own clocks count.
     private func correction() -> Int64? {
         let votes = readings.filter { !$0.isFollower }.map(\.aheadMs).sorted()
         guard !votes.isEmpty else { return nil }

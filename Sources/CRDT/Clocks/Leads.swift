@@ -26,14 +26,14 @@ package struct Leads: Equatable, Sendable {
 
     package init() {}
 
-    /// Records that `log` has this lead from the packed time `time` on. Idempotent.
+    /// Records the clock offset (lead) of `log` for entries from the packed time `time` on. Idempotent.
     package mutating func set(_ leadMs: UInt64, of log: ReplicaID, from time: UInt64) {
         guard self.leadMs(of: log, at: time) != leadMs else { return }
         let others = (changes[log] ?? []).filter { $0.from != time }
         changes[log] = (others + [Change(from: time, leadMs: leadMs)]).sorted { $0.from < $1.from }
     }
 
-    /// Records that this node has this lead from the packed time `time` on.
+    /// Records this node's clock offset (lead) from the packed time `time` on.
     package mutating func setOwn(_ leadMs: UInt64, from time: UInt64) {
         if leadMs != own.leadMs { own = Change(from: time, leadMs: leadMs) }
     }
@@ -58,9 +58,10 @@ package struct Leads: Equatable, Sendable {
         min(wallMs + latestLeadMs { $0.from >> 16 <= wallMs + $0.leadMs }, 1 << 48 - 1)
     }
 
-    /// Returns the lead of the latest change that matches. It prefers the leads recorded in the logs to `own`, so that
-    /// nodes with agreeing clocks get the same result. A lead far above this node's indicates a slow clock and is
-    /// ignored.
+    /// Returns the lead of the latest change that satisfies `isWanted`.
+    ///
+    /// It prefers the leads recorded in the logs to `own`, so that nodes with agreeing clocks get the same result. A
+    /// lead far above this node's indicates a slow clock, and is ignored.
     private func latestLeadMs(where isWanted: (Change) -> Bool) -> UInt64 {
         var known = changes.values.joined().filter { $0.leadMs <= own.leadMs + Self.toleranceMs }
         if own.leadMs > Self.toleranceMs + (known.map(\.leadMs).max() ?? 0) { known.append(own) }

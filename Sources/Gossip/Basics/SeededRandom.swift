@@ -39,6 +39,6 @@ package struct SeededRandom: RandomNumberGenerator, Sendable {
         return result
     }
 
-    /// Returns a uniformly distributed number in `0..<bound`. The argument must be positive.
+    /// Returns a uniformly distributed number in `0..<bound`. `bound` must be positive.
     package mutating func below(_ bound: UInt64) -> UInt64 { next(upperBound: bound) }
 }

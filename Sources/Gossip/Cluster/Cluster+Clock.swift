@@ -1,10 +1,11 @@
 import CRDT
 
-/// The two clocks of a node. The wall clock dates events and ends leases. The stamp clock orders writes; it runs ahead
-/// of the wall clock by this node's lead (`Leads`), which is zero unless some writer's clock was far ahead.
+/// The two clocks of a node. The wall clock dates events and ends leases. The stamp clock orders writes. It is the wall
+/// clock plus an offset, the *lead*, which is zero unless this node has applied a write from a clock that was far ahead
+/// (see `Leads`).
 extension Cluster {
-    /// The stamp time at which signals are read, in milliseconds. It is never before a stamp that this node has
-    /// applied.
+    /// The current time on the stamp clock, in milliseconds. It is never earlier than a stamp that this node has
+    /// applied. Signals are evaluated at this time.
     package func stampMs(_ now: Instant) -> UInt64 { hybrid.milliseconds(physicalMilliseconds: stampClockMs(now)) }
 
     /// The wall time, in milliseconds since the Unix epoch. It may run up to `--max-skew` ahead of the wall clock, so
@@ -18,8 +19,8 @@ extension Cluster {
     /// only member.
     package var trustsClock: Bool { clock.isFarAhead.map { !$0 } ?? (roster.members.count <= 1) }
 
-    /// Returns the stamp for this node's next entry. It may first append a writer entry and retirements, so the caller
-    /// must read the new entries from `log` afterwards.
+    /// Returns the stamp for this node's next entry. This may first append bookkeeping entries (`writePreamble`), so
+    /// the caller must process the new entries in `log` afterwards.
     package mutating func nextStamp(now: Instant) -> HybridTimestamp {
         let clockMs = stampClockMs(now)
         if owesWriterEntry { writePreamble(clockMs: clockMs) }
@@ -41,8 +42,9 @@ extension Cluster {
         }
     }
 
-    /// Makes all later stamps of this node higher than a packed time. If that is more than `--max-skew` ahead of the
-    /// stamp clock, the lead grows, so that stamps jump once and then continue at real speed.
+    /// Ensures that this node's future stamps are later than the packed time `time`. If that time is more than
+    /// `--max-skew` ahead of the stamp clock, the clock's offset (the lead) is increased, so that stamps jump once and
+    /// then advance at the normal rate.
     package mutating func observe(_ time: UInt64, now: Instant) {
         hybrid.observe(time)
         let (lastMs, clockMs) = (hybrid.last >> 16, stampClockMs(now))
@@ -70,9 +72,11 @@ package struct StampFloor: Sendable {
     /// The stamp clock, in milliseconds.
     package let clockMs: UInt64
 
-    /// Computes the floor from the highest packed time that the node has issued or seen, and its stamp clock. It stays
-    /// four skews below the clock, because the node may set its clock back if its peers agree that it is wrong. If the
-    /// clock is further ahead than that, peers clamp the floor to their own clocks (`clampedFloor`).
+    /// Computes the floor from the highest packed time that the node has issued or seen (`last`), and its stamp clock.
+    ///
+    /// The floor stays 4 × `maxSkewMs` behind the clock, because the node may set its clock back if its peers agree
+    /// that it is wrong. If the clock is even further ahead, peers clamp the floor to their own clocks
+    /// (`clampedFloor`).
     package init(last: UInt64, clockMs: UInt64, maxSkewMs: UInt64) {
         self.clockMs = clockMs
         time = max(last, (clockMs - min(clockMs, 4 * maxSkewMs)) << 16)

@@ -2,7 +2,7 @@ import CRDT
 
 /// The engine's interface to the cluster, apart from writing entries: frames to peers, snapshots, and stability.
 extension Cluster {
-    /// Sends a frame about the state of the engine.
+    /// Sends a snapshot chunk or a state comparison frame on behalf of the engine. `body` appends the payload.
     package mutating func sendState(
         _ type: Frame.FrameType, on link: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8],
         _ body: (inout [UInt8]) -> Void
@@ -47,7 +47,7 @@ extension Cluster {
         replication.index(of: link).flatMap { replication.links[$0].phase.snapshotBase }
     }
 
-    /// Ends a snapshot after its last chunk. `heads` are those of the moment at which the state was frozen.
+    /// Ends a snapshot after its last chunk. `heads` must be the log heads at the time when the state was frozen.
     package mutating func finishSnapshot(
         _ link: LinkID, _ heads: Heads, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -72,7 +72,8 @@ extension Cluster {
         schedule(into: &effects)
     }
 
-    /// Buffers entries from peers until `endMerge`, while the caller changes the state over several turns.
+    /// Buffers entries from peers until `endMerge`, so that the caller can merge a snapshot over several loop
+    /// iterations.
     package mutating func beginMerge() { replication.isMerging = true }
 
     /// Ends a merge, and applies the entries that have waited for it.
@@ -107,12 +108,13 @@ extension Cluster {
     /// Cancels all requests made with `requestConfirmation`.
     package mutating func cancelConfirmations() { replication.cancelConfirmations() }
 
-    /// Whether `collectable` ignores a roster member that has been absent for a long time. If so, collect only to stay
-    /// within memory limits.
+    /// Whether `collectable` is ignoring a roster member that has been absent for a long time. If so, the caller should
+    /// garbage-collect only as much as its memory limits require.
     package var awaitsAbsent: Bool { replication.stability.hasAbsent }
 
-    /// A stamp time in milliseconds. Every roster member has read all entries before it, and this node has read all
-    /// writes that were concurrent with them. In a large cluster it advances only after writes.
+    /// The stamp time, in milliseconds, up to which history is causally stable: every roster member has read all
+    /// earlier entries, and this node has read all writes that were concurrent with them. In a large cluster, it
+    /// advances only after writes.
     package var settledMs: UInt64 { max(replication.stability.settledTime, replication.survey.settledForRoster) >> 16 }
 
     /// Returns the latest packed time up to which every known member has read everything; nil if it has not changed.
@@ -121,8 +123,8 @@ extension Cluster {
         replication.collectable(purpose, clockMs: stampFloor(now).clockMs)
     }
 
-    /// Remembers the sequence number and stamp of an entry that a snapshot's sender no longer holds. Returns false for
-    /// this node's own log, for which the local copy is authoritative.
+    /// Records the sequence number and stamp of an entry whose body the snapshot's sender has dropped, so that its
+    /// event can still be deduplicated. Returns false for this node's own log, where the local copy is authoritative.
     package mutating func remember(_ replica: ReplicaID, sequence: UInt64, time: UInt64) throws(DecodeError) -> Bool {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
         let slot = try replication.slot(ofPeers: replica)

@@ -1,11 +1,11 @@
 import CRDT
 
 extension Cluster {
-    /// Traps if the parts of this value contradict themselves or each other. That is always a bug here: no input of a
-    /// client or peer, however hostile, may cause it.
+    /// Traps if the cluster's state is inconsistent. A failure is always a bug in this module: no input from a client
+    /// or peer, however hostile, may cause one.
     ///
-    /// Tests and the simulator call it after every input. It visits each member, link and log a few times, with at most
-    /// a lookup each, and reads only the oldest and the newest record of a log. It allocates one set.
+    /// Tests and the simulator call this after every input, so it must stay cheap. It takes time roughly linear in the
+    /// number of members, links and logs, and reads only the oldest and newest record of each log.
     package func checkInvariants() {
         membership.checkInvariants()
         mesh.checkInvariants()
@@ -15,7 +15,8 @@ extension Cluster {
             mesh.me == me && replication.node == me,
             "this node is \(me) in membership, \(mesh.me) in the mesh and \(replication.node) in replication")
         precondition(mesh.isFull != replication.isRelaying, "isFull and isRelaying are both \(mesh.isFull)")
-        // The cluster can be leaving while its parts are not, because `assume` replaces them in any phase.
+        // The cluster may be leaving while membership and the mesh are not, because `assume` re-creates them in any
+        // phase.
         precondition(
             mesh.isLeaving == (membership.phase != .present) && !(mesh.isLeaving && phase == .running),
             "the cluster is in phase \(phase), membership in \(membership.phase), isLeaving is \(mesh.isLeaving)")
@@ -24,11 +25,11 @@ extension Cluster {
                 membership.state(of: target.replica) ?? .removed <= .suspect,
                 "\(target.replica) should have a link, but is not present")
         }
-        // Replication follows the mesh through its effects, which some calls leave for the next input.
+        // Replication learns of link changes from the mesh's effects, so the two agree only once those are processed.
         if meshEffects.isEmpty { checkLinks() }
     }
 
-    /// Replication has exactly the established links of the mesh.
+    /// Checks that replication has exactly the links that the mesh has established.
     private func checkLinks() {
         var established = 0
         for i in mesh.links.indices {

@@ -15,7 +15,7 @@ extension Cluster {
     /// A leaving node waits this long for its peers to read its last entries, in milliseconds.
     private static let leaveGraceMs: UInt64 = 4_000
 
-    /// Handles `Input.leave`. Repeating it restarts the grace period only while the leave messages are being sent.
+    /// Handles `Input.leave`. A repeated request restarts the grace period if the leave messages are still being sent.
     mutating func beginLeaving(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         switch phase {
         case .running, .announcingLeave: phase = .announcingLeave(since: now)

@@ -31,7 +31,8 @@ extension Cluster {
         }
     }
 
-    /// Hysteresis: a partial mesh becomes full again at this many quarters of `meshLimit`.
+    /// A partial mesh becomes full again when the cluster shrinks to this many quarters of `meshLimit`. The gap
+    /// prevents flapping.
     private static let returnQuarters = 3
 
     /// Starts this node as a member of a large cluster that has already formed. For simulations with too many nodes to
@@ -101,8 +102,8 @@ extension Cluster {
         replication.setNeighbour(link, mesh.isBetweenNeighbours(link))
     }
 
-    /// Reports a member to the engine as linked, although its link may only be opened on demand, and replays its
-    /// notices.
+    /// Reports a member to the engine as linked, and replays its stored notices. In a partial mesh, the actual link may
+    /// be opened only later, on demand.
     mutating func reach(_ member: Member, into effects: inout [Effect]) {
         effects.append(.linked(member.replica, nonce: member.nonce))
         for notice in notices.notices(of: member.replica) where notice.nonce == member.nonce {
@@ -133,7 +134,7 @@ extension Cluster {
         _ link: LinkID, to peer: Member, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         guard !mesh.isFull else {
-            // In a full mesh, the peer resends its full state.
+            // In a full mesh, the peer resends its full state over the new link, so drop the stored notices.
             notices.forget(peer.replica)
             return effects.append(.linked(peer.replica, nonce: peer.nonce))
         }
@@ -158,7 +159,7 @@ extension Cluster {
         }
     }
 
-    /// The last link to a peer is closed.
+    /// Handles the closing of the last link to a peer.
     mutating func unlinked(_ peer: ReplicaID, into effects: inout [Effect]) {
         if mesh.isFull { return effects.append(.unlinked(peer)) }
         // Frames in flight may be lost. Report the peer as unlinked and linked again, so that the engine resends them.
@@ -195,14 +196,14 @@ extension Cluster {
         }
     }
 
-    /// Opens temporary links to these members, in place of the earlier ones.
+    /// Opens temporary links to these members, and releases those that the previous call opened.
     mutating func borrowLinks(to members: [Member], now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         for link in mesh.borrow(members, now: now) { sendPurpose(link, into: &effects, &out) }
     }
 
     /// The number of neighbours; 0 in a full mesh.
     package var neighbourCount: Int { mesh.isFull ? 0 : mesh.linkIDs.count(where: mesh.isBetweenNeighbours) }
-    /// Bytes of frames for members without a link.
+    /// The total size of the frames that are queued for members without a link, in bytes.
     package var unlinkedBytes: Int { outbox.bytes }
     /// The size of all stored notices, and the number that were discarded because of a limit.
     package var noticeCounts: (bytes: Int, refused: Int) { (notices.bytes, notices.refused) }
@@ -220,7 +221,7 @@ extension Cluster {
         send(notice, on: mesh.linkIDs.filter { mesh.peer(on: $0) != nil }, into: &effects, &out)
     }
 
-    /// Repeats this node's notices if it has begun a later epoch.
+    /// Rebroadcasts this node's notices if its epoch has increased, because peers ignore notices of earlier epochs.
     mutating func renewNotices(into effects: inout [Effect], _ out: inout [UInt8]) {
         for notice in notices.followEpoch(of: membership.me) {
             send(notice, on: mesh.linkIDs.filter { mesh.peer(on: $0) != nil }, into: &effects, &out)
@@ -262,8 +263,8 @@ extension Cluster {
         let origin = notice.key.origin
         let isPresent = membership.isPresent(origin) && membership.member(origin)?.nonce == notice.nonce
         guard origin != membership.me.replica, notices.take(notice, isPresent: isPresent) else { return }
-        // A notice from an absent member, or from another start of it, is delivered only once that start is present
-        // (`reach`).
+        // In a partial mesh, deliver a notice only while the process that sent it is a present member. Otherwise it is
+        // stored, and `reach` delivers it later.
         if mesh.isFull || isPresent { deliver(notice, into: &effects) }
         guard !mesh.isFull else { return }
         let others = mesh.linkIDs.filter { $0 != link && mesh.isBetweenNeighbours($0) }

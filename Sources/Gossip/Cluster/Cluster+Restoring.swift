@@ -4,9 +4,9 @@ import CRDT
 extension Cluster {
     /// The result of `restore` for one entry.
     package enum Restored: Equatable, Sendable {
-        /// The entry is in the log at this position.
+        /// The entry was appended at this log position.
         case at(Int)
-        /// The entry was read before.
+        /// The entry had already been applied, or belongs to this node's own log.
         case known
         /// The entry was not appended, because earlier entries of its log or its dependencies are missing.
         case blocked
@@ -20,14 +20,14 @@ extension Cluster {
         case close
     }
 
-    /// Adopts the causal context of a snapshot whose state was merged. Append its history with `restore`, and then call
-    /// `settleHistory`. Throws if the snapshot lists too many logs.
+    /// Adopts the log heads of a snapshot after its state was merged. The caller then appends the snapshot's entries
+    /// with `restore`, and finishes with `settleHistory`. Throws if the snapshot lists too many logs.
     package mutating func cover(_ heads: Heads, now: Instant) throws(DecodeError) {
         for log in heads.logs { observe(log.tip.time, now: now) }
         try replication.cover(heads)
     }
 
-    /// Counts all history as read. Appends placeholders for the entries that are missing.
+    /// Finishes a snapshot merge: advances every log to the snapshot's head, with placeholders for missing entries.
     package mutating func settleHistory() { replication.settleHistory() }
 
     /// Appends an entry with its bytes unchanged. Throws if it is malformed.
@@ -37,8 +37,8 @@ extension Cluster {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
         guard !log.hasRead(replica, sequence), replica != log.me else { return .known }
         let header = try LogEntry(entry)
-        // Even history must wait for its dependencies, because a vector that covers a retirement implies that the
-        // retired log was read.
+        // Check dependencies even for entries whose effects are already in the state. A vector that covers a retirement
+        // implies that the retired log was read, and that must stay true.
         let lacksDependencies = !replication.hasDependencies(header, entry)
         if lacksDependencies || !log.hasRead(replica, sequence - 1) {
             guard gaps == .close else { return .blocked }
@@ -47,7 +47,8 @@ extension Cluster {
                 try replication.closeGap(in: cause.replica, through: cause.sequence)
             }
         }
-        // A lost entry may have carried the dependency of a retirement on its log.
+        // A retirement depends on the end of the retired log. That dependency may have been recorded in a lost entry,
+        // so close the gap explicitly.
         if gaps == .close, header.kind == .retirement {
             let name = VersionVector.Entry(replica: replica, sequence: sequence)
             let retirement = try Retirement(entry.extracting(header.body), by: name)
@@ -58,10 +59,10 @@ extension Cluster {
         return .at(replication.append(slot: slot, sequence: sequence, header, entry: entry))
     }
 
-    /// Applies the retention. Call it only when all appended entries were read.
+    /// Drops old entries according to the retention limits. Call it only after processing all appended entries.
     package mutating func applyRetention() { replication.log.applyRetention() }
 
-    /// Marks a log as forked, because an earlier start detected the fork.
+    /// Marks a log as forked, restoring a finding from before the restart.
     package mutating func restoreFork(of replica: ReplicaID) {
         if let slot = log.knownSlot(of: replica) { replication.log.markForked(slot) }
     }
@@ -71,8 +72,8 @@ extension Cluster {
         membership.others.known.allSatisfy { peer in replication.links.contains { $0.peer == peer } }
     }
 
-    /// In a large cluster, opens links to all present members. It waits until this node has its neighbours, which
-    /// usually makes the call unnecessary.
+    /// In a large cluster, opens links to all present members. Does nothing until this node is linked to its
+    /// neighbours, since those links usually make the others unnecessary.
     package mutating func linkToAll(now: Instant) {
         let count = membership.presentCount
         guard !mesh.isFull, replication.links.count >= min(count - 1, Mesh.choices(members: count)) else { return }
@@ -82,7 +83,7 @@ extension Cluster {
         }
     }
 
-    /// Whether this node has learnt the roster from a peer, and can read from every member of it.
+    /// Whether this node has learned the roster from a peer, and has a link to every member on it.
     package var reachesRoster: Bool {
         guard !replication.links.isEmpty, !membership.me.isPending || !tableSenders.isEmpty else { return false }
         return roster.members.allSatisfy { $0.replica == replication.node || mesh.link(to: $0.replica) != nil }

@@ -49,20 +49,21 @@ package struct Cluster: Sendable {
         case write(LinkID, Range<Int>)
         /// Close a link.
         case hangUp(LinkID, flush: Bool)
-        /// A peer needs the whole state. Freeze it, and send one chunk for each `chunkDue`.
+        /// A peer needs a snapshot. Freeze a copy of the state, and send one chunk for each `chunkDue`.
         case snapshotBegins(LinkID)
         /// The link can take another chunk.
         case chunkDue(LinkID)
         /// The snapshot on this link has completed or was aborted.
         case snapshotEnded(LinkID)
-        /// A frame about the state of the engine has arrived. The range points into the input's bytes.
+        /// A snapshot chunk or state comparison frame has arrived for the engine. The range points into the input's
+        /// bytes.
         case state(LinkID, Frame.FrameType, Range<Int>)
-        /// The heads that end a peer's snapshot have arrived. Entries wait until the caller has merged it and calls
+        /// A peer's snapshot is complete. Entries from peers are buffered until the caller has merged it and calls
         /// `endMerge`.
         indirect case snapshotArrived(LinkID, Heads)
         /// A repair over this link timed out. Another peer may be tried.
         case gaveUp(LinkID)
-        /// A link that carried entries is closed.
+        /// An established link has closed.
         case linkLost(LinkID)
         /// Frames can now be sent to this peer; `nonce` identifies its process. In a small cluster, this means that a
         /// link is open. It repeats for every new link, and frames sent earlier may have been lost.
@@ -73,7 +74,8 @@ package struct Cluster: Sendable {
         case notice(ReplicaID, Frame.FrameType, [UInt8])
         /// A frame for the engine has arrived from this peer. The range is its body in the input's bytes.
         case frame(ReplicaID, Frame.FrameType, Range<Int>)
-        /// This peer's logs equal the logs here, so its state should, too. Compare them.
+        /// This peer has the same logs as this node, so its state should be equal too. Compare the states to verify
+        /// that.
         case compare(LinkID)
         /// This log was found to be forked. If it is this node's own, call `beginLog`.
         case forked(ReplicaID)
@@ -101,9 +103,9 @@ package struct Cluster: Sendable {
         /// Retention of the logs, clock skew, and the ages at which data is collected.
         package var replication: Replication.Settings
         package var limits: Membership.Limits
-        /// The roster of an earlier start.
+        /// The roster that this node stored before it restarted.
         package var remembered: [Member] = []
-        /// The cluster's keys; nil for a cluster without.
+        /// The cluster's keys; nil for an unencrypted cluster.
         package var secrets: Secrets?
         /// Whether to look for peers by multicast while this node is alone.
         package var searchesNetwork = false
@@ -123,19 +125,20 @@ package struct Cluster: Sendable {
         }
     }
 
-    /// After a pause of this length, in milliseconds, a node writes a new log.
+    /// After a pause of this many milliseconds, a node switches to a new log, because it may have been cloned
+    /// meanwhile.
     private static let longPauseMs: UInt64 = 30_000
 
     package internal(set) var membership: Membership
     package internal(set) var mesh: Mesh
     /// The logs, and how far each peer has read them.
     package internal(set) var replication: Replication
-    /// The cluster's keys; nil without.
+    /// The cluster's keys; nil for an unencrypted cluster.
     package internal(set) var secrets: Secrets?
     var holders = KeyHolders()
     /// Whether the cluster has keys. Comparing `secrets` with nil would copy them.
     package let hasKeys: Bool
-    /// Seals datagrams; nil without keys.
+    /// Encrypts and authenticates datagrams; nil for an unencrypted cluster.
     package internal(set) var seal: DatagramSeal?
     /// Whether peers have dropped every key of this node. Cached, because every write checks it.
     package internal(set) var isLockedOut = false
@@ -149,12 +152,13 @@ package struct Cluster: Sendable {
     package var syncedRoster: UInt64?
     /// Rises whenever the table of members changes, so that the caller knows when to store it.
     package internal(set) var memberChanges = 0
-    /// The last `rosterHash`, and `memberChanges` at that time.
+    /// Caches `rosterHash` for one value of `memberChanges`.
     var hashedRoster: (changes: Int, hash: UInt64)?
     var rollCall = RollCall()
-    /// The peers whose member tables this node has read while it was pending.
+    /// The peers that have sent their member tables while this node was pending, which shows that they have recorded
+    /// it.
     var tableSenders: Set<ReplicaID> = []
-    /// The members that this pending node has met before there was any voter.
+    /// The members that this pending node met before the cluster had any voter. They may found the cluster together.
     var cofounders: Set<ReplicaID> = []
     /// The nodes that an operator has removed from the roster. The caller replicates them.
     package var removed: Set<ReplicaID> = [] {
@@ -162,7 +166,8 @@ package struct Cluster: Sendable {
     }
     /// Frames ignored because this build does not know their type.
     package private(set) var unknownFrames = 0
-    /// Frames refused before they reached replication, because they were damaged or out of turn. Each closed its link.
+    /// The number of malformed or unexpected frames, each of which closed its link. Replication counts its own
+    /// separately.
     package private(set) var badFrames = 0
 
     let meshLimit: Int
@@ -227,9 +232,9 @@ package struct Cluster: Sendable {
         @inline(__always) _read { yield replication.log }
     }
 
-    /// Writes an entry of this node's log under a stamp from `nextStamp`, and sends it to every linked peer. Within a
-    /// request it is sent when the request ends. `by` names the writer, in at most 255 bytes. Returns the entry's
-    /// position.
+    /// Appends an entry to this node's log, sends it to every linked peer, and returns its position. Inside a request,
+    /// sending waits until the request ends. `time` must come from `nextStamp`. `by` is the name of the client that
+    /// made the write, in at most 255 bytes.
     package mutating func write(
         _ kind: EntryKind, time: UInt64, body: RawSpan, by: String = "", now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
@@ -283,7 +288,8 @@ package struct Cluster: Sendable {
     ) {
         if let lastInput, now.milliseconds(since: lastInput) > Self.longPauseMs { effects.append(.resumed) }
         lastInput = now
-        // The caller may close a link before it has read the entries that came with the last input.
+        // Skip retention when a link closes, because the caller may do that before it has processed the previous
+        // input's entries.
         if case .linkClosed = input {} else { replication.log.applyRetention() }
         switch input {
         case .tick:
@@ -307,7 +313,8 @@ package struct Cluster: Sendable {
         case .reached(let address):
             forwardToMembership(.reached(at: address), bytes, now: now, into: &effects, &out)
         case .linkOpened(let link, let dialled, let key) where isDropped(key):
-            // A durable node notifies its transport of a dropped key only after the next commit.
+            // The transport can still accept a dropped key, because a durable node updates it only after the next
+            // commit.
             if let dialled { mesh.dialFailed(dialled, now: now, into: &meshEffects) }
             effects.append(.hangUp(link, flush: false))
         case .linkOpened(let link, let dialled, let key):
@@ -348,8 +355,8 @@ package struct Cluster: Sendable {
     }
 
     private func greeting(_ now: Instant) -> Mesh.Greeting {
-        // After a partition, membership knows members of the other side before the first link to them. So the links
-        // define the side.
+        // In a full mesh, count the links to get the size of this side of a partition. After a partition heals,
+        // membership lists members of the other side before any link to them exists.
         Mesh.Greeting(
             member: membership.me, cookie: membership.cookie,
             clockMs: clock.announced(monotonicMs: now.milliseconds), lastTime: hybrid.last, startedMs: startedMs,
@@ -525,7 +532,8 @@ package struct Cluster: Sendable {
             case .hangUp(let link): effects.append(.hangUp(link, flush: true))
             case .up(let link, let hello, let sent):
                 discipline(hello.member.replica, clockMs: hello.clockMs, ageMs: nil, now: now, into: &effects)
-                // A peer's clock alone gives this node no lead; only its writes do.
+                // Ignore a time that is too far ahead. Only a peer's writes, not its handshake, may push this node's
+                // stamp clock forward.
                 if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
                 noteName(of: hello.member)
                 forwardToMembership(
@@ -538,8 +546,8 @@ package struct Cluster: Sendable {
                     expectsManyUntil = now.advanced(milliseconds: membership.profile.dialIntervalMs * 5)
                     followSize(now: now, into: &effects, &out)
                 }
-                // If the table lists another process under the peer's id, the peer must receive the table to find that
-                // out.
+                // If the member table lists another process under the peer's id, send the table so that the peer
+                // detects the clone.
                 let isMistaken = membership.member(hello.member.replica)?.nonce != hello.member.nonce
                 if mesh.isFull || isMistaken || hello.member.isPending
                     || hello.members < membership.presentCount * 15 / 16
@@ -556,7 +564,7 @@ package struct Cluster: Sendable {
             case .down(let link, let peer):
                 replication.linkDown(link, into: &replicationEffects)
                 effects.append(.linkLost(link))
-                // Both ends may have dialled, and another link has taken its place.
+                // If both ends dialled, another link has replaced this one and the peer is still linked.
                 guard mesh.link(to: peer) == nil else { break }
                 clock.forget(peer)
                 holders.keys[peer] = nil
@@ -571,7 +579,7 @@ package struct Cluster: Sendable {
         if !meshEffects.isEmpty { flushMesh(now: now, into: &effects, &out) }
     }
 
-    /// Two processes run under one id: the one that started later takes a new id.
+    /// Resolves a conflict between two processes with the same id. The one that started later must take a new id.
     private mutating func resolveClone(
         _ other: Hello, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {

@@ -15,13 +15,14 @@ struct Notices: Sendable {
         static func < (a: Self, b: Self) -> Bool { (a.origin, a.type) < (b.origin, b.type) }
     }
 
-    /// The notices of one type from one start of a node.
+    /// The notices of one type from one run of a node's process, identified by its epoch and nonce.
     struct Series: Sendable {
         var epoch: UInt64
         var nonce: UInt64
-        /// The nonces of other starts in this epoch, whose series this one has replaced. A disk image causes them.
+        /// The nonces of other processes with the same id and epoch whose series this one has replaced. Such processes
+        /// exist when a node is started from a copy of its disk.
         var replaced: [UInt64] = []
-        /// The number of the last change.
+        /// The sequence number of the latest change.
         var last: UInt64 = 0
         /// The full state that precedes `changes`; nil if `changes` starts at the first change.
         var whole: [[UInt8]]?
@@ -119,7 +120,8 @@ struct Notices: Sendable {
     /// Limits on the number and total size of all series. Above them, notices from other nodes are not stored.
     private static let maximumSeries = 65_536
     private static let maximumTotal = 512 << 20
-    /// The most replaced starts that a series remembers. Beyond it, only the present start replaces it.
+    /// The maximum length of `Series.replaced`. Once it is reached, only the process in the member table can replace
+    /// the series.
     private static let maximumReplaced = 8
 
     private(set) var series: [Key: Series] = [:]
@@ -135,7 +137,8 @@ struct Notices: Sendable {
         return known.changeBytes > max(known.wholeBytes * Self.changesPerWhole, Self.minimumChangeBytes)
     }
 
-    /// Adds a change of this node, or with `isWhole` its whole state after one. Returns the notice.
+    /// Appends a change to this node's own series, and returns the notice to broadcast. With `isWhole`, `bodies` is the
+    /// full state after the change.
     mutating func add(_ key: Key, _ bodies: [[UInt8]], isWhole: Bool, of me: Member) -> Notice {
         var own = series[key] ?? Series(epoch: me.incarnation.epoch, nonce: me.nonce)
         if isWhole { own.set(bodies, at: own.last + 1) } else { own.add(bodies) }
@@ -144,7 +147,7 @@ struct Notices: Sendable {
             key: key, epoch: own.epoch, nonce: own.nonce, number: own.last, isWhole: isWhole, bodies: bodies)
     }
 
-    /// Replaces this node's changes by its current full state, without advancing the series.
+    /// Compacts this node's own series into its current full state, without advancing the sequence number.
     mutating func sum(_ key: Key, _ state: [[UInt8]], of me: Member) -> Notice {
         var own = series[key] ?? Series(epoch: me.incarnation.epoch, nonce: me.nonce)
         own.set(state, at: own.last)
@@ -152,10 +155,11 @@ struct Notices: Sendable {
         return Notice(key: key, epoch: own.epoch, nonce: own.nonce, number: own.last, isWhole: true, bodies: state)
     }
 
-    /// Adds a notice from another node. Returns whether it is new and continues the known series.
+    /// Adds a notice from another node. Returns whether it is new and directly follows the known series.
     ///
-    /// Two starts in one epoch are unordered. If each could replace the other, their notices would be relayed forever.
-    /// So a replaced start is accepted again only if `isPresent`, which means that the member table lists it.
+    /// Two clones of a node can send notices with the same epoch, and neither is newer. If each could replace the
+    /// other's series, their notices would be relayed forever. A process whose series was replaced is therefore
+    /// accepted again only if `isPresent`, which means that the member table lists it.
     mutating func take(_ notice: Notice, isPresent: Bool = false) -> Bool {
         var (known, replaced) = (series[notice.key], [UInt64]())
         if let old = known, old.epoch != notice.epoch || old.nonce != notice.nonce {
@@ -201,10 +205,10 @@ struct Notices: Sendable {
         }
     }
 
-    /// Moves this node's series to its present epoch. Returns the notices that repeat them there; none if they were
-    /// current.
+    /// Moves this node's series to its current epoch. Returns the notices to rebroadcast, or none if the epoch is
+    /// unchanged.
     ///
-    /// Peers may hold a series that a copy of this node wrote in an epoch in between, and they ignore earlier epochs.
+    /// Peers ignore earlier epochs, and may have received a later one from a clone of this node.
     mutating func followEpoch(of me: Member) -> [Notice] {
         let old = series.filter { $0.key.origin == me.replica && $0.value.epoch != me.incarnation.epoch }.keys
         for key in old { series[key]?.epoch = me.incarnation.epoch }

@@ -21,9 +21,9 @@ struct RollCall: Sendable {
 
     /// The members that have confirmed.
     var confirmed: Set<ReplicaID> = []
-    /// The members that were drawn in each of the last rounds.
+    /// The members that were chosen in each of the recent rounds.
     var drawn: [[ReplicaID]] = []
-    /// The hash that the last round has sent, and the number of confirmations since.
+    /// The roster hash that the last round sent. `confirmations` counts the responses to that round.
     var hash: UInt64?
     var confirmations = 0
     /// When the next round is due; nil if no member is left to call.
@@ -52,7 +52,7 @@ extension Cluster {
         guard now >= rollCall.nextRound ?? now else { return }
         let (profile, members, confirmations) = (membership.profile, roster.members, rollCall.confirmations)
         rollCall.confirmations = 0
-        // The caller checks the admission after each change of the members.
+        // Count confirmations as a membership change, because that makes the caller check for admission.
         if confirmations > 0 { memberChanges += 1 }
         let needsDisk = members.contains { $0.isDurable && !$0.isPending }
         var missing = members.filter {
@@ -82,7 +82,7 @@ extension Cluster {
         }
     }
 
-    /// Handles a call or a confirmation of a member.
+    /// Handles a roll call from a pending node, or a member's confirmation of this node's own call.
     mutating func receiveRoll(
         from peer: ReplicaID, roster hash: UInt64, isResponse: Bool, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
@@ -94,7 +94,7 @@ extension Cluster {
         }
     }
 
-    /// Forgets the evidence for the admission of this node, which is a voter now.
+    /// Discards the admission state and its temporary links once this node has become a voter.
     mutating func endRollCall(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         (tableSenders, cofounders, rollCall) = ([], [], RollCall())
         borrowLinks(to: [], now: now, into: &effects, &out)

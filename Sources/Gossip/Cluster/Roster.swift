@@ -16,29 +16,30 @@ package struct Roster: Sendable {
 
     package func contains(_ node: ReplicaID) -> Bool { members.contains { $0.replica == node } }
 
-    /// The members that vote, or will once they are not pending: those with a disk, or all if none has one.
+    /// The members that are eligible to vote, including pending ones: those with a disk, or all if none has one.
     package var electorate: [Member] { Self.electorate(of: members) }
 
     private static func electorate(of members: [Member]) -> [Member] {
         members.contains(where: \.isDurable) ? members.filter(\.isDurable) : members
     }
 
-    /// The members that vote now. While all members are pending, they found the cluster together.
+    /// The members that vote now. If all members are pending, the cluster is being founded and all eligible ones vote.
     package var voters: [Member] { members.allSatisfy(\.isPending) ? electorate : electorate.filter { !$0.isPending } }
 
-    /// Counts the votes on one side of a partition, and the votes that a majority needs.
+    /// Returns the number of reachable voters, and the number needed for a majority.
     ///
-    /// A pending member that this side does not reach may have become a voter on the other side, so it raises `needed`.
+    /// An unreachable pending member may have become a voter on the other side of a partition, so it counts towards the
+    /// total.
     package func votes(where isReachable: (Member) -> Bool) -> (reachable: Int, needed: Int) {
         let voters = voters
         let unsure = voters.contains(where: \.isPending) ? 0 : electorate.count { $0.isPending && !isReachable($0) }
         return (voters.count(where: isReachable), (voters.count + unsure) / 2 + 1)
     }
 
-    /// The nodes among the holders of a write whose copies count towards `ack=majority`.
+    /// Returns the nodes among `holders` whose copies of a write count towards `ack=majority`.
     ///
-    /// Pending members hold copies too, but they must not make up for voters that this side lacks. So they count only
-    /// once the holders have a majority of the votes.
+    /// Copies on pending members must not substitute for unreachable voters, so they count only if the voters among the
+    /// holders already form a majority.
     package func countedCopies(at holders: [ReplicaID]) -> [ReplicaID] {
         let all = Set(holders)
         let (reachable, needed) = votes { all.contains($0.replica) }
@@ -47,12 +48,13 @@ package struct Roster: Sendable {
         return holders.filter(voting.contains)
     }
 
-    /// Whether a pending node that reaches these members may become a voter.
+    /// Whether a pending node may become a voter, given the members that it can reach.
     ///
-    /// Pending nodes form a new cluster only if `mayFound`, which means that they have searched long enough to have met
-    /// an existing one. `cofounders` are the members that the node met before there was any voter.
+    /// Pending nodes may found a new cluster only if `mayFound`, which means that they have searched long enough to
+    /// find an existing one. `cofounders` are the members that the node met before there was any voter.
     package func admits(mayFound: Bool, cofounders: Set<ReplicaID> = [], where isReachable: (Member) -> Bool) -> Bool {
-        // The first node with a disk is admitted by nodes without one.
+        // Compute the electorate without pending members, so that in-memory voters can admit the first node with a
+        // disk.
         let admitted = Self.electorate(of: members.filter { !$0.isPending })
         let isFounding = admitted.allSatisfy { cofounders.contains($0.replica) }
         if isFounding, mayFound, members.count(where: isReachable) > 1 { return true }
@@ -90,7 +92,8 @@ extension Membership {
             }
     }
 
-    /// Keeps a member that is not in the table on the roster, or takes it off.
+    /// Updates `absent` for a member that is not in the member table: keeps it if it is still on the roster, and
+    /// removes it otherwise.
     mutating func noteAbsent(_ member: Member, into effects: inout Effects) {
         let known = absent[member.replica]
         guard known.map(member.supersedes) ?? (absent.count < limits.gone) else { return }
@@ -108,7 +111,7 @@ extension Membership {
     /// The members that have been gone for too long to be in the table, ordered by replica.
     package var absentMembers: [Member] { absent.values.sorted { $0.replica < $1.replica } }
 
-    /// The number of members that are away, whether known or forgotten.
+    /// The number of roster members that are not present, including those that have expired from the member table.
     var awayCount: Int {
         absent.count + (census.present < records.count ? records.count { $0.member.isAway } : 0)
     }
@@ -134,7 +137,8 @@ extension Cluster {
             })
     }
 
-    /// Notes whether a peer with a new link runs under the name of this node or of another linked peer.
+    /// Records a newly linked peer's name as shared if this node or another linked peer has it too. A shared name does
+    /// not identify a restarted node (see `Member.replaces`).
     mutating func noteName(of peer: Member) {
         let namesakes = membership.records.all(named: peer.name).map(\.member).filter { $0.gossip != peer.gossip }
         let isShared = peer.name == membership.me.name || namesakes.contains { mesh.link(to: $0.replica) != nil }
@@ -148,7 +152,7 @@ extension Cluster {
         if members.allSatisfy(\.isPending) { cofounders.formUnion(members.map(\.replica)) }
     }
 
-    /// The other members, in the groups that replication needs.
+    /// The other members, classified for garbage collection and log retirement.
     var others: Replication.Others {
         var others = membership.others
         // A pending node does not know the roster yet, and the peers that it has met may be just as new.

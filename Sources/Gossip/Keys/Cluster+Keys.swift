@@ -30,13 +30,13 @@ extension Cluster {
         var linkKeys: [LinkID: ClusterKey.ID] = [:]
         /// When `dropOldKeys` runs next.
         var nextCheck = Instant(microseconds: 0)
-        /// The number of consecutive checks at which every member seemed to have the sealing key.
+        /// The number of consecutive checks at which every member had the current key.
         var passedChecks = 0
-        /// In a large cluster: the members that had this key when a check found a link to them.
+        /// In a large cluster, which is checked a few links at a time: the members that have confirmed this key so far.
         var seen: (key: ClusterKey.ID, at: Set<ReplicaID>)?
     }
 
-    /// The keys in use, the newest first, each with the linked peers that have it. Empty without keys.
+    /// The live keys, newest first, each with the linked peers that have it. Empty for an unencrypted cluster.
     package var keys: [(key: ClusterKey, holders: [ReplicaID])] {
         (secrets?.ring.live ?? []).map { key in
             (key, holders.keys.filter { $0.value.contains(key.id) }.keys.sorted())
@@ -58,7 +58,7 @@ extension Cluster {
         learn(ring, now: now, into: &effects, &out)
     }
 
-    /// Ends the use of a key.
+    /// Revokes a key, and propagates that to the peers.
     package mutating func drop(
         _ key: ClusterKey.ID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -146,7 +146,7 @@ extension Cluster {
         flush(now: now, into: &effects, &out)
     }
 
-    /// Seals with the newest key that all linked peers have.
+    /// Switches encryption to the newest key that all linked peers have.
     mutating func chooseKey(into effects: inout [Effect], hasChanged: Bool = false) {
         guard let secrets else { return }
         let live = secrets.ring.live
@@ -229,12 +229,12 @@ extension Cluster {
             let start = out.count
             out += response
             effects.append(.datagram(to: from, start..<out.count))
-            // A challenge shows that the sender has a key but discarded our datagram. The two nodes may not have met
-            // yet.
+            // The peer sent a challenge, so it has a key but discarded our datagram. Open a link in case the nodes have
+            // not met, and repeat any pending ping.
             guard isProof else { break }
             if mesh.isFull || !membership.isPresent(at: from) { meet(from, now: now) }
             forwardToMembership(.unread(at: from), RawSpan(), now: now, into: &effects, &out)
-        // A seed may be this node itself. A handshake confirms that.
+        // The datagram came from this node, so a seed may be its own address. Dial it to confirm that with a handshake.
         case .own: mesh.visit(from, isSeed: false, now: now, into: &meshEffects)
         case .nothing: isLockedOut = seal!.isLockedOut
         }

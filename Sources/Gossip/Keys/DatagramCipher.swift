@@ -3,16 +3,16 @@
 package protocol DatagramCipher: Sendable {
     /// Cryptographically secure random bytes.
     func random(_ count: Int) -> [UInt8]
-    /// The key under which the sender with this salt seals, derived from the secret of a cluster key.
+    /// Derives the encryption key of one sender from a cluster key's secret and the sender's salt.
     func senderKey(_ secret: [UInt8], salt: DatagramSalt) -> any SenderKey
     /// A 16-byte message authentication code.
     func mac(_ secret: [UInt8], _ message: [UInt8]) -> [UInt8]
 }
 
-/// Seals the datagrams of one sender, or opens them.
+/// Encrypts or decrypts the datagrams of one sender.
 package protocol SenderKey: Sendable {
-    /// Encrypts the bytes from `start + DatagramSeal.headBytes` to the end in place, authenticates them and the head,
-    /// and appends 16 bytes. Each counter is used once.
+    /// Encrypts the bytes after the header at `start` in place, and appends a 16-byte tag that also authenticates the
+    /// header. `counter` is the nonce and must never repeat.
     func seal(_ bytes: inout [UInt8], from start: Int, counter: UInt64)
     /// Decrypts a whole datagram; nil if authentication fails.
     func open(_ datagram: RawSpan, counter: UInt64) -> [UInt8]?
@@ -46,7 +46,8 @@ struct ReplayWindow: Sendable {
         (highest, minimumLag) = (InlineArray(repeating: counter), Self.lag(counter, now))
     }
 
-    /// Refuses all counters up to this one, and measures delays from it.
+    /// Resynchronizes after a challenge: rejects all counters up to `counter`, and takes its transit time as the new
+    /// baseline.
     mutating func restart(after counter: UInt64, now: Instant) {
         for at in highest.indices { highest[at] = max(highest[at], counter) }
         minimumLag = Self.lag(counter, now)
@@ -57,12 +58,12 @@ struct ReplayWindow: Sendable {
         counter > highest[lowest] && !highest.indices.contains { highest[$0] == counter }
     }
 
-    /// How much longer than the fastest one a datagram has taken, in milliseconds.
+    /// The datagram's transit time in excess of the fastest one seen, in milliseconds.
     func delayMs(of counter: UInt64, now: Instant) -> UInt64 {
         UInt64(max(0, Self.lag(counter, now) &- minimumLag)) / 1_000
     }
 
-    /// Records a counter that `isNew`.
+    /// Records a counter as seen. Call it only if `isNew` returned true.
     mutating func note(_ counter: UInt64, now: Instant) {
         let at = lowest
         highest[at] = counter

@@ -23,7 +23,7 @@ import CRDT
 /// respond to its datagrams with a *refusal*: 0x6b, the bytes 1 to 21 of the datagram, and 16 bytes of a MAC over these
 /// under `ClusterKey.content`, which outlives the key.
 package struct DatagramSeal: Sendable {
-    /// Counts since the start.
+    /// Cumulative counters, for metrics.
     package struct Counters: Equatable, Sendable {
         /// Datagrams that were malformed or failed authentication.
         package var refused = 0
@@ -76,7 +76,7 @@ package struct DatagramSeal: Sendable {
     private let cipher: any DatagramCipher
     private var keys: [ClusterKey] = []
     private var droppedKeys: [ClusterKey] = []
-    /// The keys that are in use here, and that a peer has dropped.
+    /// The keys that this node still uses, but that a peer has reported as dropped.
     private var refusedKeys: Set<ClusterKey.ID> = []
     /// The key for datagrams that are not responses.
     private var sealing: ClusterKey.ID
@@ -121,7 +121,7 @@ package struct DatagramSeal: Sendable {
             && bytes.unsafeLoadUnaligned(fromByteOffset: 4, as: UInt16.self) == Datagram.magic.littleEndian
     }
 
-    /// Uses these keys from now on, and refuses the dropped ones among them.
+    /// Replaces the key set. Datagrams under a dropped key in `all` get a refusal.
     mutating func use(_ all: [ClusterKey], sealing: ClusterKey.ID) {
         let keys = all.filter { !$0.isDropped }
         (self.keys, droppedKeys, self.sealing) = (keys, all.filter { $0.isDropped && !$0.content.isEmpty }, sealing)

@@ -24,8 +24,8 @@ package struct Heads: Sendable {
     /// The writes that the state includes.
     package var context: CausalContext { CausalContext(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.time }) }
 
-    /// The context without the logs that either state shows to be forked. The other state may hold another branch of
-    /// such a log, whose writes this state has never applied although their stamps are lower.
+    /// Returns the causal context to use in a join with `other`. It omits logs that are forked: the other state may
+    /// hold a different branch, whose writes this state has never applied even though their stamps are lower.
     package func context(forJoinWith other: Heads) -> CausalContext {
         let theirs: [ReplicaID: ReplicatedLog.Tip] = other.logs.reduce(into: [:]) { $0[$1.replica] = $1.tip }
         let intact = logs.filter { theirs[$0.replica]?.joined($0.tip).hash != RunningHash.forked }

@@ -16,8 +16,9 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
     package static let retirement = EntryKind(rawValue: 7)
     /// Requests every member's read position (`Survey`). Not visible to clients.
     package static let survey = EntryKind(rawValue: 9)
-    /// Names the node that writes a log, and its lead from here on: 8 bytes of the node's id, and a varint of
-    /// milliseconds. A log without one has no lead, and its id is that of its node. Clients never see these entries.
+    /// Records which node writes a log, and the offset of its stamp clock (its lead) from this entry on. The body is
+    /// the node's id (8 bytes) and the offset in milliseconds (varint). A log without such an entry has the same id as
+    /// its node, and no offset. Not visible to clients.
     package static let writer = EntryKind(rawValue: 10)
     /// A placeholder without a body, for an entry that was lost from disk and that no peer has. It keeps the log
     /// contiguous, so the entries on both sides of the hole stay readable. Only snapshots carry placeholders.
@@ -78,7 +79,7 @@ package struct LogEntry: Sendable {
         body = cursor.offset..<cursor.end
     }
 
-    /// The entries that this one depends on, as far as they are new since the previous entry of its log.
+    /// Decodes the entry's dependencies. Only those that changed since the previous entry of its log are stored.
     package func dependencies(in bytes: RawSpan) -> [VersionVector.Entry] {
         var cursor = ByteCursor(dependencies)
         var found: [VersionVector.Entry] = []

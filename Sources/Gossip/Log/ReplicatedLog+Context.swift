@@ -1,20 +1,22 @@
 import CRDT
 
-/// The causal context: for every log that ever existed, its node and how far the state includes it. It is never pruned.
+/// The causal context: for every log that ever existed, its writer and how far the state includes it. It is never
+/// pruned.
 ///
-/// After a snapshot was merged, the context is ahead of the logs for a while. The entries in between are *history*:
-/// they are appended, so that clients can read them, but their effects are in the state already.
+/// Right after a snapshot is merged, the state is ahead of the stored logs. The entries in between are called
+/// *history*. They are appended so that clients can read them, but must not be applied again. An entry that no peer can
+/// supply leaves a *hole*, which is filled with a placeholder.
 extension ReplicatedLog {
-    /// The end of a log.
+    /// The position of a log's last entry, with its time and running hash.
     struct Tip: Equatable, Sendable {
         var sequence: UInt64
-        /// The packed time up to which the state includes every entry of the log. While `hash` is intact, this is the
-        /// time of the last entry. It does not advance past a hole, so a join never mistakes a lost write for a deleted
-        /// one.
+        /// The packed time up to which the state includes every entry of the log. Normally this is the time of the last
+        /// entry. It stops at a hole (a lost entry), because a join would otherwise treat the lost write as deleted.
         var time: UInt64
         var hash: UInt64
 
-        /// The tip of a state that joins two states.
+        /// Merges two tips of the same log. The result is marked as forked if either is, or if they have different
+        /// hashes at the same sequence number.
         func joined(_ other: Tip) -> Tip {
             let last = [self, other].max { ($0.sequence, $0.hash) < ($1.sequence, $1.hash) } ?? self
             let isForked =
@@ -39,7 +41,7 @@ extension ReplicatedLog {
     /// All logs of a node, in no particular order.
     package func allLogs(of node: ReplicaID) -> [ReplicaID] { [node] + nodes.filter { $0.value == node }.keys }
 
-    /// Whether a node has written something, and all its logs are retired.
+    /// Whether a node has written at least one log, and all of its logs are retired.
     package func hasEnded(node: ReplicaID) -> Bool {
         (retirements.last(of: node) > 0 || nodes.values.contains(node)) && namedLogs(of: node).isEmpty
     }
@@ -51,7 +53,7 @@ extension ReplicatedLog {
     package func isFreed(_ log: ReplicaID) -> Bool { ended[log] != nil }
     package var hasFreedLogs: Bool { !ended.isEmpty }
 
-    /// Applies the body of an `EntryKind.writer`.
+    /// Decodes an `EntryKind.writer` entry, and records the log's node and clock offset.
     mutating func noteWriter(_ body: RawSpan, of log: ReplicaID, from time: UInt64) throws(DecodeError) {
         var cursor = ByteCursor(body)
         let (node, leadMs) = (try cursor.replica(body), try cursor.varint(body))
@@ -61,7 +63,7 @@ extension ReplicatedLog {
 
     // MARK: - Holes
 
-    /// Notes that an entry is a placeholder.
+    /// Records that the entry with this sequence number is a placeholder for a lost entry.
     mutating func noteHole(in slot: Int, at sequence: UInt64) {
         let last = logs[slot].holes.last.flatMap { $0.upperBound + 1 == sequence ? logs[slot].holes.popLast() : nil }
         logs[slot].holes.append((last?.lowerBound ?? sequence)...sequence)
@@ -73,7 +75,8 @@ extension ReplicatedLog {
         Tip(sequence: logs[slot].head, time: logs[slot].time, hash: logs[slot].hash)
     }
 
-    /// The context of the present state, with the floors of the logs.
+    /// The causal context of the current state, including the oldest entry held of each log. It is sent with a
+    /// snapshot.
     package var heads: Heads {
         var found = ended.mapValues { (tip: $0, floor: $0.sequence + 1, hash: $0.hash) }
         for slot in logs.indices where logs[slot].head > 0 {
@@ -98,7 +101,8 @@ extension ReplicatedLog {
         !covered.isEmpty && sequence <= covered[replica]?.sequence ?? 0
     }
 
-    /// Restores the running hash of a log with holes when it reaches the end of a snapshot that fills them.
+    /// Once a log has caught up with a merged snapshot, adopts the snapshot's running hash. This makes the hash valid
+    /// again after a hole.
     mutating func repairHash(_ slot: Int) {
         if let theirs = covered[logs[slot].replica], theirs.sequence == logs[slot].head { advance(slot, to: theirs) }
     }
@@ -166,7 +170,7 @@ extension Replication {
     /// The maximum number of placeholders for one hole. For a larger hole, the log's floor moves past it instead.
     private static let largestHole: UInt64 = 1 << 20
 
-    /// Appends placeholders to a log up to a number.
+    /// Appends placeholders to a log up to and including `sequence`.
     private mutating func fillHole(_ slot: Int, through sequence: UInt64) {
         let head = log.head(of: slot)
         guard head < sequence else { return }

@@ -16,9 +16,9 @@ extension ReplicatedLog {
     /// The version vector at a position, for use as a client's cursor. It also lists recently retired logs, because a
     /// node that has not read their retirement would otherwise deliver their entries again.
     ///
-    /// A retired log stays listed for as long as its entries are held if its writer may still be running. That is the
-    /// case if another node retired it, since the writer may be on the other side of a partition. It is also the case
-    /// if the log continued after its retirement, which happens when a node starts from an image of the writer's disk.
+    /// If a retired log's writer may still be running, the log stays listed for as long as its entries are held. That
+    /// applies if another node retired it, since the writer may be across a partition. It also applies if the log
+    /// continued after its retirement, which happens when a node starts from a copy of the writer's disk.
     package func seen(through position: Int) -> VersionVector {
         var seen = vector(through: position)
         for at in retirements.all.indices.reversed() {
@@ -30,8 +30,8 @@ extension ReplicatedLog {
             }
             seen.advance(log, to: head(of: log, through: position))
         }
-        // A merge can move a floor past a retirement before it appends the retired log. A cursor that covered the
-        // retirement would imply those entries.
+        // During a merge, a retirement can count as read before the retired log's entries are appended. A cursor that
+        // covered the retirement would skip those entries, so move it back to just before the retirement.
         for retirement in retirements.all.suffix(position + 1 < end ? Retirements.maximumUnstable : 0) {
             let (log, by) = (retirement.log, retirement.by)
             guard seen[by.replica] >= by.sequence else { continue }
@@ -48,12 +48,13 @@ extension ReplicatedLog {
         knownSlot(of: replica).map { head(of: $0, through: position) } ?? head(of: replica)
     }
 
-    /// The last number of a log at or before a position.
+    /// The sequence number of a log's last entry at or before a position.
     private func head(of slot: Int, through position: Int) -> UInt64 {
         let positions = logs[slot].positions
         var (low, high) = (positions.start, positions.end)
         guard low < high, positions[high - 1] > position else { return UInt64(high - 1) }
-        // Entries below the floor have lower positions.
+        // Binary search. If no held entry qualifies, the result is the last dropped one, since dropped entries came
+        // earlier.
         while low < high {
             let middle = (low + high) / 2
             if positions[middle] <= position { low = middle + 1 } else { high = middle }
@@ -68,8 +69,10 @@ extension ReplicatedLog {
         return VersionVector(known)
     }
 
-    /// Resolves the id prefixes in a compact vector, and adds the retired logs that it implies. If a prefix matches
-    /// several logs, none of them counts as read, because a duplicate event is better than a lost one.
+    /// Converts a client's compact vector to a full one, including the retired logs that it implies.
+    ///
+    /// A compact vector names logs by id prefix. An ambiguous prefix is ignored, so its logs count as unread: the
+    /// client may then get duplicates, but misses nothing.
     package func known(of seen: CompactVector) -> VersionVector {
         let known = everKnown
         var found = VersionVector()
@@ -80,7 +83,8 @@ extension ReplicatedLog {
         return expanded(found)
     }
 
-    /// The position of the first held entry that an expanded vector does not include; the end if there is none.
+    /// The position of the first held entry that `covered` does not include, or `end` if there is none. `covered` must
+    /// list retired logs explicitly (see `expanded`).
     package func firstMissing(from covered: VersionVector) -> Int {
         var first = end
         for (slot, log) in logs.enumerated() where log.replica.rawValue != 0 {
@@ -90,8 +94,8 @@ extension ReplicatedLog {
         return max(first, min(start, end))
     }
 
-    /// The entries that an expanded vector does not include and that the logs no longer hold: per replica, the first
-    /// and the last number.
+    /// The ranges of entries that a reader at `covered` has missed and that are no longer available, because they were
+    /// dropped or lost. `covered` must list retired logs explicitly (see `expanded`).
     package func gaps(behind covered: VersionVector) -> [(replica: ReplicaID, from: UInt64, to: UInt64)] {
         var gaps: [(replica: ReplicaID, from: UInt64, to: UInt64)] = []
         for log in logs where log.replica.rawValue != 0 {

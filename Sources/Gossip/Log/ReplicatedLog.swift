@@ -2,19 +2,25 @@ import CRDT
 
 /// The logs of all nodes, interleaved in the order in which this node applied their entries.
 ///
-/// An entry's *position* is its index in that order, and differs between nodes. Entries are stored contiguously in
-/// slabs, so appending rarely allocates. When a retention limit is reached, the oldest slab is dropped as a whole. Each
-/// log has a running hash, `hash(entry, seed: previous hash)`. Two copies with different hashes at the same sequence
-/// number reveal a fork.
+/// An entry's *sequence number* is its index in its writer's log, and is the same everywhere. Its *position* is its
+/// index in the interleaved order, and differs between nodes. A log's *head* is its last sequence number, and its
+/// *floor* is the oldest one still stored.
 ///
-/// Each log occupies a *slot*. The slot is freed once the log is retired and none of its entries is remembered. The
-/// log's `Tip` is kept forever as part of the causal context (ReplicatedLog+Context.swift).
+/// Entries are stored contiguously in slabs, so appending rarely allocates. When a retention limit is reached, the
+/// oldest slab is dropped as a whole. A dropped entry is no longer *held*, but its sequence number and stamp are
+/// *remembered* for a while to deduplicate events.
+///
+/// Each log has a running hash, `hash(entry, seed: previous hash)`. Two copies with different hashes at the same
+/// sequence number reveal a fork.
+///
+/// Each log occupies a *slot*, an index into `logs`. The slot is freed once the log is retired and none of its entries
+/// is remembered. The log's `Tip` is kept forever as part of the causal context (ReplicatedLog+Context.swift).
 @usableFromInline package struct ReplicatedLog: Sendable {
-    /// The log, the number and the location of one entry.
+    /// The metadata of one entry: its log, sequence number, time, and location in a slab.
     @usableFromInline package struct Record: BitwiseCopyable, Sendable {
         /// The slot of its log.
         package let slot: Int32
-        /// Bytes of the whole entry; zero if only number and stamp are remembered.
+        /// The entry's size in bytes; zero for a record that has only a sequence number and stamp.
         @usableFromInline package let length: UInt32
         /// The entry's number in its log, from 1.
         package let sequence: UInt64
@@ -59,11 +65,11 @@ import CRDT
         var timeline = Timeline()
         /// The ranges of sequence numbers that are placeholders, in ascending order.
         var holes: [ClosedRange<UInt64>] = []
-        /// The number of its records, including those of dropped entries.
+        /// The number of records that belong to this log, including those of dropped entries.
         var records = 0
-        /// The number at which it was retired; zero if it was not.
+        /// The sequence number at which the log was retired; zero if it is active.
         var retiredAt: UInt64 = 0
-        /// Its contribution to the digest.
+        /// This log's term in the sum `digest`.
         var share: UInt64 = 0
 
         @inlinable var head: UInt64 { UInt64(positions.end - 1) }
@@ -86,7 +92,8 @@ import CRDT
     private static let slabBytes = 1 << 20
     private static let markEvery: UInt64 = 32
 
-    // The small accessors are inlinable, because a call from another module copies this whole struct first.
+    // The logs by slot. Small accessors for this type are inlinable, because a non-inlined call from another module
+    // copies the whole struct.
     @usableFromInline var logs: ContiguousArray<Log> = []
     private var slots: [ReplicaID: Int] = [:]
     private var freeSlots: [Int] = []
@@ -100,16 +107,16 @@ import CRDT
     var ended: [ReplicaID: Tip] = [:]
     /// The tips from a merged snapshot, for logs whose entries are in the state but may not have been appended yet.
     var covered: [ReplicaID: Tip] = [:]
-    /// The node of each log whose id is not that of its node.
+    /// Maps each log to the node that wrote it, if their ids differ.
     var nodes: [ReplicaID: ReplicaID] = [:]
     /// How far each log's stamps run ahead of wall time.
     package internal(set) var leads = Leads()
-    /// This node's lead, in milliseconds.
+    /// The offset of this node's stamp clock from its wall clock, in milliseconds (see `Leads`).
     var leadMs: UInt64 { leads.own.leadMs }
     /// Whether age-based retention is active. It is suspended while the wall clock may be ahead.
     var expiresByAge = true
-    /// A packed time up to which every roster member has read the logs. Dropped entries after it stay remembered, up to
-    /// `Retention.remembered`, because a member may still deliver a duplicate of their events.
+    /// The packed time up to which every roster member has read the logs. Later entries are remembered even after they
+    /// are dropped, up to `Retention.remembered`, because a member may still deliver duplicates of their events.
     var stableTime = UInt64.max
 
     /// The id of this node's own log.
@@ -126,7 +133,7 @@ import CRDT
     package private(set) var heldEntries = 0
     /// Entries dropped by the retention.
     package private(set) var dropped = 0
-    /// Records of dropped entries forgotten before their time, because there were too many.
+    /// The number of records that were evicted before `Retention.memoryMs` had passed, because there were too many.
     package private(set) var forgottenEarly = 0
     /// How far this node has read each log, without retired logs. Peers receive this vector.
     package private(set) var vector = VersionVector()
@@ -152,9 +159,9 @@ import CRDT
     /// The number of slots in use.
     package var logCount: Int { slots.count }
 
-    /// The record at a position from `remembered` on.
+    /// The record at a position, which must be in `remembered..<end`.
     @inlinable @inline(__always) package func record(at position: Int) -> Record { records[position] }
-    /// Whether the logs hold the entry at a position, and not only its number and stamp.
+    /// Whether the body of the entry at a position is still stored.
     @inlinable @inline(__always) package func holds(_ position: Int) -> Bool {
         position >= start && records[position].length > 0
     }
@@ -168,9 +175,9 @@ import CRDT
     package func joinsPrevious(_ position: Int) -> Bool { read(position) { LogEntry.joinsPrevious($0) } }
     /// The replica whose log uses a slot.
     @inlinable package func replica(in slot: Int) -> ReplicaID { logs[slot].replica }
-    /// The last number read of the log in a slot.
+    /// The sequence number of the last applied entry of the log in a slot.
     @inlinable package func head(of slot: Int) -> UInt64 { logs[slot].head }
-    /// The last number read of a log; zero if it is unknown.
+    /// The sequence number of the last applied entry of a log; zero for an unknown log.
     package func head(of replica: ReplicaID) -> UInt64 {
         slots[replica].map { logs[$0].head } ?? ended[replica]?.sequence ?? 0
     }
@@ -178,10 +185,10 @@ import CRDT
     func isNamed(_ slot: Int) -> Bool { logs[slot].isNamed }
     /// The running hash at the head of the log in a slot.
     package func hash(of slot: Int) -> UInt64 { logs[slot].hash }
-    /// The oldest number still held of the log in a slot; one past the head if there is none.
+    /// The sequence number of the oldest stored entry of the log in a slot; one past the head if none is stored.
     package func floor(of slot: Int) -> UInt64 { UInt64(logs[slot].positions.start) }
-    /// The first number from which the log in a slot is held without a hole. A peer that has read less needs a
-    /// snapshot.
+    /// The sequence number from which the log in a slot is stored without holes. A peer that lacks earlier entries
+    /// needs a snapshot.
     func firstUnbroken(of slot: Int) -> UInt64 { max(floor(of: slot), (logs[slot].holes.last?.upperBound ?? 0) + 1) }
     /// The running hash just before `floor(of:)`.
     package func floorHash(of slot: Int) -> UInt64 { logs[slot].floorHash }
@@ -320,7 +327,7 @@ import CRDT
         return endEntry(slot: slot, start: start, time: time)
     }
 
-    /// Adds a log to the dependencies of the next own entry.
+    /// Marks a log as having advanced, so that this node's next entry lists it as a dependency.
     private mutating func noteChange(_ slot: Int) {
         guard slot != mine, !isChanged[slot] else { return }
         isChanged[slot] = true
@@ -348,7 +355,7 @@ import CRDT
         for slot in logs.indices where logs[slot].isNamed { noteChange(slot) }
     }
 
-    /// Remembers number and stamp of an entry that the sender of a snapshot no longer holds. Returns its position.
+    /// Adds a record without a body, for an entry that a snapshot's sender has already dropped. Returns its position.
     mutating func remember(slot: Int, sequence: UInt64, time: UInt64) -> Int {
         logs[slot].records += 1
         return records.append(
@@ -357,8 +364,8 @@ import CRDT
                 slab: UInt32(firstSlab + max(0, slabs.count - 1)), offset: 0))
     }
 
-    /// Counts a log as read up to just before `floor`, and serves none of its earlier entries any more. `hash` is the
-    /// running hash there. Does nothing if the log was read further.
+    /// Advances a log so that its next entry is `floor`, and stops serving its earlier entries to peers. `hash` is the
+    /// running hash just before `floor`. Does nothing if the log has already reached `floor`.
     mutating func skip(slot: Int, to floor: UInt64, hash: UInt64) {
         guard logs[slot].head < floor else { return }
         let hash = logs[slot].hash == RunningHash.forked ? RunningHash.forked : hash
@@ -376,7 +383,7 @@ import CRDT
     /// and every floor is a request boundary. To allow that, a slab may exceed its size by
     /// `Cluster.maximumRequestBytes`.
     private mutating func beginEntry(atMost bytes: Int, time: UInt64, joinsPrevious: Bool) -> Int {
-        // An array's capacity depends on the allocator, so it must not decide where a slab ends.
+        // Use a computed size instead of the array's capacity, which depends on the allocator and is not deterministic.
         let size = min(Self.slabBytes, retention.bytes / 16)
         if let last = slabs.indices.last {
             let used = slabs[last].bytes.count
@@ -432,7 +439,7 @@ import CRDT
 
     /// Updates vector and digest after a log changed.
     mutating func updateVector(_ slot: Int) {
-        // Reads field by field, because copying a log retains all its parts.
+        // Read individual fields, because copying the `Log` would retain all of its arrays.
         let replica = logs[slot].replica
         var share: UInt64 = 0
         if logs[slot].isNamed {
@@ -484,7 +491,7 @@ import CRDT
 
     private mutating func dropOldestSlab() {
         let end = firstPosition(after: firstSlab)
-        // From the newest entry backwards, so that the floor of each log moves once and few entries are hashed again.
+        // Iterate newest first, so that each log's floor and floor hash are updated only once.
         for position in (start..<end).reversed() {
             let record = records[position]
             let slot = Int(record.slot)
@@ -508,7 +515,7 @@ import CRDT
         var position = records.start
         while position < start {
             let record = records[position]
-            // A clock that is ahead moves the stamps of all nodes, so the record must be old by the wall clock, too.
+            // A fast clock advances the stamps of all nodes, so require the record to be old by wall time as well.
             let stamp = HybridTimestamp(time: record.time, replica: logs[Int(record.slot)].replica)
             let isOld =
                 expiresByAge && max(leads.wallMs(of: stamp) + leadMs, stamp.milliseconds) + retention.memoryMs < clockMs
@@ -523,7 +530,7 @@ import CRDT
 
     // MARK: - Retirement
 
-    /// Notes that a log has ended at a number.
+    /// Records that a log has ended, which removes it from the version vector.
     mutating func retire(_ retirement: Retirement) {
         guard retirements.insert(retirement), let slot = slots[retirement.log] else { return }
         logs[slot].retiredAt = retirements.last(of: retirement.log)

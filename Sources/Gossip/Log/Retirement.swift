@@ -43,15 +43,15 @@ struct Retirements: Sendable {
     var stable = 0
 
     var logCount: Int { indexes.count }
-    /// The index from which cursors still name the retired logs.
+    /// The index of the first retirement whose log is still listed in clients' cursors.
     var firstUnstable: Int { max(stable, all.count - Self.maximumUnstable) }
 
     subscript(log: ReplicaID) -> [Retirement] { indexes[log]?.map { all[$0] } ?? [] }
 
-    /// The highest number at which a log was retired; zero if it was not.
+    /// The highest sequence number at which a log was retired; zero if it is active.
     func last(of log: ReplicaID) -> UInt64 { self[log].reduce(0) { max($0, $1.last) } }
 
-    /// Returns false if the retirement was known.
+    /// Adds a retirement. Returns false if it was already known.
     mutating func insert(_ retirement: Retirement) -> Bool {
         guard !self[retirement.log].contains(retirement) else { return false }
         indexes[retirement.log, default: []].append(all.count)
@@ -142,7 +142,8 @@ extension Replication {
         var gone: [ReplicaID: Instant] = [:]
         for entry in log.vector.entries where entry.replica != log.me {
             let (replica, head, writer) = (entry.replica, entry.sequence, log.node(of: entry.replica))
-            // A node that has not written since its start retires its earlier logs with its first entry.
+            // Skip this node's earlier logs until it has written something, because its first entry retires them
+            // anyway.
             guard writer == node ? log.head(of: log.mine) > 0 : isLowest && !others.writing.contains(writer) else {
                 continue
             }
@@ -152,8 +153,8 @@ extension Replication {
             // The writer's last entries may still be in the reorder buffer.
             guard let slot = log.knownSlot(of: replica), reorderBuffer.entry(slot: slot, sequence: head + 1) == nil
             else { continue }
-            // Surveys do not normally trigger further surveys. If this log ends with one, another is needed to settle
-            // it.
+            // A survey does not normally trigger another one. If this log ends with a survey, force one so that its end
+            // becomes stable.
             if isRelaying { survey.lastWrite = max(survey.lastWrite, log.latestTime(of: replica, at: head)) }
             let agree =
                 writer == node

@@ -6,7 +6,7 @@ struct Timeline: Sendable {
     private var marks: [(sequence: UInt64, time: UInt64)] = []
     private var stride: UInt64 = 32
 
-    /// Notes the packed time of the next entry of the log.
+    /// Adds a mark for an entry if its sequence number falls on the current stride.
     mutating func note(_ sequence: UInt64, time: UInt64) {
         guard sequence % stride == 0 else { return }
         marks.append((sequence, time))

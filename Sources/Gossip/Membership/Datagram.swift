@@ -21,7 +21,7 @@ enum Message: Equatable, Sendable {
     case welcome(you: Address, Membership.Summary)
     /// Carries rumors only.
     case gossip
-    /// Requests confirmation that the receiver has stored the roster with this hash (`RollCall`).
+    /// Asks the receiver to confirm that it has stored the roster with this hash (see `RollCall`).
     case rollCall(roster: UInt64)
     /// Confirms a `rollCall`. A member with a different roster does not respond.
     case recorded(roster: UInt64)
@@ -82,7 +82,7 @@ struct Datagram: Equatable, Sendable {
     var sender: ReplicaID
     /// The sender's `Incarnation.epoch`.
     var epoch: UInt64
-    /// The sender's `Member.nonce`.
+    /// The sender's `Member.nonce`, which identifies its current process.
     var start: UInt64
     /// The receiver's `Membership.cookie` if the sender knows it, and otherwise the sender's `Membership.echo`.
     var cookie: UInt64 = 0

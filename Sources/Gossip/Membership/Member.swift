@@ -1,6 +1,7 @@
 import CRDT
 
-/// Orders the claims about one member: `epoch` counts the starts of its log, `counter` its refutations since then.
+/// The version of a member's state. `epoch` counts the member's restarts, and `counter` its refutations since the last
+/// one.
 ///
 /// Only the member itself raises them, so a claim with a higher incarnation is newer. This is the incarnation number of
 /// SWIM (Das et al., DSN 2002, section 4.2). The epoch comes first, so that a restarted process need not remember its
@@ -66,7 +67,7 @@ package struct Member: Equatable, Sendable {
     package var isPending = false
     /// Whether the member cannot write or is far behind. Healthy members are then preferred as coordinators.
     package var isImpaired = false
-    /// A random number for each start. Two nonces in one incarnation mean a copied data directory.
+    /// A random number chosen at each process start. Two nonces for one incarnation indicate a copied data directory.
     package var nonce: UInt64
     /// When this node learned of `state`, on this node's own monotonic clock.
     package var since: Instant

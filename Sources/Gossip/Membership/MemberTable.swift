@@ -34,7 +34,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         var foreign = 0
     }
 
-    /// The part of a record that differs from node to node.
+    /// The part of a record that depends on the observing node. The rest is in the shared `MemberDirectory`.
     struct Belief: Sendable {
         let incarnation: Incarnation
         let state: MemberState
@@ -57,7 +57,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         var isPresent: Bool { state <= .suspect }
     }
 
-    /// Includes this node, at index `mine`.
+    /// The attributes of all members, including this node at index `mine`.
     private var directory = MemberDirectory()
     private var mine = 0
     private(set) var beliefs: [Belief] = []

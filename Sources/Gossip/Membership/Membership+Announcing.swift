@@ -125,8 +125,8 @@ extension Membership {
         } while !rumors.isEmpty && datagrams < limits.welcomeDatagrams
     }
 
-    /// Takes over the address at which a peer reaches this node, if this node has no specific one. Returns whether the
-    /// address changed.
+    /// Adopts the address at which a peer sees this node, if this node listens on a wildcard address. Returns whether
+    /// its advertised address changed.
     @discardableResult
     mutating func adoptAddress(_ seen: Address, now: Instant, into effects: inout Effects) -> Bool {
         guard !me.gossip.isSpecific, seen.isSpecific else { return false }

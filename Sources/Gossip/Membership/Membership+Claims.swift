@@ -1,6 +1,7 @@
 import CRDT
 
-/// Handling claims about members.
+/// Applying claims about members. A *claim* is a member's attributes and state as reported by a rumor, a member table
+/// or a handshake.
 extension Membership {
     /// How a claim arrived.
     enum Source: Equatable, Sendable {
@@ -94,8 +95,8 @@ extension Membership {
         return searches > 0 ? .discovery : .itself
     }
 
-    /// Adds a member from an earlier start of this node. It counts as dead until a claim about its last known or a
-    /// later incarnation arrives.
+    /// Adds a member from the roster that was stored before a restart. It counts as dead, under a lowered incarnation,
+    /// so that any claim with its last known incarnation or a later one revives it.
     mutating func remember(_ member: Member, now: Instant) {
         var member = member
         member.state = .dead
@@ -215,7 +216,7 @@ extension Membership {
         adopt(verdict, accuser: me.replica, now: now, into: &effects)
     }
 
-    /// Handles a claim about this node.
+    /// Handles a rumor about this node: refutes a suspicion or death, and detects clones.
     private mutating func handleClaimAboutSelf(_ claim: Member, now: Instant, into effects: inout Effects) {
         guard phase == .present else { return }
         guard claim.isCredible(after: me) else { return counters.refused += 1 }
@@ -226,7 +227,7 @@ extension Membership {
             // address, the rate limit on clone reports keeps them from racing through epochs.
             let isReplaced = isReported && claim.gossip == me.gossip && claim.nonce != me.nonce
             if claim.state >= .dead || isReplaced, epoch < .max {
-                // The clone is gone, but peers keep its record and its notices until this node has a later epoch.
+                // The clone is gone, but peers keep its record and notices until this node moves to a later epoch.
                 counters.refutations += 1
                 return outlive(epoch: epoch, "a copy of this node ran in that epoch", into: &effects)
             }
@@ -287,7 +288,8 @@ extension Membership {
         var claim = peer
         claim.state = .alive
         learn(Rumor(member: claim, accuser: claim.replica), .handshake, now: now, into: &effects)
-        // The table may hold a clone of the peer, whose address may now belong to another member.
+        // Verify the address only if the table lists this very process. It may list a clone instead, whose address
+        // could now belong to another member.
         if member(peer.replica)?.nonce == peer.nonce { verify(claim.replica, now: now, into: &effects) }
         if probe?.target == peer.replica { completeProbe(viaLink: true, now: now, into: &effects) }
         guard let at = index(of: peer.replica), records[at].member.state != .alive else { return }
@@ -354,7 +356,7 @@ extension Membership {
         return claim.isPresent && evictDeparted(into: &effects)
     }
 
-    /// The rumor about a record: the member, its accuser, and how long it has been gone.
+    /// Builds the rumor for a member record, including how long a departed member has been gone.
     func rumor(_ record: Record, accuser: ReplicaID? = nil, now: Instant) -> Rumor {
         let lifetime = lifetimeMs(of: record.member)
         let age = record.member.state >= .dead ? lifetime - min(lifetime, record.forgetAt.milliseconds(since: now)) : 0

@@ -4,7 +4,8 @@ import CRDT
 extension Membership {
     /// The maximum number of suspicions retransmitted per datagram, not counting one about the receiver.
     static let repeatLimit = 8
-    /// Filling a datagram stops after this many queued rumors were skipped.
+    /// The number of queued rumors that may be skipped, because they do not fit or are already included, before a
+    /// datagram counts as full.
     private static let refusals = 8
 
     /// Sends one message and fills the datagram with rumors, in this order: `first`, a suspicion of the receiver,
@@ -53,7 +54,7 @@ extension Membership {
         return there.min { ($0.member.state, $1.member.since) < ($1.member.state, $0.member.since) }?.cookie ?? echo
     }
 
-    /// Appends the suspicions of the member at an address.
+    /// If the datagram's receiver is a suspect, appends that rumor so that it can refute it.
     private func appendAccusation(
         at address: Address, _ included: inout [ReplicaID], from start: Int, now: Instant, to bytes: inout [UInt8]
     ) {
@@ -72,7 +73,6 @@ extension Membership {
         let limit = RumorQueue.limit(members: presentCount, factor: profile.retransmitFactor)
         var queue = rumors
         rumors = RumorQueue()
-        // A few rumors in a row that do not fit mean that the datagram is full.
         queue.send(limit: limit, refusals: Self.refusals) { item in
             guard !included.contains(item.replica), let rumor = rumor(about: item, now: now),
                 append(rumor, from: start, to: &bytes)
@@ -189,8 +189,8 @@ extension Membership {
         let sender = datagram.sender
         guard sender != me.replica else { return receiveFromOwnID(datagram, from: from, now: now, into: &effects) }
         guard index(of: sender).map({ records[$0].member.incarnation.epoch <= datagram.epoch }) ?? true else {
-            // The datagram is from an earlier start of its sender, and is no evidence about the current one. It may
-            // also be from the original of a copied data directory, which must be informed of the copy.
+            // The datagram is from before its sender's last restart, so it says nothing about the current process. It
+            // may also come from a node whose data directory was copied, which must be notified of the copy.
             counters.stale += 1
             if datagram.message.expectsResponse, let at = index(of: sender), records[at].member.gossip != from {
                 welcome(from, first: [rumor(records[at], now: now)], now: now, into: &effects)
@@ -289,7 +289,7 @@ extension Membership {
         return claim.incarnation < known.incarnation
     }
 
-    /// Sends the correction in a datagram of its own, at most once per member and gossip interval.
+    /// Sends corrections in a separate datagram, at most once per member and gossip interval.
     private mutating func correct(
         _ sender: ReplicaID, with correction: [Rumor], now: Instant, into effects: inout Effects
     ) {
@@ -316,13 +316,14 @@ extension Membership {
         announce(to: address, now: now, into: &effects)
     }
 
-    /// Handles a datagram with this node's own id. It has looped back, was sent by an earlier start, or comes from a
-    /// clone.
+    /// Handles a datagram that carries this node's own id. It has looped back, was sent before a restart, or comes from
+    /// a clone.
     private mutating func receiveFromOwnID(
         _ datagram: Datagram, from: Address, now: Instant, into effects: inout Effects
     ) {
         guard datagram.start == me.nonce else {
-            // The datagram is from an earlier start of this process, or from the original of which this node is a copy.
+            // The nonce differs. The datagram was either sent before this node restarted, or by the node from whose
+            // data directory this one was copied.
             let isElsewhere = me.gossip.isSpecific && from != me.gossip
             guard datagram.epoch >= me.incarnation.epoch || isElsewhere else { return counters.stale += 1 }
             reportClone(epoch: datagram.epoch, nonce: datagram.start, at: from, now: now, into: &effects)

@@ -22,7 +22,7 @@ extension Membership {
     /// The state of another member, without copying its record.
     func state(of replica: ReplicaID) -> MemberState? { index(of: replica).map { records.beliefs[$0].state } }
 
-    /// The ring holds exactly the present members. Comparing the sums of their ids needs no set.
+    /// Checks that the probe ring holds exactly the present members. It compares sums of ids to avoid building a set.
     private func checkProbes() {
         var difference = ring.order.reduce(0) { $0 &+ $1.rawValue }
         for at in records.indices where records.beliefs[at].isPresent { difference &-= records.replica(at).rawValue }
@@ -36,7 +36,7 @@ extension Membership {
             probe.nacks.count <= probe.helperCount, "\(probe.nacks.count) nacks from \(probe.helperCount) members")
     }
 
-    /// Each suspect has one suspicion, except that a leaving node drops them.
+    /// Checks that there is exactly one suspicion for each suspect. A leaving node has none.
     private func checkSuspicions() {
         let suspects = census.present - census.alive
         precondition(

@@ -30,7 +30,7 @@ struct Suspicion: Sendable {
 /// earliest deadline is cached.
 struct Suspicions: RandomAccessCollection, Sendable {
     private var all: [Suspicion] = []
-    /// The earliest start for each number of confirmations.
+    /// For each number of confirmations, the earliest start time among the suspicions with that many.
     private var earliest: InlineArray<4, Instant?> = .init(repeating: nil)
     /// Whether `earliest` must be recomputed.
     private var isStale = false

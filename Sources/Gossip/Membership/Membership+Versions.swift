@@ -34,7 +34,8 @@ extension Membership {
         }
     }
 
-    /// Logs that this node and a peer have no version in common, unless it did so lately. Returns whether it did.
+    /// Logs a rate-limited warning if this node and a peer have no protocol version in common. Returns whether it
+    /// logged one.
     @discardableResult
     mutating func warnIfIncompatible(
         _ replica: ReplicaID, _ theirs: Versions, at address: Address, now: Instant, into effects: inout Effects

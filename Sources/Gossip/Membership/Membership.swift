@@ -41,7 +41,7 @@ package struct Membership: Sendable {
         case unread(at: Address)
         /// The handshake with this peer has succeeded. `cookie` is the peer's secret, which datagrams to it must carry.
         case linked(Member, cookie: UInt64 = 0)
-        /// A clone of this node, which ran in this epoch, is giving up the id.
+        /// A clone of this node with the given epoch is giving up the id. This node must move to a later epoch.
         case outlived(epoch: UInt64)
         /// A connection to this address led back to this node.
         case own(Address)
@@ -134,7 +134,7 @@ package struct Membership: Sendable {
         package init() {}
     }
 
-    /// Counts since the start, for metrics.
+    /// Cumulative counters, for metrics.
     package struct Counters: Equatable, Sendable {
         package var datagramsSent = 0
         package var bytesSent = 0
@@ -179,7 +179,7 @@ package struct Membership: Sendable {
         case itself
         /// Another member reported it.
         case gossip
-        /// The member was in the stored roster from an earlier start.
+        /// The member was in the roster that this node stored before it restarted.
         case memory
     }
 
@@ -221,7 +221,7 @@ package struct Membership: Sendable {
     var records: MemberTable
     /// Roster members whose records have expired from `records`. There are at most `Limits.gone`.
     var absent: [ReplicaID: Member] = [:]
-    /// Names that two running nodes have been seen to share, as nodes on one host do by default.
+    /// Names that several running nodes use. This is common, because nodes on one host have the same default name.
     var sharedNames: Set<String> = []
     /// Members that were sent a correction during the last gossip interval.
     var corrected: [(replica: ReplicaID, at: Instant)] = []
@@ -251,7 +251,7 @@ package struct Membership: Sendable {
     var searchesNetwork = false
     var searches = 0
     var nextSearch = Instant(microseconds: 0)
-    /// When peers' table hashes began to differ from this node's; nil after a match.
+    /// The time since which peers' table hashes have differed from this node's; nil after a match.
     var differsSince: Instant?
     /// The time in the last `Effect.wake`; nil if no wake is pending.
     var requestedWake: Instant?
@@ -457,7 +457,7 @@ extension Membership {
         records.indices.filter { records.beliefs[$0].isPresent }.map { records.replica($0) }
     }
 
-    /// The other members, in the groups that replication needs.
+    /// The other members, classified for garbage collection and log retirement.
     var others: Replication.Others {
         var (known, writing): ([ReplicaID], [ReplicaID]) = ([], [])
         for at in records.indices where records.beliefs[at].state != .removed {
@@ -465,8 +465,8 @@ extension Membership {
             if !records.beliefs[at].isPresent {
                 let member = records[at].member
                 mayWrite = member.state != .left || member.isDurable
-                // If another process runs at a dead member's address, the member is gone for good, or returns
-                // elsewhere.
+                // Skip a dead member whose address another process now uses. It is gone permanently, or will return at
+                // another address.
                 if mayWrite, member.gossip == me.gossip || isPresent(at: member.gossip) { continue }
             }
             known.append(records.replica(at))

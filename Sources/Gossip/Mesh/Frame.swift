@@ -31,8 +31,8 @@ package enum Frame {
         /// A report of the sender's version vector, with a stamp floor: all later entries from it have higher stamps.
         /// It lists the logs that changed since the last report or, with a flag, all logs and their running hashes.
         package static let have = FrameType(rawValue: 4)
-        /// Requests a repair. Contains a flag that requests a snapshot, the sender's version vector, and a second
-        /// vector for the contiguous entries in its reorder buffer.
+        /// Requests missing entries. Contains a flag that asks for a snapshot instead, the sender's version vector, and
+        /// a second vector for the contiguous entries in its reorder buffer.
         package static let want = FrameType(rawValue: 5)
         /// Ends a repair. Contains the sender's full version vector.
         package static let done = FrameType(rawValue: 6)
@@ -117,7 +117,7 @@ package struct Hello: Sendable {
     package var clockMs: UInt64 = 0
     /// The highest packed time that the sender has issued or seen.
     package var lastTime: UInt64 = 0
-    /// Counts the connections of the sender, so that both ends agree which of two is the later one.
+    /// The sender's connection counter. It lets both ends agree on which of two connections is newer.
     package var serial: UInt64 = 0
     /// When the sender's process started, by its wall clock, in milliseconds. Of two processes under one id, the later
     /// one takes a new id.
@@ -127,7 +127,7 @@ package struct Hello: Sendable {
     package var members = 0
     /// The log that the sender writes. Version vectors list it only after its first entry.
     package var ownLog: ReplicaID?
-    /// The last number of the sender's own log.
+    /// The last sequence number of the sender's own log.
     package var head: UInt64 = 0
     /// How far the sender has read each log.
     package var vector = VersionVector()

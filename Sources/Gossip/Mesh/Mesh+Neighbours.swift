@@ -24,7 +24,8 @@ extension Mesh {
         package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
     }
 
-    /// How often per dial interval neighbours may be chosen. The limit matters when connections fail immediately.
+    /// The maximum number of rounds of neighbour selection per dial interval. It prevents a busy loop when connections
+    /// fail immediately.
     private static let choicesPerDial: UInt64 = 4
 
     /// The number of neighbours that a node chooses: 1 + ⌈log10(members)⌉, and at least 2.
@@ -67,8 +68,8 @@ extension Mesh {
         return targets[at].purpose > was ? link(to: member.replica) : nil
     }
 
-    /// Keeps temporary links to these members until the next call. Returns the links whose peers must be sent the new
-    /// purpose.
+    /// Requests temporary links to these members, which last until the next call. Returns the existing links whose
+    /// purpose may have changed, so that the caller notifies their peers.
     mutating func borrow(_ members: [Member], now: Instant) -> [LinkID] {
         let before = targets.filter(\.isBorrowed).map(\.replica)
         guard !before.isEmpty || !members.isEmpty else { return [] }
@@ -93,7 +94,7 @@ extension Mesh {
         return at
     }
 
-    /// Whether the engine has had frames for a peer.
+    /// Whether the link to a peer is kept because the engine has sent frames to it.
     func isNeeded(_ peer: ReplicaID) -> Bool { targets.contains { $0.replica == peer && $0.isNeeded } }
 
     /// Drops the matching neighbours that have no link, so that others are chosen in their place.
@@ -105,7 +106,7 @@ extension Mesh {
         if targets.contains(where: { $0.purpose == .nothing }) { targets.removeAll { $0.purpose == .nothing } }
     }
 
-    /// This node's purpose for a link.
+    /// The kind of traffic for which this node needs a link.
     func purpose(of link: LinkID) -> Purpose {
         guard !isFull, let peer = peer(on: link) else { return .entries }
         return targets.first { $0.replica == peer }?.purpose ?? .nothing
@@ -121,7 +122,7 @@ extension Mesh {
     /// Whether this node or any linked peer uses a partial mesh. Near `meshLimit`, nodes can disagree.
     var isPartialSomewhere: Bool { !isFull || links.contains(where: \.hasNeighbours) }
 
-    /// Whether entries of all logs go over a link.
+    /// Whether a link connects neighbours, and therefore carries the entries of all logs.
     func isBetweenNeighbours(_ link: LinkID) -> Bool {
         purpose(of: link) == .entries || links.contains { $0.id == link && $0.theirs == .entries }
     }

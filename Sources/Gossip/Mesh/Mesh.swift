@@ -101,7 +101,7 @@ package struct Mesh: Sendable {
         var purpose: Purpose { isNeighbour ? .entries : isNeeded || isBorrowed ? .frames : .nothing }
     }
 
-    /// A single connection attempt to an address that is not a target.
+    /// A *visit* is a single connection attempt to an address that is not a target, to find out which node is there.
     private struct Visit: Sendable {
         let address: Address
         let isSeed: Bool
@@ -120,7 +120,7 @@ package struct Mesh: Sendable {
     private var rng: SeededRandom
     var links: [Link] = [] { didSet { due = nil } }
     var targets: [Target] = [] { didSet { due = nil } }
-    /// Whether every present member should have a link. If not, only those that were chosen.
+    /// Whether this is a full mesh, with a link to every present member.
     package internal(set) var isFull = true
     /// When the next neighbours may be chosen.
     var nextChoice = Instant(microseconds: 0)
@@ -138,9 +138,9 @@ package struct Mesh: Sendable {
     package private(set) var incompatible = 0
     private var logThrottle = LogThrottle<ReplicaID>()
     private var seedLogThrottle = LogThrottle<Address>()
-    /// Addresses that were visited lately.
+    /// Recent one-off connection attempts, kept for rate limiting.
     private var visits: [Visit] = []
-    /// The most addresses visited in one `Profile.visitIntervalMs`.
+    /// The maximum number of addresses visited in one `Profile.visitIntervalMs`.
     private static let maximumVisits = 256
 
     package init(
@@ -203,7 +203,7 @@ package struct Mesh: Sendable {
         if let at {
             targets[at].address = member.gossip
         } else if isFull {
-            // A recent visit counts as the first dial.
+            // If a one-off connection to this address was tried recently, do not dial again immediately.
             let isVisited = visits.contains { $0.address == member.gossip }
             let delay = me < member.replica && !isVisited ? 0 : profile.dialIntervalMs
             targets.append(
@@ -255,7 +255,7 @@ package struct Mesh: Sendable {
         targets = []
     }
 
-    /// A TCP connection is open. Sends the hello of this node.
+    /// Handles a newly opened TCP connection by sending this node's hello.
     package mutating func opened(
         _ id: LinkID, dialled: Address?, greeting: Greeting, log: borrowing ReplicatedLog, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
@@ -275,7 +275,7 @@ package struct Mesh: Sendable {
         links.append(Link(id: id, dialled: dialled, openedAt: now, sent: hello))
     }
 
-    /// A dial has failed.
+    /// Handles a failed connection attempt, and schedules the next one.
     package mutating func dialFailed(
         _ address: Address, isRefused: Bool = false, now: Instant, into effects: inout [Effect]
     ) {
@@ -288,7 +288,7 @@ package struct Mesh: Sendable {
         logJoinFailure(address, why, now: now, into: &effects)
     }
 
-    /// A connection is closed, by either side.
+    /// Handles a connection that either side has closed.
     package mutating func closed(_ id: LinkID, now: Instant, into effects: inout [Effect]) {
         guard let at = links.firstIndex(where: { $0.id == id }) else { return }
         let link = links.remove(at: at)
@@ -321,7 +321,7 @@ package struct Mesh: Sendable {
         me < target.replica ? profile.dialIntervalMs / 4 : profile.dialIntervalMs
     }
 
-    /// The hello of a peer has arrived.
+    /// Handles a peer's hello: checks its cluster name, protocol versions and id, and resolves duplicate links.
     package mutating func greeted(
         _ id: LinkID, _ hello: Hello, now: Instant, into effects: inout [Effect]
     ) {

@@ -6,7 +6,7 @@ struct ReorderBuffer: Sendable {
     private static let overheadBytes = 128
 
     private var entries: [Int: [UInt64: [UInt8]]] = [:]
-    /// Per slot, the cached result of `contiguous`.
+    /// For each slot, the cached result of `contiguous`.
     private var runs: [Int: UInt64] = [:]
     /// Bytes of the waiting entries, with overhead.
     private(set) var heldBytes = 0
@@ -46,10 +46,11 @@ struct ReorderBuffer: Sendable {
         return head + 1..<end
     }
 
-    /// The last number of the run of waiting entries right after `sequence`; `sequence` itself if there is none.
+    /// Returns the highest sequence number up to which all entries after `sequence` are buffered, or `sequence` itself
+    /// if the next entry is missing.
     mutating func contiguous(slot: Int, after sequence: UInt64) -> UInt64 {
         guard let waiting = entries[slot] else { return sequence }
-        // Entries leave only when they are applied, so the search can start at the end of the last run.
+        // Resume from the cached result. It stays valid, because entries are removed only from the front.
         var last = max(sequence, runs[slot] ?? 0)
         while waiting[last + 1] != nil { last += 1 }
         runs[slot] = last
@@ -66,12 +67,12 @@ struct ReorderBuffer: Sendable {
         }
     }
 
-    /// Removes a slot's entries up to a number, because a snapshot holds them.
+    /// Removes a slot's entries up to and including `sequence`, for example because a snapshot has covered them.
     mutating func remove(slot: Int, through sequence: UInt64) {
         for number in (entries[slot] ?? [:]).keys where number <= sequence { remove(slot: slot, sequence: number) }
     }
 
-    /// Removes all entries of a slot, because another log uses it now.
+    /// Removes all buffered entries of a slot.
     mutating func forget(slot: Int) { remove(slot: slot, through: .max) }
 
     /// Traps if the byte count or the runs contradict the entries (`Cluster.checkInvariants`).

@@ -94,7 +94,7 @@ extension Replication {
 
     // MARK: - Reports of peers
 
-    /// The peers that have reported all these entries as read, by rising id.
+    /// The peers that have reported reading all of these entries, sorted by id.
     package func readers(of wanted: VersionVector) -> [Reader] {
         var found: [Reader] = []
         eachReport { reader, vector in if log.covers(vector, wanted) { found.append(reader) } }

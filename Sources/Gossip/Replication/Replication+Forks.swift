@@ -14,16 +14,18 @@ extension ReplicatedLog {
         logs.contains { $0.hash == RunningHash.unknown } || ended.values.contains { $0.hash == RunningHash.unknown }
     }
 
-    /// Marks a log as forked. Its stamps no longer show which writes a node has applied, so joins keep all of them.
+    /// Marks a log as forked. Its stamps no longer indicate which writes a node has applied, so joins must keep all of
+    /// its writes.
     mutating func markForked(_ slot: Int) {
         (logs[slot].hash, logs[slot].time) = (RunningHash.forked, 0)
         updateVector(slot)
     }
 }
 
-/// Compares the logs of two nodes by their running hashes.
+/// Detects forked logs by comparing running hashes with peers.
 ///
-/// Each start of a node writes a new log, so only a clone of a running process can fork one.
+/// A log is *forked* if two processes wrote different entries under the same sequence numbers. A node starts a new log
+/// whenever it restarts, so only cloning a running process can cause this.
 extension Replication {
     /// Compares a peer's running hashes with the copies here.
     mutating func checkHashes(
@@ -39,15 +41,15 @@ extension Replication {
             if differs || theirs == RunningHash.forked && head > 0 || slot == log.mine && entry.sequence > head {
                 fork(slot, seenAt: i, into: &effects)
             } else if log.hash(of: slot) == RunningHash.unknown, RunningHash.isIntact(theirs), entry.sequence >= head {
-                // The peer's state includes the entries that are missing here.
+                // This node has lost entries that the peer's state includes, so request a snapshot.
                 links[i].stateDue = links[i].stateDue ?? now
             }
         }
     }
 
-    /// Requests a peer's state, once per link, if a local hole may hide a retirement. The sign is that the peer's full
-    /// vector omits a log that this node lists. No repair can deliver that entry, so the digests would otherwise differ
-    /// forever.
+    /// Requests a snapshot, at most once per link, if this node may have lost a retirement entry. The symptom is that
+    /// it has holes, and lists a log that the peer's full vector omits. A repair cannot deliver a lost entry, so the
+    /// digests would otherwise differ forever.
     mutating func checkHoles(_ vector: VersionVector, of i: Int, now: Instant) {
         guard !links[i].didRequestStateForHoles, log.hasHoles, log.hasRead(vector),
             log.vector.entries.contains(where: { $0.replica != log.me && vector[$0.replica] == 0 })

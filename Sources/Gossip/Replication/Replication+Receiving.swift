@@ -100,7 +100,8 @@ extension Replication {
         return position
     }
 
-    /// Applies an entry that was just appended, if it is about the logs themselves.
+    /// Processes a newly appended entry if it is one of this module's bookkeeping kinds, such as a survey or a
+    /// retirement.
     mutating func interpret(_ kind: EntryKind, _ body: RawSpan, at position: Int) {
         let record = log.record(at: position)
         if kind != .survey { survey.lastWrite = max(survey.lastWrite, record.time) }

@@ -103,7 +103,7 @@ extension Replication {
             waiting.advance(log.replica(in: slot), to: reorderBuffer.contiguous(slot: slot, after: log.head(of: slot)))
         }
         let wantsState = links[i].stateDue.map { $0 <= now } ?? false
-        // Schedule a retry in case the snapshot does not arrive.
+        // Request the snapshot again later if it does not arrive.
         if wantsState {
             links[i].stateDue = now.advanced(milliseconds: profile.repairDelayMs * Self.snapshotTimeoutDelays)
         }
@@ -129,8 +129,8 @@ extension Replication {
         continueRepair(i, now: now, into: &effects, &out)
     }
 
-    /// Sends the entries that the peer lacks, in the order in which this node applied them. The peer lacks a suffix of
-    /// each log, so the next entry to send is the first missing one with the lowest position.
+    /// Sends the entries that the peer lacks, in the order in which this node applied them, which preserves causal
+    /// order. It merges the logs by always taking the next missing entry with the lowest position.
     mutating func continueRepair(_ i: Int, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         // Send nothing while a request is open, because its entries must share a frame.
         guard openRequests == 0, case .repairing(var next) = links[i].phase else { return }

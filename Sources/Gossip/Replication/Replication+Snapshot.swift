@@ -1,6 +1,6 @@
 import CRDT
 
-/// Limits for the snapshots that this node sends. The engine makes the chunks; this module paces and ends them.
+/// Limits for outgoing snapshots. The engine produces the chunks, and this module controls their rate.
 enum OutgoingSnapshot {
     /// The next chunk waits while the transport holds more unsent bytes than this.
     static let unsentLimitBytes = 1 << 20
@@ -40,7 +40,8 @@ extension Replication {
         effects.append(.chunkDue(links[i].id))
     }
 
-    /// Sends a frame about the state of the engine: a chunk of a snapshot, or a part of a comparison.
+    /// Sends a snapshot chunk or a state comparison frame on behalf of the engine, and updates the snapshot's rate
+    /// limit.
     package mutating func send(
         _ type: Frame.FrameType, on id: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8],
         _ body: (inout [UInt8]) -> Void

@@ -18,7 +18,7 @@ extension Replication {
         return position
     }
 
-    /// Writes an entry about the logs themselves. It is sent with the next entry or the next `push`.
+    /// Writes a bookkeeping entry, such as a survey or a retirement. It is sent with the next entry or the next `push`.
     mutating func write(own kind: EntryKind, time: UInt64, body: [UInt8]) {
         let position = log.write(kind, time: time, body: body.span.bytes)
         isReportDue = true
@@ -50,13 +50,13 @@ extension Replication {
 
     /// Requests whose entries are sent together.
     struct Burst: Sendable {
-        /// The retention applies again once the logs hold this many bytes: 1 MiB more than when the burst began.
+        /// Retention is suspended until the logs reach this size, which is 1 MiB more than when the burst began.
         let maximumHeldBytes: Int
     }
 
     mutating func beginBurst() { burst = Burst(maximumHeldBytes: log.heldBytes + 1 << 20) }
 
-    /// Whether the retention waits, so that a short log keeps the entries of a burst until they are sent.
+    /// Whether retention is suspended, so that a burst's entries are not dropped before they are sent.
     var postponesRetention: Bool { burst.map { log.heldBytes < $0.maximumHeldBytes } ?? false }
 
     /// Sends the entries of all requests of a burst.

@@ -22,18 +22,19 @@ package struct Replication: Sendable {
         case write(LinkID, Range<Int>)
         /// Close a link that broke the protocol.
         case hangUp(LinkID)
-        /// A peer needs the whole state. Freeze it, and send one chunk for each `chunkDue`.
+        /// A peer needs a snapshot. Freeze a copy of the state, and send one chunk for each `chunkDue`.
         case snapshotBegins(LinkID)
         /// The link can take another chunk.
         case chunkDue(LinkID)
         /// The snapshot on this link has completed or was aborted.
         case snapshotEnded(LinkID)
-        /// The heads that end a peer's snapshot have arrived. Entries wait until the caller has merged it and calls
+        /// A peer's snapshot is complete. Entries from peers are buffered until the caller has merged it and calls
         /// `endMerge`.
         indirect case snapshotArrived(LinkID, Heads)
         /// A repair over this link timed out. Another peer may be tried.
         case gaveUp(LinkID)
-        /// This peer's logs equal the logs here, so its state should, too. Compare them.
+        /// This peer has the same logs as this node, so its state should be equal too. Compare the states to verify
+        /// that.
         case compare(LinkID)
         /// Write a survey with this result, and expect responses from these members.
         case survey(Survey.Result, [ReplicaID])
@@ -45,7 +46,7 @@ package struct Replication: Sendable {
         case log(Severity, String)
     }
 
-    /// Counts since the start, for metrics.
+    /// Cumulative counters, for metrics.
     package struct Counters: Sendable {
         /// Entries of peers applied.
         package var applied = 0
@@ -63,7 +64,7 @@ package struct Replication: Sendable {
         package var adoptions = 0
         /// Forked logs found.
         package var forks = 0
-        /// Entries that are lost here for good.
+        /// Entries that this node has permanently lost.
         package var lost = 0
         /// Logs retired.
         package var retirements = 0
@@ -82,7 +83,7 @@ package struct Replication: Sendable {
         let peer: ReplicaID
         /// How far the peer has read, by its reports.
         var vector: VersionVector
-        /// The last own entry that was sent, or that a repair will send.
+        /// The sequence number up to which this node's own log has been sent, or is left to a repair.
         var pushed: UInt64
         /// The state for relaying: whether the peer is a neighbour, the log position relayed so far, and the logs that
         /// are pruned from this link.
@@ -96,7 +97,7 @@ package struct Replication: Sendable {
         var phase = LinkPhase.streaming
         /// The entries that the peer has reported and this node lacks, and when that was first noticed.
         var ahead: (vector: VersionVector, since: Instant)?
-        /// Since when the peer's probes carry another digest.
+        /// The time since which the peer's probes have carried a digest that differs from this node's.
         var differsSince: Instant?
         /// The digest for which the two states were last compared.
         var compared: UInt64 = 0
@@ -105,7 +106,8 @@ package struct Replication: Sendable {
         /// When the outstanding poll was sent. `completedPoll` is when the last completed one was sent.
         var openPoll: Instant?
         var completedPoll: Instant?
-        /// This node has merged a state since the last comparison.
+        /// Whether the states must be compared again, because this node has merged a snapshot since the last
+        /// comparison.
         var mustCompare = false
         /// When to request the peer's snapshot; nil if entries are sufficient.
         var stateDue: Instant?
@@ -135,14 +137,14 @@ package struct Replication: Sendable {
     static let unsentLimitBytes = 4 << 20
     /// The target size of a frame of entries. Small frames let other traffic through during a repair.
     static let repairFrameBytes = 128 << 10
-    /// Maintenance runs every probe interval, plus one more interval for each this many members.
+    /// The maintenance interval is one probe interval, plus one more for every this many members.
     private static let membersPerPause = 256
     /// The number of repair delays without progress after which a repair is aborted and another peer is tried.
     static let repairTimeoutDelays: UInt64 = 5
     /// The same timeout for a snapshot. It is longer, because aborting discards everything received so far.
     static let snapshotTimeoutDelays: UInt64 = 30
 
-    /// This node's id as a member. Its log has the same id in its first start only.
+    /// This node's member id. Its log has the same id until the first restart.
     var node: ReplicaID
     package internal(set) var log: ReplicatedLog
     package internal(set) var counters = Counters()
@@ -153,9 +155,9 @@ package struct Replication: Sendable {
     var stability: Stability
     /// False while the disk is not accepting writes. Entries from peers are then ignored, and repaired later.
     package var isReading = true
-    /// Whether the caller is merging a state. Entries and snapshots for peers wait meanwhile.
+    /// Whether the caller is merging a snapshot. Incoming entries are buffered meanwhile, and no new snapshot is sent.
     package internal(set) var isMerging = false
-    /// Per slot, since when its waiting entries depend on entries that no known node has.
+    /// For each slot whose buffered entries depend on entries that no peer has, the time when that was first noticed.
     var orphanedSince: [Int: Instant] = [:]
     /// The number of repair delays after which orphaned entries are dropped. Until then, their dependencies may still
     /// turn up in a retired log, which no vector lists.
@@ -184,20 +186,21 @@ package struct Replication: Sendable {
     package internal(set) var reportCount: UInt64 = 0
     /// The number of open requests. They are nested.
     var openRequests = 0
-    /// Whether the outermost request has written an entry, which the next one joins.
+    /// Whether the current request has written an entry. If so, its later entries are marked `joinsPrevious`.
     var hasWrittenInRequest = false
-    /// Set while own entries wait for the end of a burst.
+    /// The current burst, during which new entries are not sent yet.
     var burst: Burst?
     /// A scratch buffer for the request that is being received. Empty between calls.
     var received: [ReceivedEntry] = []
     /// The first peer linked since the start, and its version vector at that time.
     private var firstPeer: (id: ReplicaID, vector: VersionVector)?
-    /// Per log, since when its writer is not a known member.
+    /// For each log that is a candidate for retirement, the time when its writer was first found to be gone.
     var goneSince: [ReplicaID: Instant] = [:]
 
     package struct Settings: Sendable {
         package var retention: ReplicatedLog.Retention
-        /// How far a stamp may be ahead of this node's clock before this node takes a lead, in milliseconds.
+        /// How far a peer's stamp may be ahead before this node offsets its own stamp clock (see `Leads`), in
+        /// milliseconds.
         package var maxSkewMs: UInt64
         /// The time for which late operations on signals are accepted, in milliseconds.
         package var operationsMs: UInt64
@@ -239,12 +242,12 @@ package struct Replication: Sendable {
     /// Whether a linked peer has reported entries that this node has not read.
     package var isBehindPeer: Bool { links.contains { !log.hasRead($0.vector) } }
 
-    /// Whether this node has read all that its linked peers had when their links opened; nil without a link.
+    /// Whether this node has applied all entries that its peers had when their links opened; nil if it has no link.
     package var hasReadHandshakes: Bool? {
         links.isEmpty ? nil : links.indices.allSatisfy { log.hasRead(links[$0].hello.vector) }
     }
 
-    /// Whether this node has met a peer, and has not yet read as far as that peer had then.
+    /// Whether this node is still catching up with the entries that its first peer had when they met.
     package var isJoining: Bool { firstPeer.map { !log.hasRead($0.vector) } ?? false }
 
     /// Whether this node is receiving a repair or a snapshot.
@@ -284,7 +287,7 @@ package struct Replication: Sendable {
 
     // MARK: - Links
 
-    /// The handshake on a link has succeeded. `sent` is the hello that this node sent.
+    /// Starts replication on a link after its handshake. `sent` is the hello that this node sent.
     package mutating func linkUp(
         _ id: LinkID, hello: Hello, sent: Hello, clockMs: UInt64, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
@@ -326,7 +329,7 @@ package struct Replication: Sendable {
         for i in links.indices { sendReport(i, whole: true, clock, into: &effects, &out) }
     }
 
-    /// A link is closed.
+    /// Handles a closed link, and aborts any repair or snapshot on it.
     package mutating func linkDown(_ id: LinkID, into effects: inout [Effect]) {
         if let i = index(of: id) {
             if links[i].phase.needsSnapshot { endSnapshot(i, into: &effects) }
@@ -336,7 +339,7 @@ package struct Replication: Sendable {
         if incoming.link == id { incoming = .idle }
     }
 
-    /// The transport has sent all bytes written to a link.
+    /// Resumes sending on a link after the transport has written all pending bytes.
     package mutating func linkDrained(
         _ id: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -377,7 +380,7 @@ package struct Replication: Sendable {
         sendReport(i, whole: true, clock, into: &effects, &out)
     }
 
-    /// A frame for replication has arrived.
+    /// Handles a replication frame. A malformed one closes the link.
     package mutating func receive(
         _ type: Frame.FrameType, _ cursor: ByteCursor, _ bytes: RawSpan, on id: LinkID, clock: StampFloor, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
@@ -451,7 +454,8 @@ package struct Replication: Sendable {
 
     /// The other members, classified for stability and retirement.
     package struct Others: Sendable {
-        /// Members whose entries may still arrive, from any peer. Includes for a while those that left.
+        /// Members whose entries may still arrive, directly or through another peer. Members that left stay in it for a
+        /// while.
         package let known: [ReplicaID]
         /// Members that may still write, now or after a restart.
         package let writing: [ReplicaID]
@@ -548,9 +552,11 @@ package struct Replication: Sendable {
         static let answer = ReportFlags(rawValue: 4)
     }
 
-    /// Returns whether every linked peer's vector is known to date from `since` or later, and polls the peers for which
-    /// it is not. An ordinary report proves no such thing: it may have waited behind other frames, or its sender may
-    /// have restarted unnoticed. Each link has at most one open poll.
+    /// Returns whether every linked peer has reported its vector at or after `since`, and polls those that have not.
+    /// Each link has at most one outstanding poll.
+    ///
+    /// Only the response to a poll is known to be recent. An ordinary report may have been queued behind other frames,
+    /// or its sender may have restarted since.
     mutating func poll(
         since: Instant, clock: StampFloor, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) -> Bool {
@@ -564,8 +570,8 @@ package struct Replication: Sendable {
         return isCurrent
     }
 
-    /// Whether to send reports even when idle. Probes carry the wall clock, which is a poor stamp floor when stamps
-    /// have a lead.
+    /// Whether to send reports even when idle. This is needed when stamps run ahead of wall time, because the wall
+    /// clock in probes is then too low to serve as a stamp floor.
     private var reportsTime: Bool { log.leadMs > 0 && !isRelaying }
 
     /// Reports to a peer how far this node has read: the changes since the last report, or with `whole` everything. The

@@ -1,4 +1,4 @@
-/// A set of slots of the logs, one bit for each.
+/// A bit set of log slots.
 struct SlotSet: Sendable {
     private var words: [UInt64] = []
 

@@ -23,15 +23,16 @@ struct Stability: Sendable {
     private struct Peer: Sendable {
         /// How far the member has read.
         var vector = VersionVector()
-        /// A report whose vector this node has not read yet.
+        /// A report that takes effect once this node has applied all entries in its vector.
         var claimed: Cut?
         /// The vector of the latest report, if this node had not read it when it arrived.
         var unread: VersionVector?
-        /// A packed time; nothing stamped up to it can arrive from this member.
+        /// A packed time. All entries that can still arrive from this member have later stamps.
         var stampFloor: UInt64 = 0
     }
 
-    /// The cuts for one purpose, the oldest first.
+    /// The cuts for one kind of data (`Replication.Purpose`), oldest first. `windowMs` is the minimum age for
+    /// collection.
     private struct Ring: Sendable {
         let windowMs: UInt64
         var cuts: [Cut] = []
@@ -39,12 +40,13 @@ struct Stability: Sendable {
         var stable = 0
     }
 
-    /// Members that are no longer known. Another member may hold entries of theirs that its last report does not name,
-    /// so they limit the cuts until every known member has reported again.
+    /// A group of members that were recently forgotten. A remaining member may hold entries of theirs that it has not
+    /// reported yet, so cuts cannot advance past their stamp floor until every known member has reported again.
     private struct Departure: Sendable {
         /// Their lowest stamp floor.
         var stampFloor: UInt64
-        /// The packed time that the new reports must reach. The next `advance` lowers it to the stamp clock.
+        /// The packed time that all members' stamp floors must reach to end this restriction. The next `advance` sets
+        /// it to the current time.
         var time = UInt64.max
     }
 
@@ -56,12 +58,13 @@ struct Stability: Sendable {
     /// The members passed to the last `advance`.
     private var known: Set<ReplicaID> = []
     private var rings: [Ring]
-    /// At most two. Further departures join the second, so that constant churn cannot prolong the first.
+    /// The pending departures, at most two. Later ones are merged into the second, so that constant churn cannot keep
+    /// the first from completing.
     private var departures: [Departure] = []
     /// Whether the cuts leave out a member of the roster.
     private(set) var hasAbsent = false
-    /// The latest `stableTime` for which this node has also read the members' reports. It then has every entry that a
-    /// member wrote before that member had read the cut.
+    /// The latest stable time for which this node has also applied everything in the members' reports. It then has all
+    /// writes that were concurrent with the entries up to that time.
     private(set) var settledTime: UInt64 = 0
 
     /// The packed time of the latest cut that is stable for the whole roster; nil if there is none now.
@@ -76,7 +79,8 @@ struct Stability: Sendable {
     /// How far a member has read, by its reports.
     func vector(of peer: ReplicaID) -> VersionVector? { peers[peer]?.vector }
 
-    /// Notes a report: the peer has read `vector`, and stamps everything it sends beyond that later than `time`.
+    /// Records a peer's report: it has applied `vector`, and all entries that it sends beyond that have stamps after
+    /// `time`.
     mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64, log: borrowing ReplicatedLog) {
         var state = peers[peer] ?? Peer()
         state.vector.merge(vector)
@@ -102,7 +106,7 @@ struct Stability: Sendable {
     mutating func note(hasAbsent: Bool) -> Bool {
         guard exchange(&self.hasAbsent, with: hasAbsent), !hasAbsent else { return false }
         rings = rings.map { Ring(windowMs: $0.windowMs) }
-        // The member may have been removed instead.
+        // The member may have been removed instead of returning, so treat this as a departure too.
         noteDeparture(stampFloor: 0)
         return true
     }
@@ -112,8 +116,8 @@ struct Stability: Sendable {
         departures.append(Departure(stampFloor: min(stampFloor, joined)))
     }
 
-    /// Takes new cuts and finds out which are stable. `known` are all other members that may still send entries. All
-    /// later stamps of this node are above `ownFloor`, and `clockMs` is its stamp clock.
+    /// Records new cuts, and determines which are stable. `known` lists all other members that may still send entries.
+    /// `ownFloor` is this node's stamp floor, and `clockMs` its stamp clock.
     mutating func advance(known: [ReplicaID], ownFloor: UInt64, clockMs: UInt64, log: borrowing ReplicatedLog) {
         if let floor = self.known.subtracting(known).map({ peers[$0]?.stampFloor ?? 0 }).min() {
             noteDeparture(stampFloor: floor)
@@ -139,7 +143,8 @@ struct Stability: Sendable {
             take(complete, i, log)
             while rings[i].stable < rings[i].cuts.count {
                 let cut = rings[i].cuts[rings[i].stable]
-                // A member that is newer than the cut may bring older entries.
+                // A member that joined after the cut was taken may still bring older entries, so check `complete`
+                // again.
                 guard cut.time <= complete,
                     known.allSatisfy({ log.covers(peers[$0]?.vector ?? VersionVector(), cut.vector) })
                 else { break }
@@ -169,7 +174,7 @@ struct Stability: Sendable {
         rings[i].stable = stable.count
     }
 
-    /// Takes a cut that is known to be stable (`Survey`).
+    /// Adds a cut that a `Survey` has already found to be stable.
     mutating func settle(_ cut: Cut) {
         for i in rings.indices {
             rings[i].cuts.removeSubrange(rings[i].stable...)
@@ -184,7 +189,7 @@ struct Stability: Sendable {
 
     private func spacing(_ i: Int) -> UInt64 { (rings[i].windowMs / Self.cutsPerWindow) << 16 }
 
-    /// Returns the latest stable cut that is old enough for its purpose, each cut once.
+    /// Removes and returns the latest stable cut that is old enough for this kind of data to be collected.
     mutating func collectable(_ purpose: Replication.Purpose, clockMs: UInt64) -> Cut? {
         let ring = rings[purpose.rawValue]
         let limit = clockMs > ring.windowMs ? (clockMs - ring.windowMs) << 16 : 0

@@ -18,7 +18,7 @@ package struct Survey: Sendable {
     /// A survey that this node has initiated.
     struct Round: Sendable {
         let sequence: UInt64
-        /// The survey's own packed time. `covers` is the packed time up to which its dependencies include every entry.
+        /// The packed time of the survey entry. A node that has applied it has all entries stamped up to `covers`.
         let time: UInt64
         let covers: UInt64
     }
@@ -50,7 +50,8 @@ package struct Survey: Sendable {
 
     /// The maximum length of `rounds` and of `returnLinks`.
     private static let maximumRounds = 16
-    /// The maximum number of times that the interval doubles. The lower limit applies while all members are present.
+    /// The maximum number of times that the survey interval doubles. `doublingsAmongPresent` applies while all members
+    /// are present.
     private static let maximumDoublings = 6
     private static let doublingsAmongPresent = 3
 
@@ -67,7 +68,7 @@ package struct Survey: Sendable {
     private(set) var returnLink: LinkID?
     /// The links on which recent surveys arrived. Some of these surveys may still be in the reorder buffer.
     private var returnLinks: [(survey: VersionVector.Entry, link: LinkID)] = []
-    /// The responses to forward: for each log, its head plus one.
+    /// The responses to forward. Each value is a log's head plus one, so that an empty log is listed too.
     private(set) var passing = VersionVector()
 
     /// A packed time: every known member has read everything that is stamped up to it.
@@ -179,9 +180,10 @@ extension Replication {
         }
         guard result.sequence > 0, result.time > self.survey.settled else { return }
         self.survey.settle(result)
-        // Nodes forget an absent member at different times. One that still waits for it must not compact without it.
+        // Nodes forget an absent member at different times. If this node still waits for one that the survey left out,
+        // it must not collect yet.
         guard !result.isPartial || stability.hasAbsent else { return }
-        // A node that has read that survey has also read all of its dependencies.
+        // A vector with only the survey entry is enough, because applying it implies applying all of its dependencies.
         var vector = VersionVector()
         vector.advance(survey.replica, to: result.sequence)
         stability.settle(Stability.Cut(time: result.time, vector: vector))
@@ -211,13 +213,13 @@ extension Replication {
         }
     }
 
-    /// In a large cluster: whether every known member has read everything that this node has of a node's logs.
+    /// In a large cluster: whether every known member has applied all of the given node's entries that this node has.
     package func isReadByEverybody(_ node: ReplicaID) -> Bool {
         log.allLogs(of: node).allSatisfy { log.latestTime(of: $0, at: log.head(of: $0)) <= survey.settled }
     }
 
-    /// In a large cluster: whether this node has everything that any known member wrote up to a stamp time, in
-    /// milliseconds, or nothing was written since the last result.
+    /// In a large cluster: whether this node has every entry that a known member wrote up to the stamp time
+    /// `throughMs`. Also true if nothing was written since the last settled survey.
     package func isSurveyed(throughMs: UInt64) -> Bool { survey.settled >= min(throughMs << 16, survey.lastWrite) }
 
     /// Whether every member of the roster has read an entry, as far as this node can tell.
