@@ -209,8 +209,8 @@ struct ByteArena: Sendable {
     /// Evacuates the chunks with the most garbage, calling `moved` with the new address of each live block.
     mutating func compact(_ moved: (_ owner: UInt32, _ place: Place) -> Void) {
         isCompactionDue = false
-        // On average a third of each evacuated chunk is garbage, so three of them free enough to make up for the chunk
-        // that was just allocated.
+        // A third of the bytes are garbage on average, so evacuating three chunks frees as much as the one just
+        // allocated.
         for _ in 0..<4 where isFragmented {
             let fullest = chunks.indices.max { weight($0) < weight($1) }
             guard let fullest, weight(fullest) > 0 else { return }

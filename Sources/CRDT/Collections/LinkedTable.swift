@@ -80,8 +80,8 @@ struct LinkedTable<Record: Linked>: Sendable {
         records[Int(slot)].next = free
         free = slot
         count -= 1
-        // Shrink only below one record per six buckets. The table grows at one per two, and the gap keeps it from
-        // oscillating.
+        // Shrink only when there are more than six buckets per record. The table grows at two, and the gap prevents
+        // oscillation.
         for _ in 0..<2 where heads.count > max(count * 6, Self.minimumBuckets) { join() }
     }
 

@@ -47,8 +47,8 @@ extension DocumentMap {
             tombstones.insert(TombstoneQueue.Entry(time: document.removed.time, slot: slot, isDocument: true))
             return false
         }
-        // The writes that the tombstone covered are already deleted. Keep later ones, because a creation that has not
-        // arrived yet would make them visible.
+        // The writes that the tombstone covered are already deleted. Keep any later fields, because the write that
+        // re-creates the document may still arrive.
         documents[slot].removed = .never
         tombstoneCount -= 1
         freeIfUnknown(slot)

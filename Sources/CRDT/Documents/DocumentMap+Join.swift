@@ -22,7 +22,7 @@ extension DocumentMap {
 
         let mine: CausalContext
         let theirs: CausalContext
-        /// The slots whose creation or value the other replica also has.
+        /// The slots of the documents and fields for which the other replica has sent the same write.
         fileprivate var sharedDocuments = SlotSet(), sharedRegisters = SlotSet()
         /// The position of `finish`, which scans all registers and then all documents.
         fileprivate var next = 0

@@ -146,7 +146,8 @@ public struct DocumentMap: Mergeable, Sendable {
             documents[slot].created = .never
             assign(document: slot, to: owner)
         }
-        // The hidden writes can be deleted: any write that would bring them back is older than the removal, too.
+        // Delete the fields written before the removal. They need no tombstones, because the document's tombstone
+        // rejects any write that old.
         var field = document.first
         while field != noSlot {
             let register = registers[field]
@@ -163,8 +164,8 @@ public struct DocumentMap: Mergeable, Sendable {
 
     /// Writes a field, or a tombstone if `value` is nil. Returns whether anything changed.
     ///
-    /// The caller passes the document's hash so that the field lookup need not wait for the document record to load. In
-    /// a large map, cache misses are most of the cost of a write, and this lets two of them overlap.
+    /// The caller passes the document's hash so that the field lookup does not depend on loading the document record.
+    /// Cache misses dominate the cost of a write in a large map, and this lets two of them overlap.
     mutating func write(
         _ slot: UInt32, _ documentHash: UInt64, _ field: RawSpan, _ value: RawSpan?, at stamp: HybridTimestamp,
         by owner: UInt32
@@ -254,7 +255,8 @@ public struct DocumentMap: Mergeable, Sendable {
 
     // MARK: - Finding
 
-    /// Distinguishes documents from registers in the owner field of an arena block. Slot numbers use only 30 bits.
+    /// A flag in an arena block's owner field that marks the owner as a document instead of a register. Slot numbers
+    /// use only 30 bits.
     private static let documentOwner: UInt32 = 1 << 31
 
     private mutating func compact() {

@@ -55,7 +55,8 @@ extension Signal {
         /// The rates set by a `tune` operation.
         var rates: SignalRates { SignalRates(bits: amount.bitPattern) ?? SignalRates() }
 
-        /// A tie-breaker, so that all nodes keep the same operation if a faulty peer has used one stamp for two.
+        /// A deterministic tie-breaker, so that all nodes keep the same operation if a faulty peer has given two the
+        /// same stamp.
         func orders(before other: Self) -> Bool {
             (kind.rawValue, amount.bitPattern) < (other.kind.rawValue, other.amount.bitPattern)
         }

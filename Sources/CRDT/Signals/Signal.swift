@@ -1,6 +1,7 @@
 /// The effect of an event on a signal. The amounts already include the reward factor α.
 package enum SignalOperation: Equatable, Sendable {
-    /// Creates the signal at `Signal.initialStrength`, or refreshes its time. Used for proposal, ready and test events.
+    /// Creates the signal at `Signal.initialStrength`, or updates its time without changing its strength. Used for the
+    /// event types `proposal`, `ready` and `test`.
     case touch
     /// Acts like `touch`, and also overrides the signal's rates.
     case tune(SignalRates)
@@ -28,7 +29,7 @@ package struct SignalRates: Equatable, BitwiseCopyable, Sendable {
     /// Both rates packed into one integer, as stored in operations and checkpoints.
     var bits: UInt64 { UInt64(alphaBits) << 32 | UInt64(lambdaBits) }
 
-    /// Returns nil for invalid rates. In particular, a signal that never decays could never be deleted.
+    /// Unpacks `bits`. Returns nil for invalid rates, including a decay so slow that the signal might never be deleted.
     init?(bits: UInt64) {
         (alphaBits, lambdaBits) = (UInt32(truncatingIfNeeded: bits >> 32), UInt32(truncatingIfNeeded: bits))
         let slowest = Double(Float(Signal.maximumLambda))
@@ -265,16 +266,17 @@ package struct Signal: Mergeable, Sendable {
         time == .max ? operations.count : firstIndex(from: HybridTimestamp(time: time + 1, replica: ReplicaID(0)))
     }
 
-    /// Returns whether the checkpoint of `other` supersedes local operations that it does not include, so that a merge
-    /// loses them. `context` is the other replica's causal context.
+    /// Returns whether merging with `other` would lose local operations. That happens if they precede its checkpoint,
+    /// which replaces them, but the other replica had not applied them according to its causal `context`.
     func hasWrites(beside other: Signal, _ context: CausalContext) -> Bool {
         guard let theirs = other.checkpoint else { return false }
         if let own = checkpoint, own < theirs, !context.covers(own.stamp) { return true }
         return operations[..<countInside(theirs)].contains { !context.covers($0.stamp) }
     }
 
-    /// Returns whether the two signals have different strengths at a packed time up to which both replicas have folded.
-    /// That means one checkpoint includes an operation that the other lacks, which their stamps alone may not reveal.
+    /// Returns whether the two signals disagree about their strength at `time`, up to which both replicas have folded
+    /// their history. If so, one checkpoint includes an operation that the other lacks, even if the stamps do not show
+    /// it.
     func hasOtherHistory(than other: Signal, through time: UInt64) -> Bool {
         guard let own = checkpoint, let theirs = other.checkpoint, own < theirs || theirs < own,
             max(own.stamp.time, theirs.stamp.time) <= time
@@ -293,8 +295,8 @@ package struct Signal: Mergeable, Sendable {
         }
     }
 
-    /// Drops the oldest part of the history if the other replica has folded it and then deleted the faded signal.
-    /// `context` and `target` are those of the other replica.
+    /// Drops the oldest part of the history if the other replica has already garbage-collected this signal as faded.
+    /// `context` and `target` are the other replica's causal context and `SignalMap.target`.
     ///
     /// The deleted checkpoint would have won the merge. It may have included penalties that this replica never
     /// received, so the local history cannot simply be left to fade.

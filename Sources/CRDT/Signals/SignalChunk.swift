@@ -16,7 +16,7 @@ extension SignalMap {
         let mine: CausalContext
         let theirs: CausalContext
         var hasContexts: Bool { mine != CausalContext() || theirs != CausalContext() }
-        /// The targets of both replicas before the join; nil until the first chunk.
+        /// Each replica's `SignalMap.target` before the join; nil until the first chunk.
         var targets: (mine: UInt64, theirs: UInt64)?
         /// The keys of the signals that the other replica has sent.
         var received: Set<UInt64> = []

@@ -22,20 +22,19 @@ package struct SignalMap: Sendable {
 
     /// The default decay factor per tick for all signals.
     package let lambda: Double
-    /// How often a value became approximate, because an operation arrived after later ones were folded or because a
-    /// signal exceeded `Signal.maximumOperations`. This stays zero if the horizon is causally stable and no signal is
-    /// that busy.
+    /// The number of times that a value became approximate, because an operation arrived after later ones were folded
+    /// into a checkpoint, or because a signal exceeded `Signal.maximumOperations`. Normally zero.
     package private(set) var approximations = 0
     /// The number of signals, including faded ones that are not deleted yet.
     package private(set) var count = 0
-    /// The number of operations that are not folded.
+    /// The number of operations that are not yet folded into checkpoints.
     package private(set) var operationCount = 0
-    /// The packed time up to which all operations have been folded.
+    /// The packed time up to which `collapse` has folded all operations into checkpoints.
     package private(set) var horizon: UInt64 = 0
-    /// The packed time up to which `collapse` is folding: the highest that was passed to it or received in a chunk. It
-    /// is above `horizon` while work remains.
+    /// The packed time up to which operations are to be folded into checkpoints. `collapse` works incrementally, so
+    /// `horizon` lags behind this until it is done. A merge can raise it to the other replica's value.
     package private(set) var target: UInt64 = 0
-    /// The packed time after which no operation has been folded. It exceeds `target` only if a signal was folded early
+    /// An upper bound on the packed time of any folded operation. It exceeds `target` only if a signal was folded early
     /// for having too many operations.
     package private(set) var foldedThrough: UInt64 = 0
 
@@ -327,7 +326,7 @@ package struct SignalMap: Sendable {
         if slots.count > Self.renumberThreshold, count < slots.count / 4 { renumber() }
     }
 
-    /// The number of slots up to which renumbering is not worth its cost.
+    /// `renumber` runs only if there are more slots than this. Below that, it saves too little memory.
     static let renumberThreshold = 1_024
 
     /// Compacts the slots to release the memory of deleted signals. This runs only when three quarters of the slots are

@@ -91,7 +91,7 @@ package struct Settled: Mergeable, Hashable, Sendable {
         var (i, j) = (0, 0)
         while i < open.count || j < other.open.count {
             if j == other.open.count || i < open.count && open[i].sequence < other.open[j].sequence {
-                // The entry is open here only. It is settled if `other` has reached it.
+                // The entry is open only in this state. If `other` has reached it, `other` has settled it, so drop it.
                 if other.next(from: open[i].sequence) == open[i].sequence { merged.append(open[i]) }
                 i += 1
             } else if i == open.count || other.open[j].sequence < open[i].sequence {

@@ -19,7 +19,7 @@
 /// **Size limit.** The text has at most 8 KiB, enough for about 680 logs. `shorten` omits logs from a longer vector,
 /// which gives up the guarantee for those logs only. Decoding rejects longer texts.
 package struct CompactVector: Mergeable, Hashable, Sendable {
-    /// A position in one log, which is identified by a prefix of its replica id.
+    /// A sequence number in one log, which is identified by a prefix of its replica id.
     package struct Entry: Hashable, Sendable, CustomStringConvertible {
         /// The prefix in the most significant bytes, padded with zeros.
         package let prefix: UInt64
@@ -95,7 +95,7 @@ package struct CompactVector: Mergeable, Hashable, Sendable {
         let logs = vector.entries
         entries.reserveCapacity(logs.count)
         for i in logs.indices {
-            // The ids are sorted, so the one with the longest common prefix is a neighbour.
+            // The ids are sorted, so the id that shares the longest prefix with this one is adjacent to it.
             var shared = 0
             let id = logs[i].replica.rawValue
             if i > 0 { shared = (id ^ logs[i - 1].replica.rawValue).leadingZeroBitCount }
@@ -180,8 +180,8 @@ extension CompactVector {
 
     /// Appends the text of a vector with a single, untruncated entry. This is a fast path that avoids temporary arrays.
     package static func encode(_ replica: ReplicaID, sequence: UInt64, into out: inout [UInt8]) {
-        // The response to every write carries this text. Its first nine bytes encode to exactly 12 digits, and for
-        // sequence numbers below 2^42 the remaining bytes fit into one integer.
+        // Every write response carries this text, so encode it with integer arithmetic. The first nine bytes give
+        // exactly 12 digits, and the remaining bytes fit into one integer if the sequence number is below 2^42.
         guard sequence < 1 << 42 else { return CompactVector(replica, sequence: sequence).encode(into: &out) }
         let id = replica.rawValue
         var (tail, bits, rest) = (id & 0xff, 16, sequence)
