@@ -4,7 +4,7 @@ extension ClientServer {
     // MARK: One connection
 
     /// Sends one message to a WebSocket or an event stream. An event stream ignores `kind` and empty messages. Does
-    /// nothing if the connection is closing, has overrun or is gone.
+    /// nothing if the connection is closing or closed, or was cut off for reading too slowly.
     package func send(_ id: ConnectionID, _ kind: WebSocketMessage = .text, _ bytes: RawSpan) {
         guard let connection = connection(id), connection.isOpen, !connection.hasOverrun, !connection.isCutOff else {
             return
@@ -102,7 +102,8 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// Returns the line-protocol connection if it can take more output. Reports an overrun if too much is pending.
+    /// Returns a line-protocol connection if it can take more output. If it has too much pending, reports it as a slow
+    /// subscriber and returns nil.
     private func lineConnection(_ id: ConnectionID) -> ClientConnection? {
         guard let connection = connection(id), connection.phase == .lines, !connection.hasOverrun else { return nil }
         guard connection.output.count > settings.subscriberBytes else { return connection }
@@ -127,8 +128,8 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// Pauses broadcasts to the connection, because its direct output goes first. A partly sent broadcast frame is
-    /// moved to the output buffer so that nothing is inserted into it.
+    /// Pauses broadcasts to a connection until its direct output has been sent. The rest of a partly sent broadcast
+    /// frame is moved to the output buffer first, so that the direct output does not land inside that frame.
     private func holdMember(_ connection: ClientConnection) {
         guard let channel = connection.fanout else { return }
         channel.takeFrameRest(connection.member, into: &connection.output)
@@ -190,8 +191,8 @@ extension ClientServer {
     /// Sends one message to every member of a channel. It is written at the end of the loop iteration, or earlier if
     /// the channel's ring fills up.
     ///
-    /// - Parameter mark: A position chosen by the caller. `ClientHandler.overran` reports the mark of the last message
-    ///   that a slow member receives.
+    /// - Parameter mark: An opaque tag for the message, such as its log position. If a member is dropped for being
+    ///   slow, `ClientHandler.overran` reports the mark of the last message that it receives.
     package func broadcast(_ channel: BroadcastChannel, _ bytes: RawSpan, mark: UInt64 = 0) {
         guard let fanout = channels[channel.rawValue] else { return }
         broadcast(fanout, bytes, mark)

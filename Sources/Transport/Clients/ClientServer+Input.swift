@@ -65,8 +65,9 @@ extension ClientServer {
 
     /// Returns whether the connection must defer its next request or message to a later loop iteration.
     ///
-    /// A single client can pipeline thousands of expensive requests. Once an iteration is overdue, connections
-    /// therefore join a queue that later iterations serve in order, so that timers and peers get to run in between.
+    /// A single client can pipeline thousands of expensive requests. Once an iteration has used up its time
+    /// (`EventLoop.isOverdue`), connections therefore join a queue that later iterations serve in order, so that timers
+    /// and peers get to run in between.
     private func mustYield(_ connection: ClientConnection) -> Bool {
         let isContinuing = continuing?.id == connection.id
         if isContinuing, continuing?.isFirst == true {
@@ -79,7 +80,7 @@ extension ClientServer {
         return true
     }
 
-    /// Serves the queue of deferred connections until this iteration is overdue.
+    /// Serves the queue of deferred connections until this iteration has used up its time.
     func continueYielding() {
         var isFirst = yielding[0].turn != loop.now
         defer { continuing = nil }

@@ -20,7 +20,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         let isLineProtocol: Bool
     }
     private var listeners: [Endpoint] = []
-    /// Terminate TLS for HTTP listeners and for line-protocol listeners, respectively.
+    /// The TLS terminators for HTTP listeners (`proxy`) and line-protocol listeners (`lineProxy`).
     private var proxy: TLSProxy?
     private var lineProxy: TLSProxy?
     private(set) var isDraining = false
@@ -50,8 +50,9 @@ package final class ClientServer: EventHandler, LoopObserver {
     var continuing: (id: ConnectionID, isFirst: Bool)?
     private var counts = TransportCounters()
 
-    /// Reports `count` responses for metrics. They share a label from `setMetricsLabel` (0 for none), a status, and the
-    /// start time of the iteration in which their requests arrived. The callback must not call the server.
+    /// A metrics callback for a batch of `count` responses with the same route label (see `setMetricsLabel`; 0 for
+    /// none) and status. `since` is the start of the loop iteration in which their requests arrived. It must not call
+    /// the server.
     package var onResponses: ((_ route: UInt8, _ status: UInt16, _ since: UInt64, _ count: UInt64) -> Void)?
     /// The current run of similar responses, not yet reported to `onResponses`.
     private var responses: (route: UInt8, status: UInt16, since: UInt64, count: UInt64) = (0, 0, 0, 0)
@@ -94,10 +95,10 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// Sets the label under which `onResponses` reports the connection's current request.
     package func setMetricsLabel(_ id: ConnectionID, _ route: UInt8) { connection(id)?.route = route }
 
-    /// Lets the server pass on further requests with the same head before this one has its response. The handler must
-    /// then respond to them in order. This also sets the metrics label.
+    /// Allows further requests with the same request line and headers to reach the handler before this one has its
+    /// response. The handler must then respond to them in order. Also sets the metrics label.
     ///
-    /// Returns false without effect for a spare or TLS connection, or if `isLocal` does not match the connection,
+    /// Returns false and does nothing for a spare or TLS connection, or if `isLocal` does not match the connection,
     /// because the head alone does not determine how such a request is handled.
     package func allowPipelining(_ id: ConnectionID, _ head: HTTPRequestHead, label: UInt8, isLocal: Bool) -> Bool {
         guard let connection = connection(id), !connection.isSpare, !connection.isSecured, connection.isLocal == isLocal
@@ -160,7 +161,7 @@ package final class ClientServer: EventHandler, LoopObserver {
             adopt(descriptor, from: remote, isLineProtocol: isLineProtocol)
             return
         }
-        // A TLS connection needs three descriptors. It gets no spare slot, since those are meant for local health
+        // A TLS connection needs three descriptors. It may not use `spareConnections`, which are for local health
         // checks.
         guard taken + 3 <= settings.connections else {
             counts.refusedConnections += 1
@@ -169,7 +170,8 @@ package final class ClientServer: EventHandler, LoopObserver {
         proxy.accept(descriptor, from: remote)
     }
 
-    /// The file descriptors used by connections: one for plaintext and three for TLS.
+    /// The number of file descriptors that connections use: one for each plaintext connection, and three for each TLS
+    /// one.
     private var taken: Int { counts.open + (proxy?.descriptors ?? 0) + (lineProxy?.descriptors ?? 0) }
 
     /// Accepts clients on the listening sockets of another server, which runs on another thread. Whichever server is

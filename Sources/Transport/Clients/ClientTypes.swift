@@ -50,9 +50,10 @@ package protocol ClientHandler: AnyObject {
     /// `mark` belongs to the last broadcast that it receives, and is nil if it received none on this channel. Further
     /// messages are dropped until `resumeSending`, or permanently if its direct output exceeded the limit.
     func overran(_ connection: ConnectionID, mark: UInt64?)
-    /// Completes `notify`: everything sent or broadcast before that call has been written to the socket.
+    /// Called after `notify`, once everything that was sent or broadcast before that call has been written to the
+    /// socket.
     func emptied(_ connection: ConnectionID)
-    /// The server has just passed on requests that were waiting in a buffer. This can happen after
+    /// The server has just delivered requests that it had buffered earlier. This can happen after
     /// `EventLoop.onTurnEnd`, so a handler that batches requests until that callback must process its batch now.
     func passedWaitingRequests()
     /// The last connection has closed after `drain`.
@@ -177,7 +178,7 @@ final class ClientConnection {
     /// The number of requests that await a response from the handler. This exceeds 1 only after `allowPipelining`.
     var waiting = 0
     var isWaiting: Bool { waiting > 0 }
-    /// The `HTTPRequestHead.serial` of the head whose requests may be pipelined, or 0.
+    /// The `HTTPRequestHead.serial` of the head for which pipelining is allowed, or 0 if it is not allowed.
     var orderedHead: UInt64 = 0
     /// The label of the current request from `setMetricsLabel`, or 0.
     var route: UInt8 = 0
@@ -204,12 +205,12 @@ final class ClientConnection {
     var wantsNotice = false
     /// Whether the direct output exceeded `subscriberBytes`. All further messages are then dropped.
     var hasOverrun = false
-    /// Set from an overrun until `resumeSending`. Messages are dropped meanwhile, because the handler does not yet know
-    /// that they would follow a gap.
+    /// Set from the moment a slow subscriber is dropped until `resumeSending`. Messages are discarded meanwhile,
+    /// because the handler does not know yet that the client has missed some.
     var isCutOff = false
     /// Whether reading is paused by `ClientServer.hold`.
     var isHeld = false
-    /// HTTP/1.0 event streams also use bare framing, so they are excluded here.
+    /// Whether the client speaks a line protocol. HTTP/1.0 event streams also use bare framing, and are excluded.
     var isLineProtocol: Bool { framing == .bare && !isHTTP10 }
     /// Whether this is one of the `ClientSettings.spareConnections`.
     var isSpare = false
@@ -223,7 +224,8 @@ final class ClientConnection {
     var peer: TLSPeer?
     /// Cross-origin header lines for the next response.
     var originLines: [UInt8] = []
-    /// HTTP/1.0 has no chunked encoding, and keep-alive must be confirmed in each response.
+    /// Whether the request uses HTTP/1.0, which has no chunked encoding and needs keep-alive confirmed in each
+    /// response.
     var isHTTP10 = false
     /// The number of the subscribed channel, or -1.
     var channel: Int32 = -1
@@ -236,10 +238,10 @@ final class ClientConnection {
     var closeCode: UInt16 = 1006
     /// The time of the last activity, in seconds of the loop's clock.
     var lastActivity: UInt32
-    /// The arrival time of the current request's first byte plus the seconds that its body has earned, or 0 between
-    /// requests.
+    /// The time from which the current request's timeout is measured, or 0 between requests. It starts at the first
+    /// byte, and moves forward as the body arrives (see `ClientServer.lateness`).
     var requestStart: UInt32 = 0
-    /// The bytes of the current request that have already earned time.
+    /// The number of request bytes for which `requestStart` has already been moved forward.
     var creditedBytes = 0
     /// When to stop waiting for a closing connection, in seconds of the loop's clock.
     var deadline: UInt32 = .max

@@ -107,8 +107,8 @@ final class Fanout {
 
     func append(_ payload: borrowing RawSpan, mark: UInt64) { ring.append(payload, mark: mark) }
 
-    /// Returns the mark of the last frame after `start` that the member has been sent. A partly sent frame counts,
-    /// because it will be completed.
+    /// Returns the mark of the last frame that was sent to the member, or nil if it has been sent none after the ring
+    /// position `start`. A partly sent frame counts, because it will be completed.
     func mark(_ index: Int32, behind start: UInt64) -> UInt64? {
         let boundary = members[checked(index)].reader.boundary
         return boundary > start ? ring.mark(endingAt: boundary) : nil

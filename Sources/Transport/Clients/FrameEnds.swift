@@ -47,7 +47,7 @@ struct FrameEnds {
     /// Rounds `position` up to the next frame boundary.
     func end(around position: UInt64) -> UInt64 {
         let at = index(endingFrom: position)
-        // A valid position outside the stored frames is always a boundary.
+        // A position that is not inside a stored frame is already a boundary.
         return at < entries.count && released.end < position ? entries[at].end : position
     }
 

@@ -139,7 +139,7 @@ public struct HTTPParser: Sendable {
                 lineStart = feed + 1
                 if isEmpty {
                     if scanned <= 4, base[0] == 13 {
-                        // Up to two empty lines before a request are ignored (RFC 9112, section 2.2).
+                        // Ignore up to two empty lines before a request (RFC 9112, section 2.2).
                         continue
                     }
                     head = HTTPRequestHead()

@@ -9,11 +9,11 @@ struct HeadCache: ~Copyable {
     /// Longer heads are not cached.
     private static var slotBytes: Int { 2_048 }
 
-    /// A serial of 0 marks a free slot. This is not an `InlineArray`, which would be copied for every request.
+    /// The cached heads, where a serial of 0 marks a free slot. An `InlineArray` would be copied for every request.
     private let heads = UnsafeMutablePointer<HTTPRequestHead>.allocate(capacity: 4)
     private let texts = UnsafeMutableRawPointer.allocate(byteCount: 4 * slotBytes, alignment: 16)
-    /// Must never wrap around, because handlers assume that equal serials mean equal heads and hence the same
-    /// credentials.
+    /// The last serial number issued. It must never wrap around, because handlers assume that equal serials mean equal
+    /// heads, and hence the same credentials.
     private var serial: UInt64 = 0
 
     init() { heads.initialize(repeating: HTTPRequestHead(), count: 4) }

@@ -52,7 +52,7 @@ package final class Links: EventHandler, LoopObserver {
         var output = ByteBuffer()
         /// Nil for a plaintext link.
         var stream: LinkStream?
-        /// The number of keys that failed in earlier attempts of this dial.
+        /// The number of keys with which earlier attempts to connect to this peer have failed.
         var keysTried = 0
         var isFull = false
         var isDirty = false
@@ -438,8 +438,8 @@ package final class Links: EventHandler, LoopObserver {
             link.bytesIn += count
             let fresh = UnsafeRawBufferPointer(rebasing: readBuffer[..<count])
             if link.phase == .handshake, link.stream == nil {
-                // A TLS handshake record starts with the bytes 22, 3 and at least 1. As a frame length, they would
-                // exceed `helloBytes`.
+                // A TLS handshake record starts with 22, 3 and a non-zero byte. A plaintext link cannot start like
+                // that, because as a frame length these bytes would exceed `helloBytes`.
                 let isTLS = fresh[0] == 22 && (count < 3 || fresh[1] == 3 && fresh[2] > 0)
                 if isTLS { link.stream = security?.accept(link.descriptor) } else { open(link) }
             }

@@ -236,7 +236,7 @@ public final class EventLoop {
     }
 }
 
-/// The longest turn of the last ten seconds, kept as one maximum for each second.
+/// Tracks the longest loop iteration of the last ten seconds, as one maximum per second.
 struct LagMeter {
     private var maxima = [UInt64](repeating: 0, count: 10)
     private var second: UInt64 = 0

@@ -71,7 +71,8 @@ package struct CertificateAuthority {
         return found
     }
 
-    /// Rebuilds the constraints from the host names that the certificate lists, and compares the encodings.
+    /// Returns whether a certificate has name constraints of the form that `NameConstraints` produces. It rebuilds them
+    /// from the host names that the certificate lists, and compares the encodings.
     private static func isConstrained(_ library: OpenSSL, _ certificate: OpaquePointer) -> Bool {
         let index = library.X509_get_ext_by_NID(certificate, nameConstraints, -1)
         guard index >= 0, library.X509_get_ext_by_NID(certificate, nameConstraints, index) < 0 else { return false }
@@ -96,7 +97,8 @@ package struct CertificateAuthority {
             signer: key, issuer: certificate,
             [
                 (87, "critical,CA:FALSE"), (83, "critical,digitalSignature"), (126, "clientAuth"),  // NID_ext_key_usage
-                // Without a DNS name here, OpenSSL would apply the name constraints to a subject such as `ada.lovelace`.
+                // Without a DNS name here, OpenSSL would apply the name constraints to a subject such as
+                // `ada.lovelace`.
                 (85, "DNS:client.hypha.internal"),  // NID_subject_alt_name
                 (82, "hash"), (90, "keyid:always"),
             ])

@@ -1,14 +1,15 @@
 /// The names for which a cluster's authority may sign (RFC 5280, section 4.2.1.10).
 ///
-/// Clients add the authority to their trusted roots, and every node has its private key. The constraints keep a holder of that
-/// key from impersonating public sites: they permit only private addresses, domains that the public DNS does not delegate, and
-/// a list of single-label host names.
+/// Clients add the authority to their trusted roots, and every node has its private key. The constraints keep a holder
+/// of that key from impersonating public sites: they permit only private addresses, domains that the public DNS does
+/// not delegate, and a list of single-label host names.
 ///
-/// X.509 cannot express "any name without a dot", so single-label names are listed one by one. Each is permitted while its
-/// subdomains are excluded; otherwise a host named `com` would open that whole domain. The list may differ between nodes and
-/// over time. The authority's key, and with it its fingerprint, stays the same.
+/// X.509 cannot express "any name without a dot", so single-label names are listed one by one. Each is permitted while
+/// its subdomains are excluded; otherwise a host named `com` would open that whole domain. The list may differ between
+/// nodes and over time. The authority's key, and with it its fingerprint, stays the same.
 package struct NameConstraints: Equatable, Sendable {
-    /// RFC 6761, RFC 6762, RFC 8375, ICANN's reservation of `internal`, and common defaults of routers and distributions.
+    /// Domains that the public DNS does not delegate: those of RFC 6761, RFC 6762 and RFC 8375, ICANN's `internal`, and
+    /// common defaults of routers and distributions.
     private static let domains = [
         "localhost", "local", "internal", "home.arpa", "test", "lan", "localdomain", "home", "corp",
     ]
@@ -35,7 +36,8 @@ package struct NameConstraints: Equatable, Sendable {
     package func permits(_ host: String) -> Bool {
         if let address = try? SocketAddress(parsing: host.contains(":") ? "[\(host)]:1" : "\(host):1") {
             if let ipv4 = address.ipv4 {
-                // A certificate would hold `::ffff:10.0.0.1` as an IPv6 address.
+                // Reject IPv4-mapped forms such as `::ffff:10.0.0.1`, which a certificate would store as IPv6
+                // addresses.
                 return !host.contains(":") && Self.networks.contains { ipv4 & $0.mask == $0.start }
             }
             return address.isLoopback || address.high >> 57 == 0x7e || address.high >> 54 == 0x3fa

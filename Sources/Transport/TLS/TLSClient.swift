@@ -33,7 +33,8 @@ package final class TLSClient {
         }
         library.SSL_CTX_set_verify(context, trust == .unverified ? 0 : 1, nil)  // SSL_VERIFY_NONE, SSL_VERIFY_PEER
         stream = TLSStream(library, context: context, descriptor: descriptor, isClient: true)
-        // OpenSSL matches a wildcard in the common name, but does not apply name constraints to it.
+        // Ignore the common name when a private CA is trusted. OpenSSL would match a wildcard there without applying
+        // the name constraints.
         if trust != .system(andFile: nil) { library.SSL_set_hostflags(stream.ssl, 0x20) }  // NEVER_CHECK_SUBJECT
         if library.X509_VERIFY_PARAM_set1_ip_asc(library.SSL_get0_param(stream.ssl), host) != 1 {
             _ = library.SSL_set1_host(stream.ssl, host)

@@ -35,7 +35,8 @@ final class TLSStream {
 
     let ssl: OpaquePointer?
     let wire: TLSWire
-    /// Keeps a server's identity alive after a renewal, because the handshake calls it back.
+    /// Retains the server's identity even after it is replaced, because OpenSSL calls back into it during the
+    /// handshake.
     var identity: TLSIdentity?
     private let library: OpenSSL
 

@@ -76,7 +76,7 @@ final class TLSWire {
         _ = library.BIO_meth_set_write(method) { bio, bytes, count in
             TLSWire.transfer(bio, .writing) { $0.write(.init(start: bytes, count: Int(count))) }
         }
-        // BIO_CTRL_FLUSH succeeds, and no other command is supported.
+        // Report success for BIO_CTRL_FLUSH (11), and failure for all other commands.
         _ = library.BIO_meth_set_ctrl(method) { _, command, _, _ in command == 11 ? 1 : 0 }
         return method
     }()
