@@ -24,6 +24,7 @@ extension Cluster {
         }
     }
 
+    /// Tracks which peers have which keys, to decide when a rotation is complete.
     struct KeyHolders: Sendable {
         var keys: [ReplicaID: [ClusterKey.ID]] = [:]
         /// The key of each sealed link. Keys are exchanged over these links only.

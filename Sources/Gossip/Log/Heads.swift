@@ -1,13 +1,20 @@
 import CRDT
 
-/// The causal context of a state: how far it includes each log that ever existed. It ends a snapshot, between peers and
-/// on the disk, and takes about 60 bytes for each log.
+/// The causal context of a state: how far it has applied each log that ever existed. It is the last part of a snapshot,
+/// both between peers and on disk, and takes about 60 bytes for each log.
 ///
-/// | part | bytes |
+/// The encoding is a list of logs followed by a list of retirements. Every list starts with a varint count.
+///
+/// | item | fields |
 /// |---|---|
-/// | logs | a varint count; for each its id, its node's id, a varint of the last number, the packed time and the running hash there, a varint of the floor and the running hash just before it, and a varint count of leads, each a packed time and a varint of milliseconds |
-/// | retirements | a varint count; for each the id and a varint that name the entry, then its body |
+/// | log | id, node id, last sequence number (varint), packed time and running hash at that entry, |
+/// | | floor (varint), running hash just before the floor, list of leads |
+/// | lead | packed time from which it applies, clock offset in milliseconds (varint) |
+/// | retirement | log id and sequence number (varint) of the retirement entry, then that entry's body |
+///
+/// Fields that are not varints have 8 bytes.
 package struct Heads: Sendable {
+    /// The state of one log in a snapshot: its writer, its last entry, and the oldest entry still stored.
     struct Log: Sendable {
         let replica: ReplicaID
         let node: ReplicaID

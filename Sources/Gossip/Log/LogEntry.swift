@@ -29,13 +29,13 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
 ///
 /// | field | bytes | |
 /// |---|---|---|
-/// | flags, kind | 1 | bit 7: the entry belongs to the same request as the one before it in its log; bit 6: `by` is there; bits 0 to 5: `EntryKind` |
-/// | time | 8 | the stamp's packed time; the log's replica completes the stamp |
-/// | dependencies | varint count, then 8 + varint each | how far the writer had read other logs, as far as that changed since its previous entry |
+/// | flags, kind | 1 | bit 7: `joinsPrevious`; bit 6: `by` is present; bits 0 to 5: `EntryKind` |
+/// | time | 8 | the stamp's packed time; the stamp's replica is the id of the log |
+/// | dependencies | varint count, then 8 + varint each | the heads of logs that advanced since the previous entry |
 /// | by | varint length, 1 to 255 bytes of UTF-8 | the name of the writer; only with bit 6 |
 /// | body | the rest | its meaning depends on the kind |
 ///
-/// The log, the disk and the wire hold the same bytes, and the running hash covers them.
+/// An entry has the same bytes in memory, on disk and on the wire, and the running hash covers all of them.
 package struct LogEntry: Sendable {
     /// The maximum body size: 1 MiB from a client, plus 384 KiB that the node adds to an event (mostly up to 256
     /// patterns of 1 KiB).

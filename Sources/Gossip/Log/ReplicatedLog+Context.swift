@@ -7,7 +7,7 @@ import CRDT
 /// *history*. They are appended so that clients can read them, but must not be applied again. An entry that no peer can
 /// supply leaves a *hole*, which is filled with a placeholder.
 extension ReplicatedLog {
-    /// The position of a log's last entry, with its time and running hash.
+    /// The end of a log: the sequence number, time and running hash of its last entry.
     struct Tip: Equatable, Sendable {
         var sequence: UInt64
         /// The packed time up to which the state includes every entry of the log. Normally this is the time of the last

@@ -49,6 +49,7 @@ import CRDT
         }
     }
 
+    /// The index and running hash of one node's log. Its entries are stored in the shared slabs.
     @usableFromInline struct Log: Sendable {
         @usableFromInline var replica: ReplicaID
         /// Positions by sequence number; `positions.end` is the next sequence number.
@@ -78,6 +79,7 @@ import CRDT
         var isNamed: Bool { head > 0 && head != retiredAt }
     }
 
+    /// A block of consecutive entries from any logs. It is the unit that retention drops.
     private struct Slab: Sendable {
         var bytes: [UInt8] = []
         var entries = 0

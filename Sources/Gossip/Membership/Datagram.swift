@@ -53,7 +53,7 @@ enum Message: Equatable, Sendable {
 /// | 2    | ack      | sequence (4), of (8), table hash (4), summary                                            |
 /// | 3    | ping-req | sequence (4), target (8), its address (18)                                               |
 /// | 4    | nack     | sequence (4)                                                                             |
-/// | 5    | announce | the receiver's address as the sender sees it (18), flags (1; bit 0: send me your table), summary |
+/// | 5    | announce | the receiver's address as the sender sees it (18), flags (1; bit 0: wants table), summary   |
 /// | 6    | welcome  | the receiver's address as the sender sees it (18), summary                               |
 /// | 7    | gossip   | none                                                                                     |
 /// | 8    | rollCall | roster hash (8)                                                                          |

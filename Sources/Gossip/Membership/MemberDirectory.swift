@@ -6,6 +6,7 @@ import CRDT
 /// It is separate from `MemberTable` so that copies share their storage. This lets one process simulate ten thousand
 /// nodes.
 package struct MemberDirectory: Sendable {
+    /// The attributes of one member.
     struct Entry: Equatable, Sendable {
         let name: String
         let gossip: Address

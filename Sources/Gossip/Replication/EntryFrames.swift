@@ -2,10 +2,10 @@ import CRDT
 
 /// Writes the body of an `entries` frame: entries of several logs, each log's in order.
 ///
-/// | item | bytes |
+/// | tag | contents |
 /// |---|---|
-/// | 0 | then 8 of replica and a varint: the next entry is this one of that log |
-/// | 1 | then a varint of length and the entry; the one after it has the next number |
+/// | 0 | a log's id (8 bytes) and a sequence number (varint), which identify the next entry |
+/// | 1 | an entry with its length (varint); without another tag 0, the next one continues the same log |
 ///
 /// A frame never ends inside a request, because the receiver treats the part of a request that is in one frame as
 /// complete.

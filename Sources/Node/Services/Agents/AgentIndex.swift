@@ -18,6 +18,7 @@ package enum AgentTerm: UInt8, Sendable {
 struct AgentIndex: Sendable {
     static let maximum = 1_000_000
 
+    /// The indexed state of one agent.
     private struct Entry: Sendable {
         /// The agent's terms in ascending order, kept so that the agent can be removed from their lists.
         var terms: [UInt32] = []

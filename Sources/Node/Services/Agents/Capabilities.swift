@@ -60,8 +60,8 @@ extension Agents {
     /// The maximum number of agents listed with a capability.
     private static let maximumShown = 100
 
-    /// The sorted ids of the readable agents that have all the given terms, and either the capability or one that includes it.
-    /// The index must be up to date.
+    /// The sorted ids of the readable agents that have all the given terms, and either the capability or one that
+    /// includes it. The index must be up to date.
     func find(
         _ terms: [(AgentTerm, Name?)], capability: Name? = nil, after: Name? = nil, atMost limit: Int,
         _ tx: borrowing Transaction, where isWanted: (UInt32) -> Bool = { _ in true }

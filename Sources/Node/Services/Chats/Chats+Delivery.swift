@@ -6,7 +6,7 @@ import Kit
 
 /// Delivers messages to members' clients as events on the topic `Messages`, and records delivery receipts.
 extension Chats {
-    // MARK: - Live
+    // MARK: - Live delivery
 
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {
         let position = event.position

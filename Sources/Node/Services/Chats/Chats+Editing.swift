@@ -74,7 +74,7 @@ extension Chats {
     /// The limit on the total size of a new chat's participant names, which are all published in one event.
     private static let maximumParticipantBytes = 256 << 10
 
-    // MARK: - Showing
+    // MARK: - Reading
 
     func list(_ query: ChatQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[ChatView]> {
         for agent in [tx.caller.agent, query.agent] { if let agent { try tx.agents.check(agent) } }

@@ -32,7 +32,7 @@ struct MemberView: JSONView {
 extension Chats {
     private static let maximumMembers = 10_000
 
-    // MARK: - Coming
+    // MARK: - Joining
 
     mutating func setMember(_ new: NewMember, _ tx: inout Transaction) throws(NodeError) -> Response<MemberView> {
         let (chat, agent, role) = (try chat(new.path.id), new.path.agent, new.role)
@@ -151,7 +151,7 @@ extension Chats {
         return stamp
     }
 
-    // MARK: - Going
+    // MARK: - Leaving
 
     mutating func removeMember(_ path: MemberPath, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
         let (id, agent, chat) = (path.id, path.agent, try chat(path.id))

@@ -25,10 +25,10 @@ extension NodeView {
 
 /// A request for a peer's view of the cluster, or the response. The encoding after the frame type is:
 ///
-/// | first byte | then |
+/// | first byte | contents |
 /// |---|---|
-/// | 0 ask | a count and 8 of replica for each member |
-/// | 1 view | entries read, a count and for each member 8 of replica and 1 of state |
+/// | 0 (request) | a varint count, then each member's id (8 bytes) |
+/// | 1 (response) | the entries read (varint), a varint count, then each member's id (8 bytes) and state (1 byte) |
 enum ViewFrame: Equatable {
     case ask(about: [ReplicaID])
     case view(NodeView)

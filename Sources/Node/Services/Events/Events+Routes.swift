@@ -176,7 +176,7 @@ struct SignalPath: JSONRecord {
     ]
 }
 
-// MARK: - Shapes that the engine reads and writes
+// MARK: - Schemas for the API reference
 
 private struct NewEvents: JSONRepresentable {
     let events: [NewEvent]

@@ -167,7 +167,7 @@ package struct Mailboxes: Service {
 
     package var wake: Instant? { .earliest(reservations.wake, dropDue) }
 
-    // MARK: - Showing
+    // MARK: - Live delivery
 
     /// Pushes a message to the receivers connected to this node. It stays in their mailboxes.
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {

@@ -94,6 +94,7 @@ struct GroupDecider: Sendable {
         case exhausted
     }
 
+    /// An unsettled entry that this node coordinates.
     struct Item: Sendable {
         let position: Int
         let affinity: Affinity

@@ -29,6 +29,7 @@ struct LocalConsumers: Sendable {
         case notify(SessionID)
     }
 
+    /// An event that is assigned to a local consumer and not yet acknowledged.
     struct Delivery: Equatable, Sendable {
         var coordinator: ReplicaID
         var attempt: UInt32

@@ -169,7 +169,7 @@ struct TurnDecider: Sendable {
         }
     }
 
-    // MARK: - Without a command
+    // MARK: - Automatic decisions
 
     private mutating func look(_ gone: [Name], into effects: inout [Effect]) {
         revokeSuperseded(into: &effects)
