@@ -17,7 +17,7 @@ extension DocumentMap {
     public struct Walk: Sendable {
         /// The slot of the next document.
         fileprivate var slot: UInt32 = 0
-        /// The next field of that document, or nil if none of its fields has been encoded yet.
+        /// The slot of the next field to encode in the current document, or nil to start at its first field.
         fileprivate var field: UInt32?
 
         /// Creates a walk that starts at the first document.

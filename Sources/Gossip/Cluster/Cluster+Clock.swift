@@ -27,8 +27,8 @@ extension Cluster {
         return HybridTimestamp(time: hybrid.next(physicalMilliseconds: clockMs), replica: replication.log.me)
     }
 
-    /// Writes the entry that records this node's id and lead, and retires the node's earlier logs to keep version
-    /// vectors short.
+    /// Writes the `EntryKind.writer` entry, which records this node's id and clock offset. Also retires the node's
+    /// earlier logs, to keep version vectors short.
     private mutating func writePreamble(clockMs: UInt64) {
         owesWriterEntry = false
         let (node, earlier) = (replication.node, log.namedLogs(of: replication.node).filter { $0 != log.me })

@@ -62,7 +62,7 @@ extension Cluster {
     /// Drops old entries according to the retention limits. Call it only after processing all appended entries.
     package mutating func applyRetention() { replication.log.applyRetention() }
 
-    /// Marks a log as forked, restoring a finding from before the restart.
+    /// Marks a log as forked because this node had detected the fork before it restarted.
     package mutating func restoreFork(of replica: ReplicaID) {
         if let slot = log.knownSlot(of: replica) { replication.log.markForked(slot) }
     }

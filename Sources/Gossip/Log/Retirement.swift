@@ -7,7 +7,7 @@ import CRDT
 struct Retirement: Hashable, Sendable {
     let log: ReplicaID
     let last: UInt64
-    /// The retirement entry.
+    /// The log and sequence number of the entry that announced this retirement.
     let by: VersionVector.Entry
 
     /// The body of an `EntryKind.retirement`: 8 bytes of the log's id and a varint of the last number.

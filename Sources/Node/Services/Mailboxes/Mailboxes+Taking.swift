@@ -222,7 +222,7 @@ extension Mailboxes {
         let reserved = reservations.entries(of: agent)
         func isFree(_ entry: Mailbox.Entry) -> Bool {
             guard !reserved.isEmpty else { return true }
-            // A copy with a lower stamp may have arrived since the message was reserved.
+            // Check the message's duplicates too. One with a lower stamp may have replaced the copy that was reserved.
             let copies = entry.hasCopies ? tx.events.copies(of: entry.position) : []
             return !([entry.position] + copies).contains { reserved.contains(tx.events.name(ofEntryAt: $0)) }
         }

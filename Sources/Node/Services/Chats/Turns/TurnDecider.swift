@@ -181,8 +181,8 @@ struct TurnDecider: Sendable {
         advance(into: &effects)
     }
 
-    /// Revokes turns that are held under a lower token: this node's own grants and, at the coordinator, the grants of
-    /// absent nodes.
+    /// Revokes turns that lost to a grant with a higher fencing token, as happens when a partition heals. Each node
+    /// revokes its own grants, and the coordinator also revokes those of absent nodes.
     private mutating func revokeSuperseded(into effects: inout [Effect]) {
         for var grant in state.grants.superseded(at: cluster.nowMs) {
             let isMine = grant.node == cluster.me
@@ -199,8 +199,9 @@ struct TurnDecider: Sendable {
     /// to write now, or may disappear before it does.
     var awaitsRevocation: Bool { !state.grants.superseded(at: cluster.nowMs).isEmpty }
 
-    /// The turns that both sides of a partition granted: grants that are superseded now, or were revoked as superseded
-    /// since `sinceMs`. Every node derives the same list from the document.
+    /// Reports the cases in which both sides of a partition granted the turn. Each is a grant that lost to a higher
+    /// fencing token, and is either still unrevoked or was revoked since `sinceMs`. Every node derives the same list
+    /// from the document.
     func conflicts(sinceMs: UInt64) -> [Conflict] {
         guard let highest = state.highest else { return [] }
         let superseded = Set(state.grants.superseded(at: cluster.nowMs).map(\.node))
