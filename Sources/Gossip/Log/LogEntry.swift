@@ -16,8 +16,9 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
     package static let retirement = EntryKind(rawValue: 7)
     /// Requests every member's read position (`Survey`). Not visible to clients.
     package static let survey = EntryKind(rawValue: 9)
-    /// Names the node that writes a log, and its lead from here on: 8 bytes of the node's id, and a varint of
-    /// milliseconds. A log without one has no lead, and its id is that of its node. Clients never see these entries.
+    /// Records which node writes a log, and the offset of its stamp clock (its lead) from this entry on. The body is
+    /// the node's id (8 bytes) and the offset in milliseconds (varint). A log without such an entry has the same id as
+    /// its node, and no offset. Not visible to clients.
     package static let writer = EntryKind(rawValue: 10)
     /// A placeholder without a body, for an entry that was lost from disk and that no peer has. It keeps the log
     /// contiguous, so the entries on both sides of the hole stay readable. Only snapshots carry placeholders.
@@ -28,13 +29,13 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
 ///
 /// | field | bytes | |
 /// |---|---|---|
-/// | flags, kind | 1 | bit 7: the entry belongs to the same request as the one before it in its log; bit 6: `by` is there; bits 0 to 5: `EntryKind` |
-/// | time | 8 | the stamp's packed time; the log's replica completes the stamp |
-/// | dependencies | varint count, then 8 + varint each | how far the writer had read other logs, as far as that changed since its previous entry |
+/// | flags, kind | 1 | bit 7: `joinsPrevious`; bit 6: `by` is present; bits 0 to 5: `EntryKind` |
+/// | time | 8 | the stamp's packed time; the stamp's replica is the id of the log |
+/// | dependencies | varint count, then 8 + varint each | the heads of logs that advanced since the previous entry |
 /// | by | varint length, 1 to 255 bytes of UTF-8 | the name of the writer; only with bit 6 |
 /// | body | the rest | its meaning depends on the kind |
 ///
-/// The log, the disk and the wire hold the same bytes, and the running hash covers them.
+/// An entry has the same bytes in memory, on disk and on the wire, and the running hash covers all of them.
 package struct LogEntry: Sendable {
     /// The maximum body size: 1 MiB from a client, plus 384 KiB that the node adds to an event (mostly up to 256
     /// patterns of 1 KiB).
@@ -78,7 +79,7 @@ package struct LogEntry: Sendable {
         body = cursor.offset..<cursor.end
     }
 
-    /// The entries that this one depends on, as far as they are new since the previous entry of its log.
+    /// Decodes the entry's dependencies. Only those that changed since the previous entry of its log are stored.
     package func dependencies(in bytes: RawSpan) -> [VersionVector.Entry] {
         var cursor = ByteCursor(dependencies)
         var found: [VersionVector.Entry] = []

@@ -2,7 +2,7 @@ import HyphaClient
 import CLISupport
 import JSON
 
-/// One direction of a bridge: republishes the events of one cluster in the other.
+/// One direction of a bridge: subscribes to the source cluster, and republishes its events in the target cluster.
 ///
 /// A bridge is an ordinary client of both clusters. A lane subscribes to the source, and writes each batch of events to
 /// the target together with the source's cursor, in one atomic request. After any outage it therefore resumes exactly
@@ -13,7 +13,8 @@ package final class BridgeLane: Sendable {
     /// The limits of one batch.
     private static let maximumEvents = 500
     private static let maximumBytes = 2 << 20
-    /// How often an idle lane writes its cursor, which must advance because the source cluster drops old entries.
+    /// How often an idle lane stores its cursor. Without that, the cursor would fall behind the source cluster's
+    /// retention.
     private static let idleInterval = Duration.seconds(60)
 
     private let source: BridgeEnd

@@ -5,9 +5,9 @@ import Kit
 /// A pure state machine that decides which agent has the turn in one chat. It takes the document's state and an input,
 /// and returns the fields to write and the events to publish.
 ///
-/// A node writes only its own field, and the grant with the highest token wins, or its `Ending`. Decisions from both
-/// sides of a partition can therefore be merged. A turn that is still held under a lower token is then revoked by the
-/// node that granted it, or by the coordinator if that node is gone.
+/// Each node writes its decisions to its own field, so decisions from both sides of a partition can be merged. The
+/// grant with the highest fencing token wins, unless a later decision ends that grant (`Ending`). A turn that is still
+/// held under a lower token is then revoked by the node that granted it, or by the coordinator if that node is gone.
 struct TurnDecider: Sendable {
     enum Input: Sendable {
         /// The document, the chat's members or the cluster's members may have changed. `gone` lists the agents that
@@ -53,7 +53,7 @@ struct TurnDecider: Sendable {
         (self.chat, self.state, self.cluster) = (chat, state, cluster)
     }
 
-    /// Whether the chat is strict and this node has no majority. Then no turn expires here.
+    /// Whether the chat is strict and this node cannot reach a majority. In that case, it does not expire turns.
     var lacksMajority: Bool { state.rules.strict && !cluster.majority.isHere }
 
     mutating func handle(_ input: Input, into effects: inout [Effect]) throws(NodeError) {
@@ -72,7 +72,7 @@ struct TurnDecider: Sendable {
         case .grant(let agent, let by): try grant(agent, by: by, into: &effects)
         case .release(let agent, let token): try release(agent, token, into: &effects)
         case .revoke(let by):
-            // A repeated command.
+            // The turn is already revoked, so treat this as a retry.
             if state.highest?.state == .revoked { return }
             guard state.granted != nil else {
                 throw .conflict("no agent has the turn in chat \(chat.shown), so there is nothing to revoke")
@@ -94,7 +94,7 @@ struct TurnDecider: Sendable {
     private mutating func ask(_ agent: Name, _ priority: Int, into effects: inout [Effect]) throws(NodeError) {
         // A minority must not even confirm a turn, because the majority may have moved on.
         if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
-        // A repeated command.
+        // The agent already has the turn, so treat this as a retry.
         if let granted = state.granted, granted.agent == agent { return }
         let known = state.position(of: agent).map { state.queue[$0] }
         if known?.priority == priority { return advance(into: &effects) }
@@ -144,7 +144,7 @@ struct TurnDecider: Sendable {
             dequeue(agent, into: &effects)
             return publish("speaker_released", agent, by: agent, reason: "left the queue", into: &effects)
         }
-        // A repeated command.
+        // The agent has already released the turn, so treat this as a retry.
         if let highest, highest.agent == agent, highest.state == .released,
             token ?? highest.token == highest.token
         {
@@ -169,7 +169,7 @@ struct TurnDecider: Sendable {
         }
     }
 
-    // MARK: - Without a command
+    // MARK: - Automatic decisions
 
     private mutating func look(_ gone: [Name], into effects: inout [Effect]) {
         revokeSuperseded(into: &effects)
@@ -181,8 +181,8 @@ struct TurnDecider: Sendable {
         advance(into: &effects)
     }
 
-    /// Revokes turns that are held under a lower token: this node's own grants and, at the coordinator, the grants of
-    /// absent nodes.
+    /// Revokes turns that lost to a grant with a higher fencing token, as happens when a partition heals. Each node
+    /// revokes its own grants, and the coordinator also revokes those of absent nodes.
     private mutating func revokeSuperseded(into effects: inout [Effect]) {
         for var grant in state.grants.superseded(at: cluster.nowMs) {
             let isMine = grant.node == cluster.me
@@ -199,8 +199,9 @@ struct TurnDecider: Sendable {
     /// to write now, or may disappear before it does.
     var awaitsRevocation: Bool { !state.grants.superseded(at: cluster.nowMs).isEmpty }
 
-    /// The turns that both sides of a partition granted: grants that are superseded now, or were revoked as superseded
-    /// since `sinceMs`. Every node derives the same list from the document.
+    /// Reports the cases in which both sides of a partition granted the turn. Each is a grant that lost to a higher
+    /// fencing token, and is either still unrevoked or was revoked since `sinceMs`. Every node derives the same list
+    /// from the document.
     func conflicts(sinceMs: UInt64) -> [Conflict] {
         guard let highest = state.highest else { return [] }
         let superseded = Set(state.grants.superseded(at: cluster.nowMs).map(\.node))
@@ -235,7 +236,7 @@ struct TurnDecider: Sendable {
 
     private mutating func confirm(into effects: inout [Effect]) {
         guard let proposal = state.proposal else { return }
-        // The turn gets a new token here, which a majority must store as well.
+        // Another node made the proposal. Propose it again with this node's token, which a majority must also store.
         if proposal.node != cluster.me, state.rules.strict {
             return give(proposal.agent, by: proposal.proposer, into: &effects)
         }
@@ -251,7 +252,7 @@ struct TurnDecider: Sendable {
         _ how: TurnGrant.State, by: Name?, _ reason: String? = nil, into effects: inout [Effect]
     ) {
         guard let granted = state.granted else { return }
-        // A turn that another node granted ends with a higher token.
+        // Ending another node's grant needs a higher token, so that this decision outranks it.
         let token = granted.node == cluster.me ? granted.token : nextToken
         var ended = TurnGrant(
             node: cluster.me, agent: granted.agent, token: token, lease: granted.lease, state: how, seen: seen)
