@@ -15,7 +15,7 @@ struct CostLinkEnd {
     var held: [Int32] = []
     var heldBytes = 0
     var drainIsDue = false
-    var owesDrain = false
+    var needsDrain = false
     /// The token of the running TCP_USER_TIMEOUT timer; nil if none is running.
     var waiting: Int32?
     var waits: Int32 = 0
@@ -119,13 +119,13 @@ extension CostWorld {
         cardFreeAt[machine] = max(now, cardFreeAt[machine]) + UInt64(size) * 1_000 / network.bytesPerMs
         ends[place].freeAt = cardFreeAt[machine]
         ends[place].lastArrival = max(ends[place].lastArrival, ends[place].freeAt + late)
-        ends[place].owesDrain = true
+        ends[place].needsDrain = true
         eventQueue.add(.arrival(end: Int32(place), bytes: pool.put(bytes, range)), at: ends[place].lastArrival)
         scheduleDrain(place)
     }
 
     private func scheduleDrain(_ place: Int) {
-        guard ends[place].owesDrain, !ends[place].drainIsDue, ends[place].isOpen,
+        guard ends[place].needsDrain, !ends[place].drainIsDue, ends[place].isOpen,
             ends[place].heldBytes <= Self.socketBuffer
         else { return }
         ends[place].drainIsDue = true
@@ -138,11 +138,11 @@ extension CostWorld {
     func drained(_ end: Int32) {
         let place = Int(end)
         ends[place].drainIsDue = false
-        guard lives(end), ends[place].isOpen, ends[place].owesDrain, ends[place].heldBytes <= Self.socketBuffer
+        guard lives(end), ends[place].isOpen, ends[place].needsDrain, ends[place].heldBytes <= Self.socketBuffer
         else { return }
         let waiting = ends[place].freeAt > now ? (ends[place].freeAt - now) * network.bytesPerMs / 1_000 : 0
         guard waiting <= Self.drainMark else { return scheduleDrain(place) }
-        ends[place].owesDrain = false
+        ends[place].needsDrain = false
         feed(peers[Int(ends[place].peer)], .linkDrained(LinkID(UInt64(place))), [])
     }
 

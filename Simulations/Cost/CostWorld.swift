@@ -45,7 +45,7 @@ final class CostWorld {
     private let startMs: UInt64
     private var indices: [ReplicaID: Int] = [:]
     /// A matrix of member states. Row i is the view of peer i of each machine's latest process; 255 means unknown.
-    private var beliefs: [UInt8]
+    private var observedStates: [UInt8]
     private var effects: [Gossip.Cluster.Effect] = []
     private var out: [UInt8] = []
 
@@ -65,7 +65,7 @@ final class CostWorld {
         peers = (0..<size).map { CostPeer(index: $0) }
         side = [UInt8](repeating: 0, count: size)
         cardFreeAt = [UInt64](repeating: 0, count: size)
-        beliefs = [UInt8](repeating: Self.unknown, count: hasBeliefs ? size * size : 0)
+        observedStates = [UInt8](repeating: Self.unknown, count: hasBeliefs ? size * size : 0)
         rng = SeededRandom(seed: (seed, 0x636f_7374, 1, 0))
         starts = SeededRandom(seed: (seed, 0x636f_7374, 2, 0))
         startMs = 1_767_225_600_000 + starts.below(600_000)
@@ -176,7 +176,7 @@ final class CostWorld {
         // Documents and snapshots belong to the node core, which does not run here.
         case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .snapshotArrived, .gaveUp, .linkLost, .compare,
             .resumed,
-            .linked, .unlinked, .notice, .frame, .keys, .seek, .left:
+            .linked, .unlinked, .notice, .frame, .keys, .resolveSeeds, .left:
             break
         }
     }
@@ -210,9 +210,9 @@ final class CostWorld {
         indices[peer.replica] = index
         defer { feed(peer, .tick, []) }
         guard hasBeliefs else { return }
-        for believer in peers.indices { beliefs[believer * peers.count + index] = Self.unknown }
-        for subject in peers.indices { beliefs[index * peers.count + subject] = Self.unknown }
-        beliefs[index * peers.count + index] = MemberState.alive.rawValue
+        for believer in peers.indices { observedStates[believer * peers.count + index] = Self.unknown }
+        for subject in peers.indices { observedStates[index * peers.count + subject] = Self.unknown }
+        observedStates[index * peers.count + index] = MemberState.alive.rawValue
     }
 
     /// Starts all peers as an existing cluster: they share one member directory, and have no links yet.
@@ -255,13 +255,13 @@ final class CostWorld {
             return
         }
         let place = peer.index * peers.count + subject
-        guard !isCurrent || beliefs[place] != member.state.rawValue else { return }
+        guard !isCurrent || observedStates[place] != member.state.rawValue else { return }
         if member.state == .suspect {
             meter.suspicions.insert(claim)
             if lives { meter.falseSuspicions.insert(claim) }
         }
         guard isCurrent else { return }
-        beliefs[place] = member.state.rawValue
+        observedStates[place] = member.state.rawValue
         if lives, member.state == .dead {
             meter.falseBeliefs += 1
             meter.falseDeaths.insert(claim)
@@ -269,8 +269,8 @@ final class CostWorld {
     }
 
     /// The state of machine `subject` in the view of peer `believer`; nil if its latest process is unknown there.
-    func belief(of believer: Int, about subject: Int) -> MemberState? {
-        MemberState(rawValue: beliefs[believer * peers.count + subject])
+    func observedState(of believer: Int, about subject: Int) -> MemberState? {
+        MemberState(rawValue: observedStates[believer * peers.count + subject])
     }
 
     /// Whether all running peers see each other as alive.
@@ -279,7 +279,7 @@ final class CostWorld {
             !believer.isRunning
                 || peers.allSatisfy { subject in
                     !subject.isRunning
-                        || beliefs[believer.index * peers.count + subject.index] == MemberState.alive.rawValue
+                        || observedStates[believer.index * peers.count + subject.index] == MemberState.alive.rawValue
                 }
         }
     }
@@ -287,14 +287,14 @@ final class CostWorld {
     /// Whether every running peer has declared machine `subject` dead or does not know it.
     func isKnownDead(_ subject: Int) -> Bool {
         peers.allSatisfy { believer in
-            let belief = beliefs[believer.index * peers.count + subject]
-            return !believer.isRunning || belief == MemberState.dead.rawValue || belief == Self.unknown
+            let observedState = observedStates[believer.index * peers.count + subject]
+            return !believer.isRunning || observedState == MemberState.dead.rawValue || observedState == Self.unknown
         }
     }
 
     /// Whether some running peer has declared machine `subject` dead.
     func isBelievedDead(_ subject: Int) -> Bool {
-        peers.contains { $0.isRunning && belief(of: $0.index, about: subject) == .dead }
+        peers.contains { $0.isRunning && observedState(of: $0.index, about: subject) == .dead }
     }
 
     /// Whether all running peers have read the same entries.

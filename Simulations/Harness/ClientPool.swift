@@ -35,7 +35,7 @@ struct Call {
     var receivedAt: UInt64 = 0
     var requestedAt: UInt64 = 0
     var wasReceived = false
-    var isAnswered = false
+    var hasResponse = false
     var status: UInt16?
     /// Whether another agent held the turn at the node both before and after it received this chat message.
     var isOutOfTurn = false

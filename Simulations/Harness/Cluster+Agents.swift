@@ -149,7 +149,7 @@ extension Cluster {
             deliveries.note(EntryName(replica: observed.replica, sequence: observed.sequence), of: place)
             // A durable node with a new id accepts events before it has closed its old sessions.
             let wasUnseen = call.level != .local && node.missesHistory
-            guard node.core?.engine.replica == node.replica, node.observer.isTuned, !wasUnseen else { return }
+            guard node.core?.engine.replica == node.replica, node.observer.hasChannel, !wasUnseen else { return }
             let broken = deliveries.taken(
                 observed, by: node.log(of: observed), observer: node.observer, isLate: call.level != .local)
             if let broken { return fail(broken.invariant, broken.detail) }
@@ -174,7 +174,7 @@ extension Cluster {
 
     /// Checks a response at the moment when the node sends it, and schedules its arrival at the agent.
     func replied(to call: Int, _ response: AgentResponse, _ stamp: HybridTimestamp?, _ node: Node) {
-        (clientPool.calls[call].isAnswered, clientPool.calls[call].status) = (true, response.status)
+        (clientPool.calls[call].hasResponse, clientPool.calls[call].status) = (true, response.status)
         if node.openWrites.remove(call) != nil, case .graph(let place) = clientPool.calls[call].purpose {
             ledger.graph.ended(place)
         }

@@ -42,7 +42,7 @@ extension Cluster {
         }
         switch job {
         case .commit(let bytes), .segment(_, let bytes):
-            node.commitsAsked += 1
+            node.commitsRequested += 1
             trace.fold(bytes.span.bytes)
         case .probeSpace, .snapshot, .finishSnapshot, .dropSnapshot, .remove: break
         }
@@ -63,15 +63,15 @@ extension Cluster {
         // A paused process does not see the result until it resumes.
         node.hasPendingDiskResult = node.isPaused
         if node.isPaused { return }
-        let number = node.commitsAsked - node.disk!.commitsWaiting + 1
+        let number = node.commitsRequested - node.disk!.commitsWaiting + 1
         let result = node.disk!.complete()
         switch result {
-        case .committed(let hasRoom):
+        case .committed(let hasCapacity):
             node.commitsSynced = number
             // A successful commit shows that the node has recovered from any earlier damage.
             node.diskDamage = .init(wasEverDamaged: node.diskDamage.wasEverDamaged)
             statistics.add(.commits)
-            if !hasRoom { statistics.add(.commitsLowOnSpace) }
+            if !hasCapacity { statistics.add(.commitsLowOnSpace) }
         case .full: statistics.add(.commitsFull)
         case .room, .snapshotSaved, .snapshotLost, .failed: break
         }
@@ -93,7 +93,7 @@ extension Cluster {
     func received(_ call: Int, _ node: Node) {
         guard clientPool.calls.indices.contains(call) else { return }
         clientPool.calls[call].wasReceived = true
-        clientPool.calls[call].commit = node.commitsAsked + 1
+        clientPool.calls[call].commit = node.commitsRequested + 1
         clientPool.calls[call].lastStamp = node.core!.engine.cluster.hybrid.last
         switch clientPool.calls[call].purpose {
         case .event(let place, _):
@@ -102,7 +102,7 @@ extension Cluster {
             guard node.disk != nil, !node.missesHistory, node.observer.place[place] == nil else { return }
             let due = Due(
                 node: node.index, life: node.life, replica: node.core!.engine.cluster.log.me.rawValue,
-                commit: node.commitsAsked + 1)
+                commit: node.commitsRequested + 1)
             // The node may have accepted the event before a restart. Then this request is only a duplicate.
             let isKnown = dues[place]?.contains { $0.node == due.node && $0.replica == due.replica }
             if isKnown != true { dues[place, default: []].append(due) }
@@ -142,8 +142,9 @@ extension Cluster {
             return Violation(
                 "no write is acknowledged before it is synced",
                 "request \(call + 1) at node \(node.index), which needs commit \(clientPool.calls[call].commit) of "
-                    + "\(node.commitsAsked), \(node.commitsSynced) are synced")
-        case .notify, .close, .tune, .closeChannel, .seek, .hangUp, .wake, .keys, .tenants, .removed, .log, .disk,
+                    + "\(node.commitsRequested), \(node.commitsSynced) are synced")
+        case .notify, .close, .setChannel, .closeChannel, .resolveSeeds, .hangUp, .wake, .keys, .tenants, .removed,
+            .log, .disk,
             .leaving,
             .left:
             return nil

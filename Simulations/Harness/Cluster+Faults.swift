@@ -107,7 +107,7 @@ extension Cluster {
             if nodes[on].isRunning { crash(on) }
             statistics.add(.clones)
             nodes[of].wasCloned = true
-            nodes[of].commitsCloned = min(nodes[of].commitsAsked, nodes[of].commitsSynced + 1)
+            nodes[of].commitsCloned = min(nodes[of].commitsRequested, nodes[of].commitsSynced + 1)
             install(takeImage(of: nodes[of]), on: nodes[on])
             start(on)
         }

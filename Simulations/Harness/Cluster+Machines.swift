@@ -229,7 +229,7 @@ extension Node {
         scheduledAt = nil
         sessions = []
         logs = []
-        (commitsAsked, commitsSynced, commitsCloned) = (0, 0, 0)
+        (commitsRequested, commitsSynced, commitsCloned) = (0, 0, 0)
         (turnEndIsScheduled, hasPendingDiskResult, hasRecovered) = (false, false, false)
     }
 }

@@ -84,7 +84,7 @@ extension Cluster {
             end.lastArrival = max(end.lastArrival + 1, end.freeAt + delay)
             end.queuedBytes += frame.count
             end.queue.append(frame)
-            end.owesDrain = true
+            end.needsDrain = true
             eventQueue.add(.arrival(wire: wire, side: side), at: end.lastArrival)
         }
         scheduleDrain(wire, side)
@@ -92,7 +92,7 @@ extension Cluster {
 
     private func scheduleDrain(_ wire: Int, _ side: Int) {
         let end = wires[wire].ends[side]
-        guard end.owesDrain, !end.drainIsDue, end.isOpen else { return }
+        guard end.needsDrain, !end.drainIsDue, end.isOpen else { return }
         if end.isStalled, end.queuedBytes > Network.socketBuffer { return }
         let bytesPerMs = network.bytesPerMs(end.node, wires[wire].ends[1 - side].node)
         let allowance = UInt64(Network.drainMark) * 1_000 / bytesPerMs
@@ -103,13 +103,13 @@ extension Cluster {
     func drained(_ wire: Int, _ side: Int) {
         wires[wire].ends[side].drainIsDue = false
         let end = wires[wire].ends[side]
-        guard end.isOpen, end.owesDrain else { return }
+        guard end.isOpen, end.needsDrain else { return }
         let bytesPerMs = network.bytesPerMs(end.node, wires[wire].ends[1 - side].node)
         let waiting = end.freeAt > now ? (end.freeAt - now) * bytesPerMs / 1_000 : 0
         guard waiting <= UInt64(Network.drainMark), !(end.isStalled && end.queuedBytes > Network.socketBuffer) else {
             return scheduleDrain(wire, side)
         }
-        wires[wire].ends[side].owesDrain = false
+        wires[wire].ends[side].needsDrain = false
         feed(nodes[end.node], .linkDrained(linkID(wire, side)))
     }
 

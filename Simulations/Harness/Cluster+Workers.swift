@@ -106,19 +106,19 @@ extension Cluster {
         if workerPool.roll(2) == 0 {
             publish(key, "tasks.build", "started", at: home)
         } else {
-            publish(key, "action-requests", "started", about: key, wantsAnswer: true, at: home)
+            publish(key, "action-requests", "started", about: key, wantsResponse: true, at: home)
         }
     }
 
     @discardableResult
     func publish(
-        _ key: EventKey, _ topic: String, _ type: String, about request: EventKey? = nil, wantsAnswer: Bool = false,
+        _ key: EventKey, _ topic: String, _ type: String, about request: EventKey? = nil, wantsResponse: Bool = false,
         by agent: String = "agent-0", at node: Int
     ) -> Int {
         let correlation = request.map { ",\"correlation_id\":\"\($0.text)\"" } ?? ""
         let body =
             "{\"id\":\"\(key.text)\",\"topic\":\"\(topic)\",\"type\":\"\(type)\",\"source\":\"\(agent)\"\(correlation)"
-            + (wantsAnswer ? ",\"response_event\":\"done\"" : "") + ",\"data\":{}}"
+            + (wantsResponse ? ",\"response_event\":\"done\"" : "") + ",\"data\":{}}"
         let traits = Traits(topic, type, agent == "agent-0" ? 0 : .max)
         let place = ledger.add(PostedEvent(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: traits))
         statistics.add(.events)

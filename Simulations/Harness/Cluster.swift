@@ -291,12 +291,12 @@ final class Cluster {
                 hangUp(session)
                 lostNode(worker)
             }
-        case .tune(let id, let channel):
+        case .setChannel(let id, let channel):
             guard let session = session(id, at: node) else { return }
             if let client = session.client, session.channel != channel { tuned(client) }
-            session.tune(channel, after: session === node.observer ? 0 : node.observer.shown.count)
+            session.setChannel(channel, after: session === node.observer ? 0 : node.observer.shown.count)
         case .broadcast(let channel, let range, let mark):
-            let listeners = node.sessions.filter { $0.isOpen && $0.isTuned && $0.channel == channel }
+            let listeners = node.sessions.filter { $0.isOpen && $0.hasChannel && $0.channel == channel }
             show(bytes, range, mark: mark, to: listeners, of: node)
         case .notify(let id):
             guard let session = session(id, at: node) else { return }
@@ -323,7 +323,7 @@ final class Cluster {
             if level >= .warning, warnings.count < 1_000 { warnings.append("n\(node.index): \(text)") }
         case .disk(let job): takeJob(job, node)
         // Simulated seeds are addresses, so there are no host names to resolve.
-        case .leaving, .seek: break
+        case .leaving, .resolveSeeds: break
         // Tenants are not simulated. Each would be a separate cluster like this one.
         case .tenants, .removed: break
         case .left:

@@ -150,7 +150,7 @@ struct Disk: Sendable {
     private mutating func commit(_ bytes: [UInt8]) -> DiskResult {
         guard let current, append(bytes, to: current) else { return .full }
         sync(current)
-        return .committed(hasRoom: reserve())
+        return .committed(hasCapacity: reserve())
     }
 
     private mutating func makeSegment(_ number: UInt64, _ bytes: [UInt8]) -> DiskResult {
@@ -163,7 +163,7 @@ struct Disk: Sendable {
         current = file
         sync(file)
         syncDirectory()
-        return .committed(hasRoom: reserve())
+        return .committed(hasCapacity: reserve())
     }
 
     /// Appends all bytes, or returns false and appends nothing if they do not fit.

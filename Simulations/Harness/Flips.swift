@@ -66,7 +66,7 @@ struct Flips {
                 switch effect {
                 case .reply(_, let reply, let body): response = reply.status == 200 ? Array(effects.bytes[body]) : nil
                 case .log(let level, let text): if level >= .warning { words.append(text) }
-                case .disk(.commit), .disk(.segment): response = give(.disk(.committed(hasRoom: true))) ?? response
+                case .disk(.commit), .disk(.segment): response = give(.disk(.committed(hasCapacity: true))) ?? response
                 default: break
                 }
             }

@@ -156,7 +156,7 @@ struct Connection {
         /// The token of the running TCP_USER_TIMEOUT timer; nil if none is running.
         var waiting: Int?
         var waits = 0
-        var owesDrain = false
+        var needsDrain = false
         var drainIsDue = false
         /// Whether this end was closed gracefully and its queued frames are still being delivered.
         var isFlushing = false

@@ -74,7 +74,7 @@ final class Node {
     /// The damage to the disk since a node last recovered from it.
     var diskDamage = DiskDamage()
     /// The numbers of commits and segments that the current process has issued, and that the disk has synced.
-    var commitsAsked = 0
+    var commitsRequested = 0
     var commitsSynced = 0
     /// The last commit that a clone may have on its disk. An image can hold the commit that was being written.
     var commitsCloned = 0
@@ -200,7 +200,7 @@ final class Session {
     private(set) var openedAfter: Int
     private var tunes = 0
     /// Whether the subscription has taken effect.
-    var isTuned: Bool { worker == nil && (client != nil || tunes > (filter == nil && interests == nil ? 0 : 1)) }
+    var hasChannel: Bool { worker == nil && (client != nil || tunes > (filter == nil && interests == nil ? 0 : 1)) }
     /// The ledger indices of the received events, in delivery order.
     var shown: [Int] = []
     /// The position of each event in `shown`, by ledger index.
@@ -234,11 +234,11 @@ final class Session {
     }
 
     /// Moves the session to a channel. `shown` is the current length of the observer's history.
-    func tune(_ channel: ChannelID?, after shown: Int) {
+    func setChannel(_ channel: ChannelID?, after shown: Int) {
         self.channel = channel
-        let wasTuned = isTuned
+        let hadChannel = hasChannel
         tunes += 1
-        if isTuned, !wasTuned { openedAfter = shown }
+        if hasChannel, !hadChannel { openedAfter = shown }
     }
 
     /// Appends a delivered or recovered event to the history.

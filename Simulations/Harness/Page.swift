@@ -69,7 +69,9 @@ enum Page {
             })
         entries["notes"] = list(recorder.notes.map { note($0.note, number($0.at), recorder.names.count) })
         entries["beliefs"] = list(
-            recorder.changes.map { list([number($0.at), "\($0.observer)", "\($0.about)", "\($0.belief.rawValue)"]) })
+            recorder.changes.map {
+                list([number($0.at), "\($0.observer)", "\($0.about)", "\($0.observedState.rawValue)"])
+            })
         let samples = recorder.samples
         entries["samples"] = object([
             "at": list(samples.map { number($0.at) }),

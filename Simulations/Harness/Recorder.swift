@@ -24,7 +24,7 @@ final class Recorder {
     }
 
     /// The state of one machine's node in the membership view of a peer.
-    enum Belief: Int {
+    enum ObservedState: Int {
         case unknown, alive, suspect, dead, left
         /// The peer knows only an earlier process of the machine, and considers that one alive.
         case outdated
@@ -56,7 +56,7 @@ final class Recorder {
         var at: UInt64
         var observer: Int
         var about: Int
-        var belief: Belief
+        var observedState: ObservedState
     }
 
     private(set) var notes: [(at: UInt64, note: Note)] = []
@@ -72,7 +72,7 @@ final class Recorder {
     private static let maxSamples = 1_600
     private static let maxNotes = 100_000
 
-    private var beliefs: [[Belief]] = []
+    private var observedStates: [[ObservedState]] = []
     private var selves: [(life: Int, replica: String)] = []
 
     func note(_ note: Note, at time: UInt64) { if notes.count < Recorder.maxNotes { notes.append((time, note)) } }
@@ -99,7 +99,7 @@ final class Recorder {
         let nodes = cluster.nodes
         if names.isEmpty {
             names = nodes.map { "n\($0.index)" }
-            beliefs = nodes.map { _ in nodes.map { _ in .unknown } }
+            observedStates = nodes.map { _ in nodes.map { _ in .unknown } }
             selves = nodes.map { _ in (0, "") }
         }
         var vectors: [[String: Int]?] = []
@@ -141,10 +141,12 @@ final class Recorder {
             let current = memberViews.first { $0.replica == other.replica.description }
             let isOutdated =
                 current == nil && memberViews.contains { $0.name == "n\(other.index)" && $0.state == "alive" }
-            let belief = current.map { Belief($0.state) } ?? (isOutdated ? .outdated : .unknown)
-            guard belief != beliefs[node.index][other.index], changes.count < Recorder.maxNotes else { continue }
-            beliefs[node.index][other.index] = belief
-            changes.append(Change(at: time, observer: node.index, about: other.index, belief: belief))
+            let observedState = current.map { ObservedState($0.state) } ?? (isOutdated ? .outdated : .unknown)
+            guard observedState != observedStates[node.index][other.index], changes.count < Recorder.maxNotes else {
+                continue
+            }
+            observedStates[node.index][other.index] = observedState
+            changes.append(Change(at: time, observer: node.index, about: other.index, observedState: observedState))
         }
         var read: [String: Int] = [:]
         for (log, last) in memberViews.first(where: { $0.replica == own })?.read ?? [:] {

@@ -78,7 +78,7 @@ extension Effect {
         case .reply(let id, let reply, _): 21 ^ id.rawValue << 32 ^ UInt64(reply.status) << 8
         case .send(let id, _): 22 ^ id.rawValue << 32
         case .close(let id, let code, _): 23 ^ id.rawValue << 32 ^ UInt64(code) << 8
-        case .tune(let id, let channel): 24 ^ id.rawValue << 32 ^ UInt64(channel?.rawValue ?? .max) << 8
+        case .setChannel(let id, let channel): 24 ^ id.rawValue << 32 ^ UInt64(channel?.rawValue ?? .max) << 8
         case .broadcast(let channel, _, let mark): 25 ^ UInt64(channel.rawValue) << 8 ^ mark << 32
         case .closeChannel(let channel): 26 ^ UInt64(channel.rawValue) << 8
         case .datagram(let to, _): 27 ^ to.low << 8
@@ -90,7 +90,7 @@ extension Effect {
         case .left: 33
         case .leaving: 37
         case .keys(let secrets): 39 ^ UInt64(secrets.sealing.rawValue) << 8
-        case .seek: 38
+        case .resolveSeeds: 38
         case .removed: 47
         case .tenants(let names): 40 ^ UInt64(names.count) << 8
         case .disk: 34
@@ -107,7 +107,8 @@ extension Effect {
             .datagram(_, let range),
             .write(_, let range):
             range
-        case .stream, .notify, .close, .tune, .closeChannel, .dial, .seek, .hangUp, .wake, .keys, .tenants, .removed,
+        case .stream, .notify, .close, .setChannel, .closeChannel, .dial, .resolveSeeds, .hangUp, .wake, .keys,
+            .tenants, .removed,
             .log,
             .leaving,
             .left, .disk:
@@ -133,12 +134,13 @@ extension Effect {
         case .send(let id, let range): "session \(id.rawValue) gets \(range.count) B"
         case .message(let id, _, let range): "NATS client \(id.rawValue) gets \(range.count) B"
         case .close(let id, let code, let reason): "close session \(id.rawValue): \(code) \(reason)"
-        case .tune(let id, let channel): "session \(id.rawValue) on channel \(channel.map { "\($0.rawValue)" } ?? "-")"
+        case .setChannel(let id, let channel):
+            "session \(id.rawValue) on channel \(channel.map { "\($0.rawValue)" } ?? "-")"
         case .broadcast(let channel, let range, _): "channel \(channel.rawValue) gets \(range.count) B"
         case .closeChannel(let channel): "channel \(channel.rawValue) ends"
         case .datagram(let to, let range): "datagram to \(to) \(range.count) B"
         case .dial(let address): "dial \(address)"
-        case .seek: "look for the seeds"
+        case .resolveSeeds: "look for the seeds"
         case .write(let id, let range): "write to link \(id.rawValue) \(range.count) B"
         case .hangUp(let id, let flush): "hang up link \(id.rawValue)\(flush ? " after the last frame" : "")"
         case .wake(let instant): "wake at \(instant)"

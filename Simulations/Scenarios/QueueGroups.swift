@@ -208,7 +208,7 @@ struct SoormaCopies: Scenario {
         let first = cluster.openSoormaClient(at: 2)
         try cluster.run(milliseconds: 1_000)
         cluster.network.slow(0, 1, times: 200)
-        let place = cluster.publish(key, "action-requests", "started", about: key, wantsAnswer: true, at: 0)
+        let place = cluster.publish(key, "action-requests", "started", about: key, wantsResponse: true, at: 0)
         try cluster.run(milliseconds: 10)
         cluster.begin(.event(place, other: false), agent: 0, at: 1, level: .local)
         try expectRequest(at: first, "a request is delivered once")

@@ -142,6 +142,20 @@ def test_a_one_way_bridge_reports_refused_events(cells):
     assert same.returncode == 1 and "both clusters are called a" in same.stderr
 
 
+def test_a_rate_limit_delays_a_bridge_and_loses_nothing(cells):
+    a, b = cells["a"], cells["b"]
+    role = {"grants": ["relay topic >", "read topic >", "read cluster status", "read context >", "write context >"]}
+    assert b[0].request("PUT", "/api/access/roles/slow", json=role | {"limits": {"requests": 10}}).ok
+    token = b[0].post("/api/access/tokens", {"subject": "bridge", "roles": ["slow"]}).json()["token"]
+    bridge = Bridge(a, b, "--topic", "jobs.>", "--only", "send", "--all", HYPHA_BRIDGE_TOKEN=token)
+    poll(lambda: b[0].get("/api/context/bridges").json(), 10, "the bridge is connected")
+    poll(lambda: b[0].get("/api/cluster", headers={"Authorization": f"Bearer {token}"}).status_code == 429, 10, "the limit")
+    for _ in range(3):
+        a[0].emit({"topic": "jobs.build", "type": "t", "source": "ada"})
+    poll(lambda: len(jobs(b[0])) == 3, 60, "all events arrive")
+    assert "skipped" not in bridge.stop()
+
+
 def test_a_bridge_uses_tls_and_its_own_grants(edge, make_cluster, tmp_path):  # noqa: F811
     grants = "read topic jobs.>,relay topic jobs.>,read cluster status,read context bridges,write context bridges"
     token = edge.operate("token", "create", "bridge", "--can", grants).strip()

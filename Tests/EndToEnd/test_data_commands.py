@@ -43,7 +43,7 @@ def refused(done: subprocess.CompletedProcess) -> str:
 
 
 def test_check_accepts_an_intact_directory(filled):
-    """With the node running or stopped, `check` prints one line per file and "whole", exits with 0, and changes
+    """With the node running or stopped, `check` prints one line per file and "intact", exits with 0, and changes
     nothing.
     """
     for _ in range(2):
@@ -81,7 +81,7 @@ def test_show_reports_the_identity_and_size_of_the_data(filled):
         assert found["logs"].keys() == read.keys() | {me} and read.items() <= found["logs"].items()
         assert found["damage"] == [] and {file["name"] for file in found["files"]} == {p.name for p in files(filled.data)}
         text = succeeded(data_command("show", filled.data))
-        assert me in text and "whole" in text and str(len(now.events)) in text
+        assert me in text and "intact" in text and str(len(now.events)) in text
         if filled.running:
             filled.kill()
 

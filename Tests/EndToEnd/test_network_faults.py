@@ -171,7 +171,7 @@ class MembershipMonitor:
 
 def deaths_in_logs(cluster) -> list[str]:
     return [f"{node.name}: {line}" for node in cluster
-            for line in node.log_path.read_text().splitlines() if " is dead, says " in line]
+            for line in node.log_path.read_text().splitlines() if " is dead, according to " in line]
 
 
 def check_equal(cluster, accepted: set[str]) -> dict[str, dict]:

@@ -54,8 +54,10 @@ struct CostTests {
         let world = CostMeasure.settled(6, seed: 5, restMs: 1_000)
         world.cut(off: 3..<6)
         world.run(milliseconds: 60_000)
-        for (here, there) in [(0, 3), (2, 5), (3, 0), (5, 2)] { #expect(world.belief(of: here, about: there) == .dead) }
-        #expect(world.belief(of: 0, about: 2) == .alive && world.belief(of: 5, about: 3) == .alive)
+        for (here, there) in [(0, 3), (2, 5), (3, 0), (5, 2)] {
+            #expect(world.observedState(of: here, about: there) == .dead)
+        }
+        #expect(world.observedState(of: 0, about: 2) == .alive && world.observedState(of: 5, about: 3) == .alive)
         world.write(at: 0, [1])
         world.write(at: 5, [2])
         world.run(milliseconds: 1_000)

@@ -53,7 +53,7 @@ extension DiskResult {
         case .committed(true): "committed"
         case .committed(false): "short"
         case .full: "full"
-        case .room(let hasRoom): "room \(hasRoom)"
+        case .room(let hasCapacity): "room \(hasCapacity)"
         case .snapshotSaved(let number): "saved \(number)"
         case .snapshotLost(let number, _): "lost \(number)"
         case .failed: "failed"

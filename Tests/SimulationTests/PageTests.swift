@@ -47,12 +47,12 @@ struct PageTests {
     }
 
     @Test("Membership views are recorded as they change: alive, suspect, dead across a cut, and alive again")
-    func beliefs() throws {
+    func observedStates() throws {
         let recorder = Recorder()
         let plan = try Plan(text: "peers=2,profile=fast,agents=1,ms=9000/partition@500:0/heal@5000")
         let outcome = Outcome.of(RandomRun.self, seed: 3, keep: plan, recorder: recorder)
         #expect(outcome.violation == nil)
-        let changes = recorder.changes.filter { $0.observer == 0 && $0.about == 1 }.map(\.belief)
+        let changes = recorder.changes.filter { $0.observer == 0 && $0.about == 1 }.map(\.observedState)
         #expect(changes == [.alive, .suspect, .dead, .alive])
         #expect(recorder.samples.contains { ($0.missing[0] ?? 0) > 0 }, "the sides diverge")
         #expect(recorder.samples.last?.missing == [0, 0], "and are equal in the end")

@@ -124,7 +124,8 @@ public struct SWIM: Sendable {
                 nextTick = nil
                 effects.append(.left)
             // These concern TCP links, the roster and the logs, which only `Cluster` has.
-            case .pingOverLink, .roll, .forgotten, .rosterChanged, .verified, .seek, .visit, .meet, .summary: break
+            case .pingOverLink, .roll, .forgotten, .rosterChanged, .verified, .resolveSeeds, .visit, .meet, .summary:
+                break
             }
         }
         return effects

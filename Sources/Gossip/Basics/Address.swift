@@ -25,7 +25,7 @@ public struct Address: Hashable, Comparable, Sendable, CustomStringConvertible {
     public var ipv4: UInt32? { high == 0 && low >> 32 == 0xffff ? UInt32(truncatingIfNeeded: low) : nil }
 
     /// The multicast group for node discovery, in the organization-local scope (RFC 2365, section 6.2).
-    package static func everybody(port: UInt16) -> Address { Address(ipv4: 0xefff_4850, port: port) }
+    package static func multicastGroup(port: UInt16) -> Address { Address(ipv4: 0xefff_4850, port: port) }
 
     /// Whether this is an IPv4 multicast address (RFC 5771).
     package var isGroup: Bool { ipv4.map { $0 >> 28 == 14 } ?? false }

@@ -23,14 +23,14 @@ extension Cluster {
     /// the caller must process the new entries in `log` afterwards.
     package mutating func nextStamp(now: Instant) -> HybridTimestamp {
         let clockMs = stampClockMs(now)
-        if owesWriterEntry { writePreamble(clockMs: clockMs) }
+        if needsWriterEntry { writePreamble(clockMs: clockMs) }
         return HybridTimestamp(time: hybrid.next(physicalMilliseconds: clockMs), replica: replication.log.me)
     }
 
     /// Writes the `EntryKind.writer` entry, which records this node's id and clock offset. Also retires the node's
     /// earlier logs, to keep version vectors short.
     private mutating func writePreamble(clockMs: UInt64) {
-        owesWriterEntry = false
+        needsWriterEntry = false
         let (node, earlier) = (replication.node, log.namedLogs(of: replication.node).filter { $0 != log.me })
         var body: [UInt8] = []
         body.append(replica: node)
@@ -53,7 +53,7 @@ extension Cluster {
 
     mutating func setLead(_ leadMs: UInt64) {
         replication.log.leads.setOwn(leadMs, from: hybrid.last)
-        owesWriterEntry = log.node(of: log.me) != replication.node || log.leads.leadMs(of: log.me) != leadMs
+        needsWriterEntry = log.node(of: log.me) != replication.node || log.leads.leadMs(of: log.me) != leadMs
     }
 
     private func stampClockMs(_ now: Instant) -> UInt64 {

@@ -33,7 +33,7 @@ extension Cluster {
             return keep(Array(out[range]), for: peer, now: now)
         }
         if !mesh.isFull, !mesh.isNeeded(peer), let member = membership.member(peer),
-            mesh.seek(member, for: .frames, now: now) != nil
+            mesh.connect(member, for: .frames, now: now) != nil
         {
             sendPurpose(link, into: &effects, &out)
         }

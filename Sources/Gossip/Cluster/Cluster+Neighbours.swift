@@ -82,7 +82,7 @@ extension Cluster {
         while lacking > 0, let member = membership.randomPresentMember(besides: taken) {
             taken.insert(member.replica)
             lacking -= 1
-            if let link = mesh.seek(member, for: .entries, now: now) { sendPurpose(link, into: &effects, &out) }
+            if let link = mesh.connect(member, for: .entries, now: now) { sendPurpose(link, into: &effects, &out) }
         }
     }
 
@@ -171,7 +171,7 @@ extension Cluster {
     /// Queues a frame for a member without a link, and requests a link. Returns false if the frame cannot be queued.
     mutating func keep(_ frame: [UInt8], for peer: ReplicaID, now: Instant) -> Bool {
         guard !mesh.isFull, let member = membership.member(peer), member.isPresent else { return false }
-        _ = mesh.seek(member, for: .frames, now: now)
+        _ = mesh.connect(member, for: .frames, now: now)
         return outbox.add(frame, to: peer)
     }
 
@@ -192,7 +192,7 @@ extension Cluster {
             chosen.append(member)
         }
         for member in chosen {
-            if let link = mesh.seek(member, for: .frames, now: now) { sendPurpose(link, into: &effects, &out) }
+            if let link = mesh.connect(member, for: .frames, now: now) { sendPurpose(link, into: &effects, &out) }
         }
     }
 
@@ -210,14 +210,14 @@ extension Cluster {
 
     // MARK: - Notices
 
-    /// Broadcasts a change of this node's state, or with `isWhole` the full state. `bodies` are frame bodies of this
+    /// Broadcasts a change of this node's state, or with `isComplete` the full state. `bodies` are frame bodies of this
     /// type.
     package mutating func announce(
-        _ type: Frame.FrameType, _ bodies: [[UInt8]], isWhole: Bool, into effects: inout [Effect],
+        _ type: Frame.FrameType, _ bodies: [[UInt8]], isComplete: Bool, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
         let key = Notices.Key(origin: membership.me.replica, type: type.rawValue)
-        let notice = notices.add(key, bodies, isWhole: isWhole, of: membership.me)
+        let notice = notices.add(key, bodies, isComplete: isComplete, of: membership.me)
         send(notice, on: mesh.linkIDs.filter { mesh.peer(on: $0) != nil }, into: &effects, &out)
     }
 
@@ -229,8 +229,8 @@ extension Cluster {
     }
 
     /// Whether the next announcement should carry the full state.
-    package func isWholeDue(_ type: Frame.FrameType) -> Bool {
-        notices.isWholeDue(Notices.Key(origin: membership.me.replica, type: type.rawValue))
+    package func isFullStateDue(_ type: Frame.FrameType) -> Bool {
+        notices.isFullStateDue(Notices.Key(origin: membership.me.replica, type: type.rawValue))
     }
 
     /// Sends this node's full state to a peer after `Effect.linked`. In a large cluster, members that join later

@@ -79,7 +79,7 @@ extension Cluster {
         guard !mesh.isFull, replication.links.count >= min(count - 1, Mesh.choices(members: count)) else { return }
         let sought = mesh.sought
         for member in membership.members where !sought.contains(member.replica) {
-            _ = mesh.seek(member, for: .frames, now: now)
+            _ = mesh.connect(member, for: .frames, now: now)
         }
     }
 

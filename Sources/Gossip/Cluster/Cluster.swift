@@ -44,7 +44,7 @@ package struct Cluster: Sendable {
         /// Open a TCP connection.
         case dial(Address)
         /// Some seeds are unresponsive. Resolve their names again, and pass any change with `Input.seeds`.
-        case seek
+        case resolveSeeds
         /// Write one frame to a link.
         case write(LinkID, Range<Int>)
         /// Close a link.
@@ -191,7 +191,7 @@ package struct Cluster: Sendable {
     private let startedMs: UInt64
     let maxSkewMs: UInt64
     /// Whether the next entry must be preceded by an `EntryKind.writer` entry.
-    var owesWriterEntry = false
+    var needsWriterEntry = false
     private var skewLogThrottle = LogThrottle<ReplicaID>()
 
     /// Creates a starting node, which knows only its seeds and the remembered members.
@@ -451,7 +451,7 @@ package struct Cluster: Sendable {
                 if !member.isPresent { clock.forget(member.replica) }
             case .roll(let peer, let roster, let isResponse): roll = (peer, roster, isResponse)
             case .verified(let peer): mesh.verify(peer, now: now)
-            case .seek: effects.append(.seek)
+            case .resolveSeeds: effects.append(.resolveSeeds)
             case .visit(let address): mesh.visit(address, isSeed: true, now: now, into: &meshEffects)
             case .meet(let address): meet(address, now: now)
             case .rosterChanged: memberChanges += 1
@@ -571,7 +571,7 @@ package struct Cluster: Sendable {
                 // Without this peer, all remaining ones may have the newest key.
                 chooseKey(into: &effects)
                 unlinked(peer, into: &effects)
-                effects.append(.log(.info, "link to \(membership.member(peer)?.name ?? "\(peer)") is gone"))
+                effects.append(.log(.info, "link to \(membership.member(peer)?.name ?? "\(peer)") was closed"))
             case .log(let severity, let text): effects.append(.log(severity, text))
             }
         }

@@ -47,13 +47,14 @@ struct Notices: Sendable {
         func notices(_ key: Key, after number: UInt64) -> [Notice] {
             let first = last - UInt64(changes.count)
             var found: [Notice] = []
-            func add(_ number: UInt64, _ bodies: [[UInt8]], isWhole: Bool) {
+            func add(_ number: UInt64, _ bodies: [[UInt8]], isComplete: Bool) {
                 found.append(
-                    Notice(key: key, epoch: epoch, nonce: nonce, number: number, isWhole: isWhole, bodies: bodies))
+                    Notice(key: key, epoch: epoch, nonce: nonce, number: number, isComplete: isComplete, bodies: bodies)
+                )
             }
-            if let whole, number < first { add(first, whole, isWhole: true) }
+            if let whole, number < first { add(first, whole, isComplete: true) }
             for (i, change) in changes.enumerated() where first + UInt64(i) >= number {
-                add(first + UInt64(i) + 1, change, isWhole: false)
+                add(first + UInt64(i) + 1, change, isComplete: false)
             }
             return found
         }
@@ -74,12 +75,12 @@ struct Notices: Sendable {
         let epoch: UInt64
         let nonce: UInt64
         let number: UInt64
-        let isWhole: Bool
+        let isComplete: Bool
         var bodies: [[UInt8]]
 
-        init(key: Key, epoch: UInt64, nonce: UInt64, number: UInt64, isWhole: Bool, bodies: [[UInt8]]) {
+        init(key: Key, epoch: UInt64, nonce: UInt64, number: UInt64, isComplete: Bool, bodies: [[UInt8]]) {
             (self.key, self.epoch, self.nonce) = (key, epoch, nonce)
-            (self.number, self.isWhole, self.bodies) = (number, isWhole, bodies)
+            (self.number, self.isComplete, self.bodies) = (number, isComplete, bodies)
         }
 
         init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
@@ -89,7 +90,7 @@ struct Notices: Sendable {
             guard Frame.FrameType.ofNode.contains(key.type) else { throw .badValue(field: "type") }
             number = try cursor.varint(bytes)
             guard number < VersionVector.sequences.upperBound else { throw .badValue(field: "number") }
-            isWhole = try cursor.u8(bytes) & 1 == 1
+            isComplete = try cursor.u8(bytes) & 1 == 1
             bodies = []
             while cursor.remaining > 0 {
                 let body = try cursor.block(bytes, limit: Frame.maximumBytes)
@@ -103,7 +104,7 @@ struct Notices: Sendable {
             out.append(littleEndian: nonce)
             out.append(key.type)
             out.append(varint: number)
-            out.append(isWhole ? 1 : 0)
+            out.append(isComplete ? 1 : 0)
             for body in bodies {
                 out.append(varint: UInt64(body.count))
                 out += body
@@ -112,7 +113,7 @@ struct Notices: Sendable {
     }
 
     /// The full state is resent once the changes exceed both this multiple of its size and `minimumChangeBytes`.
-    private static let changesPerWhole = 2
+    private static let changesPerFullState = 2
     private static let minimumChangeBytes = 64 << 10
     /// The maximum size of another node's series. A larger one is emptied, and stays incomplete until that node resends
     /// its full state.
@@ -132,19 +133,19 @@ struct Notices: Sendable {
     private(set) var bytes = 0
 
     /// Whether the changes have grown large enough to be replaced by the full state.
-    func isWholeDue(_ key: Key) -> Bool {
+    func isFullStateDue(_ key: Key) -> Bool {
         guard let known = series[key] else { return false }
-        return known.changeBytes > max(known.wholeBytes * Self.changesPerWhole, Self.minimumChangeBytes)
+        return known.changeBytes > max(known.wholeBytes * Self.changesPerFullState, Self.minimumChangeBytes)
     }
 
-    /// Appends a change to this node's own series, and returns the notice to broadcast. With `isWhole`, `bodies` is the
+    /// Appends a change to this node's own series, and returns the notice to broadcast. With `isComplete`, `bodies` is the
     /// full state after the change.
-    mutating func add(_ key: Key, _ bodies: [[UInt8]], isWhole: Bool, of me: Member) -> Notice {
+    mutating func add(_ key: Key, _ bodies: [[UInt8]], isComplete: Bool, of me: Member) -> Notice {
         var own = series[key] ?? Series(epoch: me.incarnation.epoch, nonce: me.nonce)
-        if isWhole { own.set(bodies, at: own.last + 1) } else { own.add(bodies) }
+        if isComplete { own.set(bodies, at: own.last + 1) } else { own.add(bodies) }
         keep(own, key)
         return Notice(
-            key: key, epoch: own.epoch, nonce: own.nonce, number: own.last, isWhole: isWhole, bodies: bodies)
+            key: key, epoch: own.epoch, nonce: own.nonce, number: own.last, isComplete: isComplete, bodies: bodies)
     }
 
     /// Compacts this node's own series into its current full state, without advancing the sequence number.
@@ -152,7 +153,7 @@ struct Notices: Sendable {
         var own = series[key] ?? Series(epoch: me.incarnation.epoch, nonce: me.nonce)
         own.set(state, at: own.last)
         keep(own, key)
-        return Notice(key: key, epoch: own.epoch, nonce: own.nonce, number: own.last, isWhole: true, bodies: state)
+        return Notice(key: key, epoch: own.epoch, nonce: own.nonce, number: own.last, isComplete: true, bodies: state)
     }
 
     /// Adds a notice from another node. Returns whether it is new and directly follows the known series.
@@ -172,10 +173,11 @@ struct Notices: Sendable {
             known = nil
         }
         let isNext =
-            notice.isWhole ? notice.number > known?.last ?? 0 || known == nil : notice.number == (known?.last ?? 0) + 1
+            notice.isComplete
+            ? notice.number > known?.last ?? 0 || known == nil : notice.number == (known?.last ?? 0) + 1
         guard isNext else { return false }
         var next = known ?? Series(epoch: notice.epoch, nonce: notice.nonce, replaced: replaced)
-        if notice.isWhole { next.set(notice.bodies, at: notice.number) } else { next.add(notice.bodies) }
+        if notice.isComplete { next.set(notice.bodies, at: notice.number) } else { next.add(notice.bodies) }
         if next.bytes > Self.maximumBytes || bytes > Self.maximumTotal {
             refused += 1
             next.set([], at: notice.number)

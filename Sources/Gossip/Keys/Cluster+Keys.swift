@@ -228,13 +228,13 @@ extension Cluster {
         case .datagram(let text):
             forwardToMembership(.datagram(from: from), text.span.bytes, now: now, into: &effects, &out)
             seal!.endResponse()
-        case .response(let response, let isProof):
+        case .response(let response, let provesKey):
             let start = out.count
             out += response
             effects.append(.datagram(to: from, start..<out.count))
             // The peer sent a challenge, so it has a key but discarded our datagram. Open a link in case the nodes have
             // not met, and repeat any pending ping.
-            guard isProof else { break }
+            guard provesKey else { break }
             if mesh.isFull || !membership.isPresent(at: from) { meet(from, now: now) }
             forwardToMembership(.unread(at: from), RawSpan(), now: now, into: &effects, &out)
         // The datagram came from this node, so a seed may be its own address. Dial it to confirm that with a handshake.

@@ -42,9 +42,9 @@ package struct DatagramSeal: Sendable {
     enum Opened {
         /// The plaintext of an authentic, recent datagram.
         case datagram([UInt8])
-        /// Send these bytes back. `isProof` means that they respond to a challenge, so the sender discarded this node's
+        /// Send these bytes back. `provesKey` means that they respond to a challenge, so the sender discarded this node's
         /// previous datagram.
-        case response([UInt8], isProof: Bool)
+        case response([UInt8], provesKey: Bool)
         /// The datagram is one of this node's own.
         case own
         /// There is nothing to deliver or to send.
@@ -227,7 +227,7 @@ package struct DatagramSeal: Sendable {
             let mark = bytes.unsafeLoad(fromByteOffset: 1, as: UInt8.self)
             let dropped = droppedKeys.filter { UInt8(truncatingIfNeeded: $0.id.rawValue) == mark }
             guard !dropped.isEmpty, !isKnown || admitsUnknownSalt(now) else { return .nothing }
-            return .response(refusal(of: bytes, under: dropped[Int(counter % UInt64(dropped.count))]), isProof: false)
+            return .response(refusal(of: bytes, under: dropped[Int(counter % UInt64(dropped.count))]), provesKey: false)
         }
         if isKnown { accept(salt, counter, id, key, now: now) }
         let isRecent = senders[salt].map { $0.window.delayMs(of: counter, now: now) <= maxDelayMs } ?? false
@@ -240,9 +240,9 @@ package struct DatagramSeal: Sendable {
         case .datagram:
             counters.challenged += 1
             let text = challenge(salt, from, period: period)
-            return .response(response(.challenge, text, under: id, now: now), isProof: false)
+            return .response(response(.challenge, text, under: id, now: now), provesKey: false)
         case .challenge:
-            return .response(response(.proof, text, under: id, now: now), isProof: true)
+            return .response(response(.proof, text, under: id, now: now), provesKey: true)
         case .proof:
             guard [period, max(period, 1) - 1].contains(where: { challenge(salt, from, period: $0) == text }) else {
                 counters.replayed += 1

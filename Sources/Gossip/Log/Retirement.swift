@@ -159,7 +159,7 @@ extension Replication {
             let agree =
                 writer == node
                 || (isRelaying
-                    ? isReadByEverybody(entry, others.known)
+                    ? isReadByAllMembers(entry, others.known)
                     : others.present.allSatisfy { peer in
                         links.contains { $0.peer == peer && log.head(of: replica, in: $0.vector) == head }
                     })

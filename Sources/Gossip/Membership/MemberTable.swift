@@ -35,7 +35,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
     }
 
     /// The part of a record that depends on the observing node. The rest is in the shared `MemberDirectory`.
-    struct Belief: Sendable {
+    struct ObservedState: Sendable {
         let incarnation: Incarnation
         let state: MemberState
         let finding: Membership.Finding
@@ -60,7 +60,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
     /// The attributes of all members, including this node at index `mine`.
     private var directory = MemberDirectory()
     private var mine = 0
-    private(set) var beliefs: [Belief] = []
+    private(set) var observedStates: [ObservedState] = []
     private(set) var census = Census()
 
     /// A table without other members.
@@ -71,31 +71,34 @@ struct MemberTable: RandomAccessCollection, Sendable {
     init(me: Member, among directory: MemberDirectory, now: Instant) {
         (self.directory, mine) = (directory, directory.position(of: me.replica))
         precondition(directory.ids[mine] == me.replica, "\(me.replica) is not in the directory")
-        beliefs = Array(
-            repeating: Belief(Record(member: me, accuser: me.replica, forgetAt: now)), count: directory.ids.count - 1)
+        observedStates = Array(
+            repeating: ObservedState(Record(member: me, accuser: me.replica, forgetAt: now)),
+            count: directory.ids.count - 1)
         for at in indices { tally(at, 1) }
     }
 
     var startIndex: Int { 0 }
-    var endIndex: Int { beliefs.count }
+    var endIndex: Int { observedStates.count }
 
     subscript(at: Int) -> Record {
         get {
-            let (entry, belief) = (directory.entries[listed(at)], beliefs[at])
+            let (entry, observedState) = (directory.entries[listed(at)], observedStates[at])
             var member = Member(
                 replica: replica(at), name: entry.name, gossip: entry.gossip, http: entry.http,
-                incarnation: belief.incarnation, state: belief.state, isDurable: entry.isDurable, nonce: entry.nonce,
-                since: belief.since, protocols: entry.protocols, extra: entry.extra)
-            (member.isPending, member.isImpaired) = (belief.isPending, belief.isImpaired)
+                incarnation: observedState.incarnation, state: observedState.state, isDurable: entry.isDurable,
+                nonce: entry.nonce,
+                since: observedState.since, protocols: entry.protocols, extra: entry.extra)
+            (member.isPending, member.isImpaired) = (observedState.isPending, observedState.isImpaired)
             return Record(
-                member: member, finding: belief.finding, accuser: belief.accuser, forgetAt: belief.forgetAt,
-                isUDPBlocked: belief.isUDPBlocked, cookie: entry.cookie, isVerified: belief.isVerified)
+                member: member, finding: observedState.finding, accuser: observedState.accuser,
+                forgetAt: observedState.forgetAt,
+                isUDPBlocked: observedState.isUDPBlocked, cookie: entry.cookie, isVerified: observedState.isVerified)
         }
         set {
             tally(at, -1)
             let entry = MemberDirectory.Entry(newValue.member, cookie: newValue.cookie)
             if entry != directory.entries[listed(at)] { directory.replace(at: listed(at), with: entry) }
-            beliefs[at] = Belief(newValue)
+            observedStates[at] = ObservedState(newValue)
             tally(at, 1)
         }
     }
@@ -128,7 +131,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         let at = position(of: record.member.replica)
         if record.member.replica < directory.ids[mine] { mine += 1 }
         directory.add(record.member, cookie: record.cookie)
-        beliefs.insert(Belief(record), at: at)
+        observedStates.insert(ObservedState(record), at: at)
         tally(at, 1)
     }
 
@@ -136,7 +139,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         let record = self[at]
         tally(at, -1)
         directory.remove(at: listed(at))
-        beliefs.remove(at: at)
+        observedStates.remove(at: at)
         if at < mine { mine -= 1 }
         return record
     }
@@ -169,10 +172,10 @@ struct MemberTable: RandomAccessCollection, Sendable {
     /// Adds a member to the census (`sign` is 1) or subtracts it (-1).
     private mutating func tally(_ at: Int, _ sign: Int) {
         if directory.entries[listed(at)].protocols != directory.entries[mine].protocols { census.foreign += sign }
-        guard beliefs[at].isPresent else { return }
+        guard observedStates[at].isPresent else { return }
         census.present += sign
-        if beliefs[at].state == .alive { census.alive += sign }
-        census.lives &+= UInt64(truncatingIfNeeded: sign) &* beliefs[at].incarnation.memberHash(of: replica(at))
+        if observedStates[at].state == .alive { census.alive += sign }
+        census.lives &+= UInt64(truncatingIfNeeded: sign) &* observedStates[at].incarnation.memberHash(of: replica(at))
     }
 
     /// Traps if the directory or the census contradicts the beliefs (`Cluster.checkInvariants`).

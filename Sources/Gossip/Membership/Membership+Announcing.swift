@@ -6,7 +6,7 @@ extension Membership {
     /// so partitions heal automatically.
     mutating func announceRound(now: Instant, into effects: inout Effects) {
         let unanswered = seeds.filter { !$0.isMe && !isPresent($0.respondedBy) }.map(\.address)
-        if !unanswered.isEmpty { effects.list.append(.seek) }
+        if !unanswered.isEmpty { effects.list.append(.resolveSeeds) }
         // Unverified addresses may be forged, so they are contacted less often.
         let isUnverifiedDue = now >= nextVisit
         var dead: [Address] = []
@@ -51,11 +51,12 @@ extension Membership {
     }
 
     /// Returns the members that satisfy `fits`, or a random sample of `count` of them if the table is larger than that.
-    private mutating func sample(_ count: Int, where fits: (MemberTable.Belief) -> Bool) -> [Record] {
+    private mutating func sample(_ count: Int, where fits: (MemberTable.ObservedState) -> Bool) -> [Record] {
         let table = records
         let found =
             table.count > count
-            ? table.draw(count, &rng) { fits(table.beliefs[$0]) } : table.indices.filter { fits(table.beliefs[$0]) }
+            ? table.draw(count, &rng) { fits(table.observedStates[$0]) }
+            : table.indices.filter { fits(table.observedStates[$0]) }
         return found.map { table[$0] }
     }
 
@@ -67,7 +68,7 @@ extension Membership {
         guard searches < 3 || now >= nextSearch else { return }
         searches += 1
         nextSearch = now.advanced(milliseconds: 60_000)
-        announce(to: .everybody(port: me.gossip.port), now: now, into: &effects)
+        announce(to: .multicastGroup(port: me.gossip.port), now: now, into: &effects)
     }
 
     static func seeds(at addresses: [Address], _ limits: Limits) -> [Seed] {
@@ -185,8 +186,9 @@ extension Membership {
     /// Whether a member is a gossip target. Recently dead members are included, so that one that is in fact alive
     /// learns of its death and refutes it.
     func receivesGossip(_ at: Int, now: Instant) -> Bool {
-        let belief = records.beliefs[at]
-        return belief.isPresent || belief.state == .dead && now.milliseconds(since: belief.since) < scaled(30_000)
+        let observedState = records.observedStates[at]
+        return observedState.isPresent
+            || observedState.state == .dead && now.milliseconds(since: observedState.since) < scaled(30_000)
     }
 
     /// Sends new rumors to random members. Sends nothing if there are none.
@@ -226,7 +228,7 @@ extension Membership {
 
     mutating func sendLeaveMessages(now: Instant, into effects: inout Effects) {
         guard case .leaving(let rounds) = phase, now >= nextGossip else { return }
-        let peers = records.draw(Self.leaveFanout, &rng) { [records] in records.beliefs[$0].isPresent }.map {
+        let peers = records.draw(Self.leaveFanout, &rng) { [records] in records.observedStates[$0].isPresent }.map {
             records[$0].member
         }
         for peer in peers { send(.gossip, to: peer.gossip, first: myRumor, now: now, into: &effects) }

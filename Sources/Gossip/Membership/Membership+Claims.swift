@@ -152,9 +152,10 @@ extension Membership {
         switch claim.state {
         case .alive: effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) is alive again"))
         case .suspect: effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) is suspected by \(by)"))
-        case .dead: effects.list.append(.log(.warning, "\(claim.name) (\(claim.replica)) is dead, says \(by)"))
+        case .dead: effects.list.append(.log(.warning, "\(claim.name) (\(claim.replica)) is dead, according to \(by)"))
         case .left: effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) left"))
-        case .removed: effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) is removed, says \(by)"))
+        case .removed:
+            effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) was removed, according to \(by)"))
         }
         if claim.state == .dead { counters.deaths += 1 }
         if claim.state >= .dead { enforceDepartedLimit(now: now, into: &effects) }
@@ -229,7 +230,7 @@ extension Membership {
             if claim.state >= .dead || isReplaced, epoch < .max {
                 // The clone is gone, but peers keep its record and notices until this node moves to a later epoch.
                 counters.refutations += 1
-                return outlive(epoch: epoch, "a copy of this node ran in that epoch", into: &effects)
+                return advanceEpoch(epoch: epoch, "a copy of this node ran in that epoch", into: &effects)
             }
         }
         if claim.incarnation.epoch < me.incarnation.epoch {
@@ -242,7 +243,7 @@ extension Membership {
         else { return }
         counters.refutations += 1
         guard claim.incarnation.counter < .max else {
-            return outlive(
+            return advanceEpoch(
                 epoch: claim.incarnation.epoch, "it was reported \(claim.state) at the highest incarnation number",
                 into: &effects)
         }
@@ -254,7 +255,7 @@ extension Membership {
     }
 
     /// Moves this node to the epoch after `epoch`, which supersedes all claims up to that epoch.
-    mutating func outlive(epoch: UInt64, _ why: String, into effects: inout Effects) {
+    mutating func advanceEpoch(epoch: UInt64, _ why: String, into effects: inout Effects) {
         guard phase == .present, epoch >= me.incarnation.epoch, epoch < .max else { return }
         me.incarnation = Incarnation(epoch: epoch + 1)
         gossipSelf()
@@ -324,7 +325,9 @@ extension Membership {
             effects.list.append(.rosterChanged)
         }
         guard census.present < records.count else { return }
-        let expired = records.indices.filter { !records.beliefs[$0].isPresent && now >= records.beliefs[$0].forgetAt }
+        let expired = records.indices.filter {
+            !records.observedStates[$0].isPresent && now >= records.observedStates[$0].forgetAt
+        }
         for replica in expired.map({ records.replica($0) }) { drop(replica, into: &effects) }
     }
 

@@ -20,12 +20,14 @@ extension Membership {
     }
 
     /// The state of another member, without copying its record.
-    func state(of replica: ReplicaID) -> MemberState? { index(of: replica).map { records.beliefs[$0].state } }
+    func state(of replica: ReplicaID) -> MemberState? { index(of: replica).map { records.observedStates[$0].state } }
 
     /// Checks that the probe ring holds exactly the present members. It compares sums of ids to avoid building a set.
     private func checkProbes() {
         var difference = ring.order.reduce(0) { $0 &+ $1.rawValue }
-        for at in records.indices where records.beliefs[at].isPresent { difference &-= records.replica(at).rawValue }
+        for at in records.indices where records.observedStates[at].isPresent {
+            difference &-= records.replica(at).rawValue
+        }
         precondition(
             ring.order.count == census.present && difference == 0,
             "the \(ring.order.count) members in the probe ring are not the \(census.present) present ones")

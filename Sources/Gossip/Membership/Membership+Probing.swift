@@ -89,7 +89,7 @@ extension Membership {
     /// Advances the current probe, and starts a new one every probe interval times the local health multiplier.
     mutating func advanceProbe(now: Instant, into effects: inout Effects) {
         if var current = probe {
-            if let askAt = current.indirectProbesAt, now >= askAt {
+            if let requestAt = current.indirectProbesAt, now >= requestAt {
                 startIndirectProbes(&current, now: now, into: &effects)
                 probe = current
             } else if current.indirectProbesAt == nil, now >= current.endsAt {
@@ -126,7 +126,7 @@ extension Membership {
         guard let at = index(of: current.target) else { return current.indirectProbesAt = nil }
         let target = records[at].member
         let helpers = records.draw(profile.indirectProbes, &rng) { [records] in
-            $0 != at && records.beliefs[$0].state == .alive
+            $0 != at && records.observedStates[$0].state == .alive
         }.map { records[$0].member }
         // A late tick must not shorten the time for the indirect probes.
         let graceMs = (profile.probeIntervalMs - min(profile.probeTimeoutMs, profile.probeIntervalMs))

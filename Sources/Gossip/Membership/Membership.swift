@@ -76,7 +76,7 @@ package struct Membership: Sendable {
         /// A member's address has been verified.
         case verified(ReplicaID)
         /// Some seeds are unresponsive. Resolve their names again, and pass any change with `Input.seeds`.
-        case seek
+        case resolveSeeds
         /// A seed does not respond to datagrams. Open a link to it, to diagnose the reason.
         case visit(Address)
         /// An unauthenticated node may be at this address. Open a link to it, so that the handshake identifies it.
@@ -329,7 +329,7 @@ package struct Membership: Sendable {
             if let at = index(of: member.replica) { records[at].cookie = cookie }
         case .unread(let address): repeatPing(to: address, now: now, into: &effects)
         case .outlived(let epoch):
-            outlive(epoch: epoch, "another process with this node's id is giving it up", into: &effects)
+            advanceEpoch(epoch: epoch, "another process with this node's id is giving it up", into: &effects)
         case .own(let address):
             for i in seeds.indices where seeds[i].address == address { seeds[i].isMe = true }
         case .seeds(let addresses): setSeeds(addresses, now: now)
@@ -422,8 +422,8 @@ extension Membership {
     }
 
     /// Whether no member is dead, and every seed is either this node or a present member.
-    package var isWhole: Bool {
-        (census.present == records.count || !records.beliefs.contains { $0.state == .dead })
+    package var isComplete: Bool {
+        (census.present == records.count || !records.observedStates.contains { $0.state == .dead })
             && seeds.allSatisfy { $0.isMe || isPresent(at: $0.address) || isPresent($0.respondedBy) }
     }
 
@@ -454,15 +454,15 @@ extension Membership {
 
     /// The ids of the other present members, in order.
     var presentPeers: [ReplicaID] {
-        records.indices.filter { records.beliefs[$0].isPresent }.map { records.replica($0) }
+        records.indices.filter { records.observedStates[$0].isPresent }.map { records.replica($0) }
     }
 
     /// The other members, classified for garbage collection and log retirement.
     var others: Replication.Others {
         var (known, writing): ([ReplicaID], [ReplicaID]) = ([], [])
-        for at in records.indices where records.beliefs[at].state != .removed {
+        for at in records.indices where records.observedStates[at].state != .removed {
             var mayWrite = true
-            if !records.beliefs[at].isPresent {
+            if !records.observedStates[at].isPresent {
                 let member = records[at].member
                 mayWrite = member.state != .left || member.isDurable
                 // Skip a dead member whose address another process now uses. It is gone permanently, or will return at

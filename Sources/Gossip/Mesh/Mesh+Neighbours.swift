@@ -58,7 +58,7 @@ extension Mesh {
 
     /// Requests a link to a member for a purpose. Returns an existing link whose purpose has changed, so that the
     /// caller notifies the peer.
-    mutating func seek(_ member: Member, for purpose: Purpose, now: Instant) -> LinkID? {
+    mutating func connect(_ member: Member, for purpose: Purpose, now: Instant) -> LinkID? {
         guard let at = target(member, now: now) else { return nil }
         if purpose == .entries {
             nextChoice = now.advanced(milliseconds: profile.dialIntervalMs / Self.choicesPerDial)

@@ -214,7 +214,7 @@ extension Replication {
     }
 
     /// In a large cluster: whether every known member has applied all of the given node's entries that this node has.
-    package func isReadByEverybody(_ node: ReplicaID) -> Bool {
+    package func isReadByAllMembers(_ node: ReplicaID) -> Bool {
         log.allLogs(of: node).allSatisfy { log.latestTime(of: $0, at: log.head(of: $0)) <= survey.settled }
     }
 
@@ -225,12 +225,12 @@ extension Replication {
     /// Whether every member of the roster has read an entry, as far as this node can tell.
     func isReadByRoster(_ entry: VersionVector.Entry, _ others: Others) -> Bool {
         guard !others.hasAbsent else { return false }
-        guard isRelaying else { return isReadByEverybody(entry, others.known) }
+        guard isRelaying else { return isReadByAllMembers(entry, others.known) }
         return log.latestTime(of: entry.replica, at: entry.sequence) <= survey.settledForRoster
     }
 
     /// Whether every known member has read an entry, as far as this node can tell.
-    func isReadByEverybody(_ entry: VersionVector.Entry, _ known: [ReplicaID]) -> Bool {
+    func isReadByAllMembers(_ entry: VersionVector.Entry, _ known: [ReplicaID]) -> Bool {
         if isRelaying { return log.latestTime(of: entry.replica, at: entry.sequence) <= survey.settled }
         return known.allSatisfy { peer in
             log.head(of: entry.replica, in: stability.vector(of: peer) ?? VersionVector()) >= entry.sequence

@@ -8,6 +8,8 @@ import JSON
 /// the target together with the source's cursor, in one atomic request. After any outage it therefore resumes exactly
 /// where it stopped.
 package final class BridgeLane: Sendable {
+    /// The statuses that a retry cannot change, because they are about the event itself.
+    private static let rejections = [400, 403, 409, 413, 422]
     /// The shared context namespace for cursors. A key consists of the source cluster's name and the shared patterns.
     private static let namespace = "bridges"
     /// The limits of one batch.
@@ -89,7 +91,7 @@ package final class BridgeLane: Sendable {
         guard !writes.isEmpty else { return }
         do {
             try await target.client.request(.post, "/api/batch", body: ["writes": .array(writes)], retry: .idempotent)
-        } catch let error as APIError where error.status < 500 && error.status != 401 && !events.isEmpty {
+        } catch let error as APIError where Self.rejections.contains(error.status) && !events.isEmpty {
             guard events.count > 1 else {
                 log("skipped an event: \(error.message)")
                 return try await publish([], cursor)

@@ -29,7 +29,7 @@ package struct Login {
 
     /// The last login; nil if there was none.
     package static var current: Login? {
-        guard let text = try? Surroundings.current.readFile(path) else { return nil }
+        guard let text = try? ProcessEnvironment.current.readFile(path) else { return nil }
         let lines = text.split(separator: "\n").map { String($0) }
         guard lines.count == 2, let node = try? NodeURL.read(lines[0]) else { return nil }
         return Login(node: node, token: lines[1])
@@ -37,7 +37,7 @@ package struct Login {
 
     /// The token for a cluster: `HYPHA_TOKEN` if it is set, otherwise the token of a login at one of these nodes.
     package static func token(for nodes: [NodeURL]) -> String? {
-        if let given = Surroundings.current.environment["HYPHA_TOKEN"], !given.isEmpty { return given }
+        if let given = ProcessEnvironment.current.environment["HYPHA_TOKEN"], !given.isEmpty { return given }
         return current.flatMap { nodes.contains($0.node) ? $0.token : nil }
     }
 
@@ -50,7 +50,7 @@ package struct Login {
         try writePrivateFile(Array("\(node)\n\(token)\n".utf8), to: Self.path)
         guard let authority else { return }
         try writePrivateFile(Array(authority.utf8), to: Self.authority)
-        let system = Self.systemBundles.lazy.compactMap { try? Surroundings.current.readFile($0) }.first ?? ""
+        let system = Self.systemBundles.lazy.compactMap { try? ProcessEnvironment.current.readFile($0) }.first ?? ""
         try writePrivateFile(Array((system + authority).utf8), to: Self.bundle)
     }
 

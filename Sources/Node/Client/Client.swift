@@ -171,6 +171,8 @@ public struct Client: Sendable {
         switch error {
         case let error as ConnectionError: isIdempotent || !error.mayHaveBeenReceived
         case let error as APIError where error.status == 503 || error.code == "disk_full": true
+        // A rate limit ends by itself, unlike an exhausted budget.
+        case let error as APIError where error.status == 429: error.retryAfter != nil
         case let error as APIError: isIdempotent && [502, 504].contains(error.status) && error.code != "no_reply"
         default: false
         }

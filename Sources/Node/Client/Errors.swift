@@ -11,6 +11,9 @@ public struct APIError: Error, Equatable, CustomStringConvertible {
     /// The field, parameter or header at fault, if there is one.
     public let field: String?
 
+    /// The header `Retry-After`: how long the node expects the problem to last.
+    public internal(set) var retryAfter: Duration?
+
     /// Reads the body of an error response, or an error message from a WebSocket, which has no status of its own.
     package init(_ body: JSONValue, status: Int? = nil) {
         code = body["code"]?.string ?? ""

@@ -81,6 +81,7 @@ extension Client {
         package let tick: UInt64?
         /// The next page of a list (RFC 8288).
         package let nextPage: Path?
+        private let retryAfter: Duration?
 
         init(_ reader: ResponseReader, until deadline: ContinuousClock.Instant) async throws {
             node = reader.connection.node
@@ -89,6 +90,7 @@ extension Client {
             clock = reader.header("hypha-clock")
             clockBehind = reader.header("hypha-clock-behind")
             clockLost = reader.header("hypha-clock-lost")
+            retryAfter = reader.header("retry-after").flatMap { Int32($0) }.map { .seconds($0) }
             tick = reader.header("hypha-tick").flatMap { UInt64($0) }
             nextPage = reader.header("link").map { Path(encoded: String($0.dropFirst().prefix { $0 != ">" })) }
         }
@@ -102,7 +104,9 @@ extension Client {
 
         /// The error for a status that is not 2xx. Its body need not be JSON, since it may come from a proxy.
         var error: APIError {
-            APIError((try? json()) ?? .string("unexpected response from \(node)"), status: status)
+            var error = APIError((try? json()) ?? .string("unexpected response from \(node)"), status: status)
+            error.retryAfter = retryAfter
+            return error
         }
     }
 }

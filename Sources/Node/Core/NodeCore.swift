@@ -116,7 +116,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .request(let id, let request, let claim, _, _) where request.isAboutNode:
             // Status does not depend on pending writes, and must be available while the disk is stuck. Do nothing else
             // here: no effect for a resumed client or a peer may overtake the held effects.
-            answer(id, request, request.traits, claim, .local, Engine.UnmetToken(), .new, bytes, &reaction)
+            respond(id, request, request.traits, claim, .local, Engine.UnmetToken(), .new, bytes, &reaction)
         default:
             var cutOff: SessionID?
             if case .sessionOverran(let session, _) = input { cutOff = session }
@@ -139,7 +139,7 @@ package struct NodeCore: ~Copyable, Sendable {
         switch input {
         case .request(let id, let request, let claim, let token, let ack):
             admit(id, request, claim, after: token, ack, bytes, &reaction)
-        case .burst(let request, let claim, let items): answer(request, by: claim, items, bytes, &reaction)
+        case .burst(let request, let claim, let items): respond(request, by: claim, items, bytes, &reaction)
         case .requestAbandoned(let id):
             waiting[id] = nil
             earlyStreams.removeAll { $0 == id }
@@ -230,7 +230,7 @@ package struct NodeCore: ~Copyable, Sendable {
     private mutating func openEarlyStreams(_ reaction: inout Reaction) {
         for id in exchange(&earlyStreams, with: []) {
             guard let kept = waiting.removeValue(forKey: id) else { continue }
-            answer(kept, id, Engine.UnmetToken(), &reaction)
+            respond(kept, id, Engine.UnmetToken(), &reaction)
             follow(&reaction)
         }
     }
@@ -242,7 +242,7 @@ package struct NodeCore: ~Copyable, Sendable {
         }) {
             let id = earlyLists.remove(at: at).id
             guard let kept = waiting.removeValue(forKey: id) else { continue }
-            answer(
+            respond(
                 id, kept.request, kept.request.traits, kept.claim, kept.ack, kept.unmet, .afterBacklog, RawSpan(),
                 &reaction)
             if engine.meter.isExhausted { return }
@@ -306,7 +306,7 @@ package struct NodeCore: ~Copyable, Sendable {
         // A client may send an ack level with any request, but it has no meaning for a read.
         let ack = traits.isWrite ? ack : .local
         guard token != nil else {
-            return answer(id, request, traits, claim, ack, Engine.UnmetToken(), .new, bytes, &reaction)
+            return respond(id, request, traits, claim, ack, Engine.UnmetToken(), .new, bytes, &reaction)
         }
         // Only an authorised request may wait. It is checked again afterwards.
         do throws(NodeError) {
@@ -316,13 +316,13 @@ package struct NodeCore: ~Copyable, Sendable {
             return refuse(id, request, error, &reaction)
         }
         switch engine.admit(id, traits, after: token, ack, bodyBytes: bytes.byteCount, &reaction) {
-        case .answer(let unmet): answer(id, request, traits, claim, ack, unmet, .afterClock, bytes, &reaction)
+        case .respond(let unmet): respond(id, request, traits, claim, ack, unmet, .afterClock, bytes, &reaction)
         case .wait: waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
         case .refused: return
         }
     }
 
-    private mutating func answer(
+    private mutating func respond(
         _ request: Request, by claim: Claim, _ items: [BurstItem], _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
@@ -334,7 +334,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 engine.refuse(id, NodeError(.unavailable, message, retrySeconds: 1), &reaction)
                 continue
             }
-            answer(id, request, traits, claim, .local, unmet, .new, bytes.extracting(body), &reaction)
+            respond(id, request, traits, claim, .local, unmet, .new, bytes.extracting(body), &reaction)
         }
         engine.endBurst(&reaction)
     }
@@ -343,15 +343,15 @@ package struct NodeCore: ~Copyable, Sendable {
     private mutating func respondToWaiters(_ reaction: inout Reaction) {
         while let (id, unmet) = engine.nextWaiter(&reaction) {
             guard let kept = waiting.removeValue(forKey: id) else { continue }
-            answer(kept, id, unmet, &reaction)
+            respond(kept, id, unmet, &reaction)
             follow(&reaction)
         }
     }
 
-    private mutating func answer(
+    private mutating func respond(
         _ kept: Waiting, _ id: RequestID, _ unmet: Engine.UnmetToken, _ reaction: inout Reaction
     ) {
-        answer(
+        respond(
             id, kept.request, kept.request.traits, kept.claim, kept.ack, unmet, .afterClock, kept.body.span.bytes,
             &reaction)
     }
@@ -359,7 +359,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// The progress of a request. It counts against its caller's limits only once, and waits for a backlog only once.
     private enum Stage { case new, afterClock, afterBacklog }
 
-    private mutating func answer(
+    private mutating func respond(
         _ id: RequestID, _ request: Request, _ traits: RequestTraits, _ claim: Claim, _ ack: AckLevel,
         _ unmet: Engine.UnmetToken, _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {

@@ -39,7 +39,7 @@ package enum Effect: Sendable {
     /// connection (RFC 6455, section 7.4.1), so the session ends without a close frame or terminator.
     case close(SessionID, code: UInt16, reason: String)
     /// Switch the session to the broadcasts of this channel only; nil for no channel.
-    case tune(SessionID, ChannelID?)
+    case setChannel(SessionID, ChannelID?)
     /// Send a text message to every session of a channel. `mark` is one past the last log position that the message
     /// covers. If a session reads too slowly, `sessionOverran` reports the mark of the last message it received.
     case broadcast(ChannelID, Range<Int>, mark: UInt64)
@@ -50,7 +50,7 @@ package enum Effect: Sendable {
     /// Open a TCP connection. The result arrives as `linkOpened` or `dialFailed`.
     case dial(Address)
     /// Resolve the host names of the seeds again, and report changes with `seeds`.
-    case seek
+    case resolveSeeds
     /// Write a frame to a link. The range is its body; the server adds the length (4 bytes, little-endian).
     case write(LinkID, Range<Int>)
     /// Close a link. With `flush`, send its pending output first.

@@ -165,7 +165,7 @@ package struct Engine: ~Copyable, Sendable {
         // Forget the scheduled wake-up. Every component requests its next one again.
         wakes.noteTick()
         receive(.tick, RawSpan(), &reaction)
-        wakes.chores = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
+        wakes.compaction = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
         renewLease(&reaction)
@@ -218,7 +218,7 @@ package struct Engine: ~Copyable, Sendable {
         // Compute the minimum without allocating an array of deadlines, because this runs after every input.
         var due = wakes.cluster
         func consider(_ wake: Instant?) { if let wake { due = min(due ?? wake, wake) } }
-        consider(wakes.chores)
+        consider(wakes.compaction)
         if !postponesClients { consider(waits.wake(reaction.now)) }
         consider(acks.wake)
         consider(storeWake)
@@ -278,7 +278,7 @@ package struct Engine: ~Copyable, Sendable {
                 switch effect {
                 case .datagram(let to, let range): reaction.effects.append(.datagram(to: to, range))
                 case .dial(let address): reaction.effects.append(.dial(address))
-                case .seek: reaction.effects.append(.seek)
+                case .resolveSeeds: reaction.effects.append(.resolveSeeds)
                 case .write(let link, let range): reaction.effects.append(.write(link, range))
                 case .hangUp(let link, let flush): reaction.effects.append(.hangUp(link, flush: flush))
                 case .keys(let secrets):

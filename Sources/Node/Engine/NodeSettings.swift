@@ -55,7 +55,7 @@ package struct NodeSettings: Sendable {
     /// storage for it.
     package var marker: (any DecisionMarker)?
     /// The crashes of earlier runs of this node that `marker` has recorded.
-    package var deaths: [Death] = []
+    package var deaths: [CrashRecord] = []
     /// The memory limit for documents and signals together. At the limit, clients may only delete.
     package var documentsBytes = 1 << 30
     /// The addresses used to find the cluster. The node keeps announcing itself to each seed that is not a live peer.

@@ -4,7 +4,7 @@ import Gossip
 /// its components.
 struct WakeTimes: Sendable {
     /// When compaction of operations and tombstones continues.
-    var chores: Instant?
+    var compaction: Instant?
     /// When the cluster layer needs its next tick.
     var cluster: Instant?
     /// When the next tick is expected, for detecting stalls. Unlike `requested`, it was not in the past when it was

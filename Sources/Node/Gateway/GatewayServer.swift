@@ -10,7 +10,7 @@ final class GatewayServer: ClientHandler {
         case answer(ConnectionID, Int, [UInt8])
         case begin(ConnectionID)
         case piece(ConnectionID, [UInt8])
-        case end(ConnectionID, isWhole: Bool)
+        case end(ConnectionID, isComplete: Bool)
     }
 
     /// Where threads put what they have for clients.
@@ -118,7 +118,7 @@ final class GatewayServer: ClientHandler {
             asker.cacheSeconds = min(max(0, cache), 86_400)
             let sink = AnswerSink(
                 answer: { outbox.put(.answer(connection, $0, $1)) }, begin: { outbox.put(.begin(connection)) },
-                piece: { outbox.put(.piece(connection, $0)) }, end: { outbox.put(.end(connection, isWhole: $0)) },
+                piece: { outbox.put(.piece(connection, $0)) }, end: { outbox.put(.end(connection, isComplete: $0)) },
                 isCancelled: { ticket.isCancelled.load(ordering: .relaxed) })
             ModelCall(gateway: gateway, path: api, body: question, asker: asker, sink: sink).perform()
         }
@@ -136,9 +136,9 @@ final class GatewayServer: ClientHandler {
                 server.respond(id, status: UInt16(status), headers: lines.bytes.span.bytes, body: body.span.bytes)
             case .begin(let id): _ = server.stream(id)
             case .piece(let id, let bytes): server.send(id, .text, bytes.span.bytes)
-            case .end(let id, let isWhole):
+            case .end(let id, let isComplete):
                 tickets[id] = nil
-                server.close(id, code: 1_000, reason: "", abruptly: !isWhole)
+                server.close(id, code: 1_000, reason: "", abruptly: !isComplete)
             }
         }
     }

@@ -11,7 +11,7 @@ struct AnswerSink {
     /// An event stream begins; then come pieces of it, and its end. It breaks off if the answer did.
     let begin: () -> Void
     let piece: ([UInt8]) -> Void
-    let end: (_ isWhole: Bool) -> Void
+    let end: (_ isComplete: Bool) -> Void
     var isCancelled: () -> Bool = { false }
 }
 
@@ -89,9 +89,9 @@ struct ModelCall {
                 sink.piece(piece)
                 pieces += piece
             },
-            end: { isWhole in
-                sink.end(isWhole)
-                if isWhole { keep(pieces, isStream: true) }
+            end: { isComplete in
+                sink.end(isComplete)
+                if isComplete { keep(pieces, isStream: true) }
             }, isCancelled: sink.isCancelled)
         call.ask()
     }
@@ -233,7 +233,7 @@ struct ModelCall {
         /// Bytes that came of a stream.
         var bytes = 0
         var events = ServerEvents()
-        var isWhole = false
+        var isComplete = false
         var translation = Anthropic.Stream(createdS: Int(WallClock.milliseconds() / 1_000))
 
         private var isPassedOn: Bool { isStream && status == 200 }
@@ -261,7 +261,7 @@ struct ModelCall {
 
         private mutating func pass(_ event: ArraySlice<UInt8>) {
             if event.elementsEqual("[DONE]".utf8) {
-                isWhole = true
+                isComplete = true
                 return
             }
             guard isTranslated else {
@@ -275,7 +275,7 @@ struct ModelCall {
                 return send(event)
             }
             guard let value = try? JSONValue(Array(event)) else { return }
-            if value["type"] == "message_stop" { isWhole = true }
+            if value["type"] == "message_stop" { isComplete = true }
             for chunk in translation.translate(value) {
                 if let found = ModelCall.usage(chunk["usage"]) {
                     usage = found
@@ -294,7 +294,7 @@ struct ModelCall {
         /// The provider has said everything.
         mutating func finish() throws(UpstreamFailure) {
             if isPassedOn {
-                guard isWhole else { throw .brokenOff("the stream has no end") }
+                guard isComplete else { throw .brokenOff("the stream has no end") }
                 send(ArraySlice("[DONE]".utf8))
                 return sink.end(true)
             }

@@ -27,7 +27,7 @@ package final class ModelGateway: Sendable {
         _ configuration: GatewayConfiguration, at address: HostPort, nodes: [NodeURL], name: String
     ) throws {
         let gateway = ModelGateway(configuration, nodes)
-        let secret = getenv(Surroundings.gatewaySecretVariable).map { String(cString: $0) } ?? ""
+        let secret = getenv(ProcessEnvironment.gatewaySecretVariable).map { String(cString: $0) } ?? ""
         let server = try GatewayServer(gateway, GatewayTokens(nodes, secret: secret))
         try server.run(at: try address.resolve()[0]) { bound in
             let url = "http://\(HostPort(host: address.host, port: bound.port))"

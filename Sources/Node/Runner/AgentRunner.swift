@@ -8,7 +8,7 @@ import Transport
 /// Runs one agent: takes its tasks from the cluster, lets its program do them, and answers.
 final class AgentRunner: Sendable {
     /// What all agents of one `hypha run` have in common.
-    struct Surroundings: Sendable {
+    struct ProcessEnvironment: Sendable {
         let cluster: Client
         let directory: String
         /// Where `hypha.py` is, for Python.
@@ -35,7 +35,7 @@ final class AgentRunner: Sendable {
     }
 
     let program: AgentProgram
-    private let around: Surroundings
+    private let around: ProcessEnvironment
     /// Acts as this agent.
     private let client: Client
     private let state = Mutex(State())
@@ -44,7 +44,7 @@ final class AgentRunner: Sendable {
     /// The lifetime of an agent's token, in milliseconds; each is used for half of it.
     private static let tokenMs: UInt64 = 3_600_000
 
-    init(_ program: AgentProgram, _ around: Surroundings) {
+    init(_ program: AgentProgram, _ around: ProcessEnvironment) {
         (self.program, self.around) = (program, around)
         var client = around.cluster
         client.agent = program.name

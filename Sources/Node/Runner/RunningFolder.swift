@@ -7,7 +7,7 @@ import Transport
 /// The agents of a folder, as long as `hypha run` runs.
 package struct RunningFolder {
     private var folder: AgentFolder
-    private let around: AgentRunner.Surroundings
+    private let around: AgentRunner.ProcessEnvironment
     private var runners: [String: AgentRunner] = [:]
     /// The gateway to models that the folder asks for.
     private var gateway: ChildProcess?
@@ -22,7 +22,7 @@ package struct RunningFolder {
         var (url, secret) = (gatewayURL, nil as String?)
         if url.isEmpty, access("\(folder.path)/llm.json", R_OK) == 0 {
             let (address, drawn) = ("127.0.0.1:4000", UUID(random: Entropy.next(), Entropy.next()).text)
-            var variables = [Surroundings.gatewaySecretVariable: drawn]
+            var variables = [ProcessEnvironment.gatewaySecretVariable: drawn]
             variables["HYPHA_TOKEN"] = getenv("HYPHA_TOKEN").map { String(cString: $0) }
             gateway = try ChildProcess(
                 name: "llm", executable: "/proc/self/exe",
@@ -32,7 +32,7 @@ package struct RunningFolder {
                 ], variables: variables)
             (url, secret) = ("http://\(address)", drawn)
         }
-        around = AgentRunner.Surroundings(
+        around = AgentRunner.ProcessEnvironment(
             cluster: .forUser(nodes), directory: folder.path, library: library,
             gateway: url.isEmpty ? nil : url, gatewaySecret: secret,
             log: { agent, text in writeAll(Array("\(agent)  \(printable(text))\n".utf8), to: STDERR_FILENO) })

@@ -47,7 +47,7 @@ final class Instance {
     func forClients(_ effect: Effect) -> Effect {
         guard number > 0 else { return effect }
         switch effect {
-        case .tune(let session, let id): return .tune(session, id.map(channel))
+        case .setChannel(let session, let id): return .setChannel(session, id.map(channel))
         case .broadcast(let id, let range, let mark): return .broadcast(channel(id), range, mark: mark)
         case .closeChannel(let id): return .closeChannel(channel(id))
         default: return effect

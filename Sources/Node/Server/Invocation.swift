@@ -26,7 +26,7 @@ enum Invocation {
     static var commands: [any Command.Type] { groups.flatMap(\.commands) }
 
     /// Reads the arguments that follow the program's name.
-    static func parse(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Invocation {
+    static func parse(_ arguments: [String], _ process: ProcessEnvironment) throws(UsageError) -> Invocation {
         guard var word = arguments.first else {
             throw UsageError("a command is missing; the commands are \(names.joined(separator: ", "))")
         }
@@ -62,8 +62,8 @@ enum Invocation {
                 "'\(word)' is not a command; " + (hint ?? "the commands are \(names.joined(separator: ", "))"))
         }
         if rest.prefix(while: { $0 != "--" }).contains(where: isHelp) { return .print(type.help) }
-        try Variables.check(surroundings.environment, commands: commands)
-        let command = try type.read(rest, surroundings)
+        try Variables.check(process.environment, commands: commands)
+        let command = try type.read(rest, process)
         if let cluster = command as? ClusterCommand { try ServeCommand.check(cluster) }
         return .run(command)
     }

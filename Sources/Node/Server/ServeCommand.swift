@@ -262,22 +262,22 @@ struct ServeCommand: Command, Equatable {
         }
     }
 
-    static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self {
-        var command: Self = try reader(arguments, surroundings).settings()
+    static func read(_ arguments: [String], _ process: ProcessEnvironment) throws(UsageError) -> Self {
+        var command: Self = try reader(arguments, process).settings()
         if command.lan {
             if command.gossip == Self().gossip { command.gossip = HostPort(host: "0.0.0.0", port: command.gossip.port) }
             command.discovers = command.gossip.host == "0.0.0.0"
         }
-        if command.name.isEmpty { command.name = surroundings.hostName }
+        if command.name.isEmpty { command.name = process.hostName }
         return command
     }
 
     /// The flag values from all sources.
-    static func reader(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> ArgumentReader {
-        var reader = try ArgumentReader(for: Self.self, arguments, environment: surroundings.environment)
+    static func reader(_ arguments: [String], _ process: ProcessEnvironment) throws(UsageError) -> ArgumentReader {
+        var reader = try ArgumentReader(for: Self.self, arguments, environment: process.environment)
         guard let config = reader.text(of: "config") else { return reader }
         let text: String
-        do { text = try surroundings.text(of: config.text) } catch { throw usageError("\(config.origin): \(error)") }
+        do { text = try process.text(of: config.text) } catch { throw usageError("\(config.origin): \(error)") }
         try reader.read(file: text, path: config.text)
         return reader
     }

@@ -34,7 +34,7 @@ final class ServiceManager: LoopObserver {
     }
 
     func ready(_ status: String) {
-        say("READY=1\nSTATUS=\(status)")
+        sendNotification("READY=1\nSTATUS=\(status)")
         if let pulse { deadline = loop.now + pulse }
     }
 
@@ -42,19 +42,19 @@ final class ServiceManager: LoopObserver {
     func reloading() {
         var time = timespec()
         clock_gettime(CLOCK_MONOTONIC, &time)
-        say("RELOADING=1\nMONOTONIC_USEC=\(time.tv_sec * 1_000_000 + time.tv_nsec / 1_000)")
+        sendNotification("RELOADING=1\nMONOTONIC_USEC=\(time.tv_sec * 1_000_000 + time.tv_nsec / 1_000)")
     }
 
-    func stopping() { say("STOPPING=1") }
+    func stopping() { sendNotification("STOPPING=1") }
 
     /// Sends the watchdog notification if it is due.
     func endTurn(now: UInt64) {
         guard let pulse, now >= deadline else { return }
         deadline = now + pulse
-        say("WATCHDOG=1")
+        sendNotification("WATCHDOG=1")
     }
 
-    private func say(_ text: String) {
+    private func sendNotification(_ text: String) {
         var text = text
         text.withUTF8 { bytes in
             _ = withUnsafePointer(to: &address) {

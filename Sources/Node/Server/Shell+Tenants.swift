@@ -77,7 +77,7 @@ extension Shell {
             // A session that was refused or has ended stays closed.
             guard let caller = (old ?? own).core.engine.sessions[session]?.caller else { return }
             feed(.sessionClosed(session), to: old)
-            clients.perform(.tune(session, nil), RawSpan())
+            clients.perform(.setChannel(session, nil), RawSpan())
             tenants[session.rawValue] = new
             feed(.sessionOpened(session, by: Claim(caller.agent, plain)), to: new)
         }
@@ -109,12 +109,12 @@ extension Shell {
                 useLinkKeys()
                 stopIfDone()
             // The node's own core handles these on behalf of all tenants.
-            case .seek, .tenants, .removed, .leaving: break
+            case .resolveSeeds, .tenants, .removed, .leaving: break
             case .reply(let id, _, _):
                 tenants[id.rawValue] = nil
                 clients.perform(effect, bytes)
             case .write, .hangUp: perform([effect], bytes)
-            case .stream, .send, .message, .notify, .close, .tune, .broadcast, .closeChannel:
+            case .stream, .send, .message, .notify, .close, .setChannel, .broadcast, .closeChannel:
                 clients.perform(tenant.forClients(effect), bytes)
             }
         }

@@ -127,11 +127,11 @@ final class Shell {
                 try OpenSSL.shared.get(), keys: Self.linkKeys(secrets), isOptional: secrets.isOptional)
         }
         let bound = try listenForPeers(on: gossip)
-        if options.discovers { datagrams.join(SocketAddress(Address.everybody(port: bound.port))) }
+        if options.discovers { datagrams.join(SocketAddress(Address.multicastGroup(port: bound.port))) }
         let urls = try listenForClients(options, descriptors: descriptors)
         for side in sides {
             side.authorities = Array(certificates.authorities.joined().utf8)
-            try side.believe {
+            try side.updateCredentials {
                 $0.webTokens = try WebTokens(options.webTokens)
                 ($0.tickets, $0.operatorTokens) = (Tickets(found.secrets), Self.operatorTokens(found.secrets))
             }
@@ -142,7 +142,8 @@ final class Shell {
         }
         settings = NodeSettings(
             name: options.name, replica: settings.replica, advertise: Address(advertise ?? bound),
-            httpAddress: options.publicURL.isEmpty ? Self.told(urls) : options.publicURL, cluster: options.cluster,
+            httpAddress: options.publicURL.isEmpty ? Self.advertised(urls) : options.publicURL,
+            cluster: options.cluster,
             profile: options.profile, decay: options.decay, replication: options.replication,
             clockWaitMs: options.clockWaitMs)
         settings.pubSubAddress = pubSubAddress
@@ -150,7 +151,7 @@ final class Shell {
         settings.secrets = found.secrets
         settings.searchesNetwork = options.discovers
         settings.isInsecure =
-            options.isInsecure && !options.http.allSatisfy(\.isLoopback)
+            options.isInsecure && !(options.http + options.nats).allSatisfy(\.isLoopback)
             || !options.gossip.isLoopback && found.secrets?.isOptional ?? true
         settings.anonymous = options.anonymous ?? .operator
         settings.networkAnonymous = options.networkRole
@@ -301,7 +302,7 @@ final class Shell {
         // A client certificate is trusted only as long as the key that signed it.
         renewCertificate()
         let (tickets, tokens) = (Tickets(secrets), Self.operatorTokens(secrets))
-        clients.run { $0.believe { ($0.tickets, $0.operatorTokens) = (tickets, tokens) } }
+        clients.run { $0.updateCredentials { ($0.tickets, $0.operatorTokens) = (tickets, tokens) } }
         publishAuthorities()
     }
 
@@ -330,7 +331,7 @@ final class Shell {
             endpoint.operation.maximumBodyBytes.map { (Array(endpoint.operation.path.utf8), $0) }
         }
         settings.connections /= max(1, options.ioThreads)
-        let node = ClientSide.Surroundings(
+        let node = ClientSide.NodeProperties(
             hasEcho: options.testEcho, descriptors: descriptors, gossip: datagrams.address, log: log)
         for number in 0..<max(1, options.ioThreads) {
             settings.server = number
@@ -348,7 +349,7 @@ final class Shell {
             let address = try sides[0].server.listen(
                 on: Self.address(of: place), option: "--nats", as: identity, isLineProtocol: true)
             // Prefer to advertise an address that other machines can reach.
-            if pubSubAddress.isEmpty || !place.isLoopback { pubSubAddress = Self.told(address, options) }
+            if pubSubAddress.isEmpty || !place.isLoopback { pubSubAddress = Self.advertised(address, options) }
         }
         for side in sides {
             side.nats.settings.passed = options.natsPassed.compactMap { AddressPattern(Array($0.utf8)) }
@@ -360,7 +361,7 @@ final class Shell {
     }
 
     /// The address to advertise to NATS clients. A wildcard address is replaced by a specific one.
-    private static func told(_ address: SocketAddress, _ options: ServeCommand) -> String {
+    private static func advertised(_ address: SocketAddress, _ options: ServeCommand) -> String {
         guard address.isUnspecified else { return "\(address)" }
         let parts = options.publicURL.split(separator: "/", maxSplits: 2)
         if parts.count > 1, let host = parts[1].split(separator: ":").first { return "\(host):\(address.port)" }
@@ -369,7 +370,7 @@ final class Shell {
     }
 
     /// The URL to advertise: one that other machines can reach, if there is any.
-    private static func told(_ urls: [String]) -> String {
+    private static func advertised(_ urls: [String]) -> String {
         urls.first { url in HostPort(String(url.split(separator: "/").last ?? "")).map { !$0.isLoopback } ?? false }
             ?? urls.first ?? ""
     }
@@ -434,7 +435,7 @@ final class Shell {
     private static func gate(_ options: ServeCommand) -> BrowserGate {
         var gate = BrowserGate()
         let own = options.publicURL.split(separator: "/", maxSplits: 2).dropFirst().first.map { String($0) }
-        let names = [Surroundings.current.hostName, own.map { String($0.prefix { $0 != ":" }) } ?? ""]
+        let names = [ProcessEnvironment.current.hostName, own.map { String($0.prefix { $0 != ":" }) } ?? ""]
         gate.hosts = (options.host + names).map { $0.lowercased() }.filter { !$0.isEmpty }
         gate.origins = options.origin.map { BrowserGate.site(of: $0) }
         return gate
@@ -447,7 +448,7 @@ final class Shell {
         do throws(Problem) {
             let tokens = try WebTokens(options.webTokens)
             clients.run { side in
-                side.believe { $0.webTokens = tokens }
+                side.updateCredentials { $0.webTokens = tokens }
                 side.reportWebTokens()
             }
         } catch {
@@ -610,7 +611,7 @@ final class Shell {
             case .datagram(let to, let range): datagrams.send(bytes.extracting(range), to: SocketAddress(to))
             case .keys(let secrets): use(secrets)
             case .dial(let address): links.dial(SocketAddress(address))
-            case .seek: seeds.look()
+            case .resolveSeeds: seeds.look()
             case .write(let link, let range): links.write(TransportLinkID(link.rawValue), bytes.extracting(range))
             case .hangUp(let link, let flush): links.hangUp(TransportLinkID(link.rawValue), flush: flush)
             case .wake(let at):
@@ -623,7 +624,7 @@ final class Shell {
             case .left:
                 own.hasLeft = true
                 stopIfDone()
-            case .reply, .stream, .send, .message, .notify, .close, .tune, .broadcast, .closeChannel, .leaving:
+            case .reply, .stream, .send, .message, .notify, .close, .setChannel, .broadcast, .closeChannel, .leaving:
                 clients.perform(effect, bytes)
             }
         }

@@ -146,7 +146,7 @@ extension ClientServer {
         else { return }
         let wanted = channel.map { Int32($0.rawValue) } ?? -1
         if connection.channel == wanted { return }
-        if let old = connection.fanout, old.owes(connection.member) {
+        if let old = connection.fanout, old.hasPendingFrames(connection.member) {
             old.takeRest(connection.member, into: &connection.output)
             markDirty(connection)
         }

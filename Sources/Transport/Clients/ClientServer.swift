@@ -458,7 +458,7 @@ package final class ClientServer: EventHandler, LoopObserver {
             switch connection.phase {
             case .http:
                 if connection.requestStart != 0, !connection.isWaiting {
-                    if let failure = lateness(of: connection) {
+                    if let failure = timeoutError(of: connection) {
                         counts.timeouts += 1
                         refuse(connection, failure)
                     }
@@ -495,8 +495,8 @@ package final class ClientServer: EventHandler, LoopObserver {
             }
         }
         for channel in channels.values {
-            channel.tidy()
-            channel.bare?.tidy()
+            channel.releaseUnused()
+            channel.bare?.releaseUnused()
         }
         flushAll()
     }
@@ -507,7 +507,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// A request starts with `requestSeconds` and earns one second for every `bodyBytesPerSecond` bytes received. The
     /// remaining time never exceeds `requestSeconds`, so neither a large declared length nor a fast start lets a client
     /// trickle.
-    private func lateness(of connection: ClientConnection) -> HTTPRequestError? {
+    private func timeoutError(of connection: ClientConnection) -> HTTPRequestError? {
         guard connection.parser.hasHead else {
             return seconds &- connection.requestStart >= settings.headSeconds ? .slowHead : nil
         }

@@ -239,7 +239,7 @@ final class ClientConnection {
     /// The time of the last activity, in seconds of the loop's clock.
     var lastActivity: UInt32
     /// The time from which the current request's timeout is measured, or 0 between requests. It starts at the first
-    /// byte, and moves forward as the body arrives (see `ClientServer.lateness`).
+    /// byte, and moves forward as the body arrives (see `ClientServer.timeoutError`).
     var requestStart: UInt32 = 0
     /// The number of request bytes for which `requestStart` has already been moved forward.
     var creditedBytes = 0

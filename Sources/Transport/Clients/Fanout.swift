@@ -80,7 +80,7 @@ final class Fanout {
 
     func slot(_ index: Int) -> Int32 { members[checked(Int32(index))].slot }
     func setHeld(_ index: Int32, _ isHeld: Bool) { members[checked(index)].isHeld = isHeld }
-    func owes(_ index: Int32) -> Bool { members[checked(index)].reader.position < ring.head }
+    func hasPendingFrames(_ index: Int32) -> Bool { members[checked(index)].reader.position < ring.head }
 
     /// Moves the rest of a partly sent frame to `buffer`, so that direct output can follow at a frame boundary.
     func takeFrameRest(_ index: Int32, into buffer: inout ByteBuffer) {
@@ -185,7 +185,7 @@ final class Fanout {
     }
 
     /// Shrinks the ring again after it grew for slow members.
-    func tidy() {
+    func releaseUnused() {
         release()
         ring.shrink()
     }

@@ -119,7 +119,7 @@ public struct HTTPParser: Sendable {
     /// Searches for the empty line that ends the head, and parses the head once it is complete. Returns whether it is.
     private mutating func findHead(_ bytes: RawSpan, _ limits: Limits) throws(HTTPRequestError) -> Bool {
         var failure: HTTPRequestError?
-        let isWhole = bytes.withUnsafeBytes { all -> Bool in
+        let isComplete = bytes.withUnsafeBytes { all -> Bool in
             guard let start = all.baseAddress, all.count > 0 else { return false }
             let base = start.assumingMemoryBound(to: UInt8.self)
             let end = min(all.count, limits.head)
@@ -158,7 +158,7 @@ public struct HTTPParser: Sendable {
             return false
         }
         if let failure { throw failure }
-        return isWhole
+        return isComplete
     }
 }
 
@@ -180,8 +180,8 @@ private enum HeadReader {
         let flags = head.flags
         if !flags.contains(.hasHost), !flags.contains(.http10) { throw .missingHost }
         if flags.contains(.hasTransferEncoding) {
-            if flags.contains(.hasLength) { throw .twoLengths }
-            if flags.contains(.http10) { throw .codingInOldVersion }
+            if flags.contains(.hasLength) { throw .conflictingLengths }
+            if flags.contains(.http10) { throw .transferCodingInHTTP10 }
         }
         // `Expect` has no effect in HTTP/1.0 and without a body (RFC 9110, section 10.1.1).
         if flags.contains(.http10) || !(head.contentLength > 0 || flags.contains(.chunked)) {

@@ -190,11 +190,11 @@ public enum HTTPRequestError: Error, Equatable, Sendable, CaseIterable {
     /// The `Content-Length` header is repeated or is not a decimal number.
     case badContentLength
     /// The request has both `Content-Length` and `Transfer-Encoding`.
-    case twoLengths
+    case conflictingLengths
     /// The request uses a transfer coding other than a single `chunked`.
     case unknownCoding
     /// An HTTP/1.0 request has a `Transfer-Encoding` header.
-    case codingInOldVersion
+    case transferCodingInHTTP10
     /// A chunk has a malformed size, extension or terminator.
     case badChunk
     /// The head exceeds its limit, or the chunk extensions and trailers exceed 16 KiB.
@@ -214,7 +214,8 @@ public enum HTTPRequestError: Error, Equatable, Sendable, CaseIterable {
     public var status: UInt16 {
         switch self {
         case .bareLineEnd, .badMethod, .badTarget, .badVersion, .badHeaderName, .badHeaderValue, .foldedHeader,
-            .missingHost, .badHost, .badContentLength, .twoLengths, .codingInOldVersion, .badChunk, .repeatedHeader:
+            .missingHost, .badHost, .badContentLength, .conflictingLengths, .transferCodingInHTTP10, .badChunk,
+            .repeatedHeader:
             400
         case .unsupportedVersion: 505
         case .unknownCoding: 501
@@ -243,9 +244,9 @@ public enum HTTPRequestError: Error, Equatable, Sendable, CaseIterable {
         case .missingHost: "the Host header is missing; HTTP/1.1 needs exactly one"
         case .badHost: "the Host header must appear once and contain a single host"
         case .badContentLength: "Content-Length must appear once and be a decimal number"
-        case .twoLengths: "the request has both Content-Length and Transfer-Encoding; send only one of them"
+        case .conflictingLengths: "the request has both Content-Length and Transfer-Encoding; send only one of them"
         case .unknownCoding: "unsupported Transfer-Encoding; use only chunked"
-        case .codingInOldVersion: "Transfer-Encoding is not part of HTTP/1.0; use HTTP/1.1 or Content-Length"
+        case .transferCodingInHTTP10: "Transfer-Encoding is not part of HTTP/1.0; use HTTP/1.1 or Content-Length"
         case .badChunk: "a chunk is malformed; write its length in hexadecimal digits, CR LF, its bytes, CR LF"
         case .headTooLong: "the request headers exceed 16 KiB; send shorter or fewer headers"
         case .bodyTooLong: "the body exceeds the limit of 1 MiB, or 4 MiB for a batch; split it into several requests"

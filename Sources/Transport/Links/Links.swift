@@ -58,7 +58,7 @@ package final class Links: EventHandler, LoopObserver {
         var isDirty = false
         var isDead = false
         /// Whether `linkDrained` is due once the pending output is small enough.
-        var owesDrained = false
+        var needsDrainedCall = false
         /// The timeout of the dial, handshake or hang-up in progress, in microseconds of the loop's clock.
         var deadline = UInt64.max
         /// The last flush: its time in microseconds, the value of `framesOut` then, and its size.
@@ -528,7 +528,7 @@ package final class Links: EventHandler, LoopObserver {
                 return markDead(link)
             }
             if taken > 0 { link.output.consume(taken) }
-            link.owesDrained = true
+            link.needsDrainedCall = true
             if taken == 0 || link.stream == nil { break }
         }
         let isFull = link.output.count > 0
@@ -540,8 +540,8 @@ package final class Links: EventHandler, LoopObserver {
             // Only shut down the sending side and let the peer close. Closing a socket with unread input resets the
             // connection, and the peer could lose the last frames.
             if !isFull { shutdown(link.descriptor, Int32(SHUT_WR)) }
-        } else if link.owesDrained, link.output.count < settings.drainedBytes {
-            link.owesDrained = false
+        } else if link.needsDrainedCall, link.output.count < settings.drainedBytes {
+            link.needsDrainedCall = false
             handler.linkDrained(link.id)
         }
     }

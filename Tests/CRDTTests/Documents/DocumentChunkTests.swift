@@ -100,8 +100,8 @@ struct DocumentChunkTests {
                 corrupted[.random(in: corrupted.indices, using: &generator)] = .random(in: 0...255, using: &generator)
             }
             var copy = DocumentMap()
-            let isWhole = (try? copy.merge(chunk: corrupted.span.bytes)) != nil
-            #expect(isWhole || copy == DocumentMap())
+            let isComplete = (try? copy.merge(chunk: corrupted.span.bytes)) != nil
+            #expect(isComplete || copy == DocumentMap())
         }
     }
 

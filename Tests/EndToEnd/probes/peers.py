@@ -137,6 +137,9 @@ def notices(t):
     assert t.metric("notice_bytes") <= 8 * MIB
 
 
+probe.unreachable("Each eviction needs a node of its own. `EvictionTests` covers the list.", "evicted members of a cluster")
+
+
 @probe("keys of a cluster", keyed=True)
 def cluster_keys(t):
     credential = hypha("key", "show", "--token", "--key-file", t.directory / "key")

@@ -94,27 +94,27 @@ struct NeighbourTests {
     @Test("Notices apply in order, and a full state replaces earlier notices")
     func notices() {
         var (teller, listener, late) = (Notices(), Notices(), Notices())
-        let first = teller.add(Self.key, [[1]], isWhole: false, of: Self.member())
-        let second = teller.add(Self.key, [[2]], isWhole: false, of: Self.member())
+        let first = teller.add(Self.key, [[1]], isComplete: false, of: Self.member())
+        let second = teller.add(Self.key, [[2]], isComplete: false, of: Self.member())
         // The second notice is rejected before the first, and each is accepted only once.
         let taken = [second, first, second, second].map { listener.take($0) }
         #expect(taken == [false, true, true, false])
         #expect(listener.notices(of: Self.key.origin).map(\.bodies) == [[[1]], [[2]]])
-        let whole = teller.add(Self.key, [[3], [4]], isWhole: true, of: Self.member())
+        let whole = teller.add(Self.key, [[3], [4]], isComplete: true, of: Self.member())
         let isTaken = [late.take(whole), listener.take(whole)]
         #expect(isTaken == [true, true])
         #expect(late.notices(of: Self.key.origin).map(\.bodies) == [[[3], [4]]])
         // A restart of the node begins a new series.
         var again = Notices()
-        let fresh = again.add(Self.key, [[5]], isWhole: false, of: Self.member(epoch: 2))
+        let fresh = again.add(Self.key, [[5]], isComplete: false, of: Self.member(epoch: 2))
         let isFresh = [listener.take(fresh), listener.take(whole)]
         #expect(isFresh == [true, false])
     }
 
     @Test("The notices of two starts in one epoch do not replace each other forever")
     func rivalStarts() {
-        let original = Notices.Notice(key: Self.key, epoch: 1, nonce: 1, number: 1, isWhole: true, bodies: [])
-        let image = Notices.Notice(key: Self.key, epoch: 1, nonce: 2, number: 1, isWhole: true, bodies: [])
+        let original = Notices.Notice(key: Self.key, epoch: 1, nonce: 1, number: 1, isComplete: true, bodies: [])
+        let image = Notices.Notice(key: Self.key, epoch: 1, nonce: 2, number: 1, isComplete: true, bodies: [])
         var listener = Notices()
         let taken = [original, image, original, image].map { listener.take($0) }
         #expect(taken == [true, true, false, false])
@@ -126,7 +126,7 @@ struct NeighbourTests {
     func comparing() throws {
         var (teller, listener) = (Notices(), Notices())
         for body in 1...5 as ClosedRange<UInt8> {
-            let notice = teller.add(Self.key, [[body]], isWhole: false, of: Self.member())
+            let notice = teller.add(Self.key, [[body]], isComplete: false, of: Self.member())
             if body < 4 { _ = listener.take(notice) }
         }
         var counts: [UInt8] = []

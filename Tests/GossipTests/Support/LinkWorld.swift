@@ -351,7 +351,7 @@ struct LinkWorld {
                 }
                 close(id, noticedBy: link.ends.filter { $0 != i })
             case .wake(let at): wakes[i] = at
-            case .seek, .keys: break
+            case .resolveSeeds, .keys: break
             case .log(let severity, let text): lines[i].append((severity, text))
             case .chunkDue(let id): sendChunk(i, id)
             case .snapshotEnded(let id): outgoing[i][id] = nil

@@ -21,7 +21,7 @@ private func run(_ exchange: Exchange, _ node: (APIRequest) -> (status: Int, bod
         case .publish(let message, let then):
             (step, seen) = (then(), seen + ["\(message.subject) \(String(decoding: message.payload, as: UTF8.self))"])
         case .listen(_, _, let then): step = then(nil)
-        case .isHeard(_, let then): step = then(true)
+        case .hasSubscribers(_, let then): step = then(true)
         case .beside(_, let then): step = then()
         case .pause(_, let then): step = then()
         case .end(let ending): return seen + ["\(ending.status) \(ending.body?.text ?? "")"]

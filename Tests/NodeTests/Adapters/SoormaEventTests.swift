@@ -227,7 +227,7 @@ struct SoormaEventTests {
     @Test(
         "a request published at two nodes is sent once, and again if the client is lost before it answers",
         arguments: [false, true])
-    func publishedTwice(isAnswered: Bool) {
+    func publishedTwice(hasResponse: Bool) {
         var it = EnvelopeWorld()
         it.listen(1, at: 1, as: "w")
         let request =
@@ -235,11 +235,11 @@ struct SoormaEventTests {
         for node in 0..<2 { #expect(it.world.send(node, .post("/v1/events/publish"), request).status == 200) }
         it.run(100)
         #expect(it.ids(1, at: 1) == [id(1)])
-        if isAnswered { it.publish(#""topic":"action-results","type":"done","correlation_id":"c""#, at: 0, by: "w") }
+        if hasResponse { it.publish(#""topic":"action-results","type":"done","correlation_id":"c""#, at: 0, by: "w") }
         it.world.close(1, at: 1)
         it.listen(2, at: 0, as: "w")
         it.run(100)
-        #expect(it.ids(2, at: 0).contains(id(1)) != isAnswered)
+        #expect(it.ids(2, at: 0).contains(id(1)) != hasResponse)
     }
 
     @Test("a late response to a request that others have answered does not settle the next request")

@@ -243,12 +243,12 @@ struct ForwardTests {
             return number
         }
         let large = add([UInt8](repeating: 0, count: ForwardedRequests.maximumBytes - 10))
-        #expect(requests.hasRoom(for: 10, label: job.label) && !requests.hasRoom(for: 11, label: job.label))
+        #expect(requests.hasCapacity(for: 10, label: job.label) && !requests.hasCapacity(for: 11, label: job.label))
         requests[large] = nil
-        while requests.hasRoom(for: 0, label: job.label) { _ = add() }
+        while requests.hasCapacity(for: 0, label: job.label) { _ = add() }
         #expect(requests.count == 4_096)
         requests[large + 1] = nil
-        #expect(requests.hasRoom(for: 10, label: job.label))
+        #expect(requests.hasCapacity(for: 10, label: job.label))
         requests.checkInvariants()
     }
 

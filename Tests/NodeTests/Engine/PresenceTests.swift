@@ -25,8 +25,8 @@ struct PresenceTests {
         return presence
     }
 
-    private func hear(_ presence: inout Presence, _ peer: ReplicaID, _ frames: [[UInt8]]) throws {
-        for frame in frames { try presence.hear(peer, frame.span.bytes) }
+    private func receiveUpdate(_ presence: inout Presence, _ peer: ReplicaID, _ frames: [[UInt8]]) throws {
+        for frame in frames { try presence.receiveUpdate(peer, frame.span.bytes) }
     }
 
     private func agents(_ presence: Presence, _ now: Instant) -> [String] {
@@ -45,13 +45,13 @@ struct PresenceTests {
         #expect(frames.allSatisfy { $0.count <= SessionList.frameBytes + 2_048 })
         var mine = Presence(me: ada, profile: .lan)
         mine.linked(bob, nonce: 1, now: at(0))
-        try hear(&mine, bob, frames.dropLast())
+        try receiveUpdate(&mine, bob, frames.dropLast())
         #expect(mine.remoteCount == 0)
-        try hear(&mine, bob, [frames.last!])
+        try receiveUpdate(&mine, bob, [frames.last!])
         #expect(Set(agents(mine, at(0))) == Set(many))
         // A later part of a session list is rejected if the first part is missing.
         mine.linked(bob, nonce: 1, now: at(0))
-        #expect(throws: DecodeError.self) { try hear(&mine, bob, [frames.last!]) }
+        #expect(throws: DecodeError.self) { try receiveUpdate(&mine, bob, [frames.last!]) }
         #expect(mine.remoteCount == 3_000)
     }
 
@@ -59,13 +59,13 @@ struct PresenceTests {
     func restart() throws {
         var mine = Presence(me: ada, profile: .lan)
         mine.linked(bob, nonce: 1, now: at(0))
-        try hear(&mine, bob, node(bob, ["x", "y"]).whole())
+        try receiveUpdate(&mine, bob, node(bob, ["x", "y"]).whole())
         mine.unlinked(bob)
         #expect(agents(mine, at(10)) == ["x", "y"])
         mine.linked(bob, nonce: 2, now: at(100))
         #expect(agents(mine, at(101)) == ["x", "y"])
         #expect(mine.sessions(now: at(101)).allSatisfy { $0.isGone })
-        try hear(&mine, bob, node(bob, ["y"]).whole())
+        try receiveUpdate(&mine, bob, node(bob, ["y"]).whole())
         #expect(agents(mine, at(102)).sorted() == ["x", "y"])
         #expect(mine.wake == at(5_100))
         mine.expire(now: at(5_100))
@@ -78,8 +78,8 @@ struct PresenceTests {
     func death() throws {
         var mine = Presence(me: ada, profile: .lan)
         for peer in [bob, cyd] { mine.linked(peer, nonce: 1, now: at(0)) }
-        try hear(&mine, bob, node(bob, ["x"]).whole())
-        try hear(&mine, cyd, node(cyd, ["y"]).whole())
+        try receiveUpdate(&mine, bob, node(bob, ["x"]).whole())
+        try receiveUpdate(&mine, cyd, node(cyd, ["y"]).whole())
         mine.unlinked(bob)
         mine.follow(now: at(1_000)) { $0 == cyd }
         #expect(agents(mine, at(5_999)) == ["x", "y"])
@@ -100,7 +100,7 @@ struct PresenceTests {
         var theirs = Presence(me: bob, profile: .lan)
         var mine = Presence(me: ada, profile: .lan)
         mine.linked(bob, nonce: 1, now: at(0))
-        try hear(&mine, bob, theirs.whole())
+        try receiveUpdate(&mine, bob, theirs.whole())
         theirs.open(SessionID(1), agent: nil, isStream: false, nowMs: 5)
         #expect(theirs.takeDelta().isEmpty)
         theirs.identify(SessionID(1), "x")
@@ -108,12 +108,12 @@ struct PresenceTests {
         let delta = theirs.takeDelta()
         #expect(delta.count == 1)
         #expect(theirs.takeDelta().isEmpty)
-        try hear(&mine, bob, delta)
+        try receiveUpdate(&mine, bob, delta)
         let seat = ConsumerID(node: bob, session: SessionID(1))
         #expect(mine.takeChanges() == [.linked(bob, true), .joined(seat, group: "g", limit: 7)])
         #expect(mine.consumers(of: "g").map(\.limit) == [7])
         theirs.close(SessionID(1))
-        try hear(&mine, bob, theirs.takeDelta())
+        try receiveUpdate(&mine, bob, theirs.takeDelta())
         #expect(mine.takeChanges() == [.left(seat, group: "g")])
         #expect(agents(mine, at(1)).isEmpty)
     }
@@ -132,7 +132,7 @@ struct PresenceTests {
             [], [0, 1], [0, 1, 3], [0, 1, 1, 0xff, 0xff, 0x7f], [0, 1, 1, 1, 0xff, 0, 0],
             [0, 1, 1, 0, 0, 0xff, 0x7f],
         ]
-        for bad in all { #expect(throws: DecodeError.self) { try mine.hear(bob, bad.span.bytes) } }
+        for bad in all { #expect(throws: DecodeError.self) { try mine.receiveUpdate(bob, bad.span.bytes) } }
         #expect(mine.remoteCount == 0)
     }
 

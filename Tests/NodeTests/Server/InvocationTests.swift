@@ -9,9 +9,9 @@ import Testing
 @testable import Commands
 
 private func parse(_ arguments: [String], _ environment: [String: String] = [:]) throws(UsageError) -> Invocation {
-    var surroundings = Surroundings()
-    surroundings.environment = environment
-    return try Invocation.parse(arguments, surroundings)
+    var process = ProcessEnvironment()
+    process.environment = environment
+    return try Invocation.parse(arguments, process)
 }
 
 private func parse(_ line: String, _ environment: [String: String] = [:]) throws(UsageError) -> Invocation {
@@ -160,7 +160,9 @@ struct InvocationTests {
         let start = "emit --type reward --scope s --agent a "
         #expect(
             refusal("emit --agent a")?.message.hasPrefix("--topic and --type are missing; usage:") == true)
-        #expect(refusal("emit --scope s --agent a --type rewrad")?.message.hasSuffix("not 'rewrad'; did you mean 'reward'?") == true)
+        #expect(
+            refusal("emit --scope s --agent a --type rewrad")?.message.hasSuffix("not 'rewrad'; did you mean 'reward'?")
+                == true)
         #expect(refusal(start + "--payload [1]")?.message.contains("expected a JSON object, for example") == true)
         #expect(
             refusal(start + "--payload {")?.message
@@ -259,6 +261,10 @@ struct InvocationTests {
             ("tasks t --post x", "TASK and --post cannot be used together"),
             ("workflow w --run {} --delete", "--run and --delete cannot be used together"),
             ("agents ada --status idle", "AGENT and --status cannot be used together"),
+            (
+                "bench post --node https://a:1",
+                "--node: expected an http:// URL, because benchmarks do not use TLS, not 'https://a:1'"
+            ),
             ("events --topic a --topic b", "--topic is given twice, but takes one value"),
         ])
     func modes(line: String, message: String) {

@@ -11,13 +11,13 @@ import Testing
 private func parse(
     _ arguments: [String], _ environment: [String: String] = [:], files: [String: String] = [:]
 ) throws(UsageError) -> ServeCommand {
-    var surroundings = Surroundings()
-    (surroundings.environment, surroundings.hostName) = (environment, "host")
-    surroundings.readFile = { (path) throws(Problem) in
+    var process = ProcessEnvironment()
+    (process.environment, process.hostName) = (environment, "host")
+    process.readFile = { (path) throws(Problem) in
         guard let text = files[path] else { throw Problem("no such file or directory") }
         return text
     }
-    return try ServeCommand.read(arguments, surroundings)
+    return try ServeCommand.read(arguments, process)
 }
 
 /// The message of the usage error; nil if there is none.

@@ -268,10 +268,10 @@ struct GroupDeciderTests {
     func window() {
         var it = Deciding(ada, present: [ada])
         _ = it.find(1...UInt64(GroupDecider.window))
-        #expect(!it.decider.hasRoom)
+        #expect(!it.decider.hasCapacity)
         #expect(it.decider.freshCount == GroupDecider.window)
         it.feed(.joined(seat(ada, 1), limit: 1))
-        #expect(it.decider.hasRoom)
+        #expect(it.decider.hasCapacity)
         it.feed(.dropped(ada, before: 500))
         #expect(it.decider.items.keys.allSatisfy { $0.sequence >= 500 })
         #expect(it.decider.freshCount == it.decider.items.count { !$0.value.wasTried })

@@ -126,7 +126,7 @@ struct QuarantineTests {
         world.deliver()
         for (i, count) in deaths.enumerated() {
             world.nodes[i].core.engine.settings.deaths = (0..<count).map {
-                Death(id: UInt64(10 * i + $0), document: "execution/e")
+                CrashRecord(id: UInt64(10 * i + $0), document: "execution/e")
             }
             world.nodes[i].core.engine.noteEverything()
         }

@@ -450,7 +450,7 @@ struct NodeWorld {
                 for (session, tuned) in tuned[i] where tuned == channel {
                     received[i][session, default: []].append(text(range))
                 }
-            case .tune(let session, let channel): tuned[i][session] = channel
+            case .setChannel(let session, let channel): tuned[i][session] = channel
             case .closeChannel(let channel): closedChannels[i].append(channel)
             case .close(let session, let code, _): closedSessions[i].append((session, code))
             case .write(let link, let range):
@@ -474,7 +474,7 @@ struct NodeWorld {
                 guard hasNetwork else { break }
                 dial(to, from: i)
             case .log(_, let line): lines[i].append(line)
-            case .seek, .keys, .tenants, .removed: break
+            case .resolveSeeds, .keys, .tenants, .removed: break
             case .hangUp(let link, let flush): hangUp(link, flush: flush, from: i)
             case .wake(let at):
                 #expect(at >= now, "a wake-up in the past")
@@ -482,7 +482,7 @@ struct NodeWorld {
             case .notify(let session): inputs.append((i, .sessionEmptied(session), []))
             case .stream(let request): streams[i].append(request.rawValue)
             case .disk(.commit), .disk(.segment):
-                inputs.append((i, .disk(.committed(hasRoom: !fullDisks.contains(i))), []))
+                inputs.append((i, .disk(.committed(hasCapacity: !fullDisks.contains(i))), []))
             case .disk(.probeSpace): inputs.append((i, .disk(.room(!fullDisks.contains(i))), []))
             case .disk, .leaving, .left: break
             }

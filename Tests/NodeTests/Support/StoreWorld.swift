@@ -120,12 +120,12 @@ struct StoreWorld {
             let newest = directory.contents.keys.filter { $0.kind == .segment }.max()!
             directory.contents[newest]! += bytes
             commits += 1
-            feed(.disk(.committed(hasRoom: true)))
+            feed(.disk(.committed(hasCapacity: true)))
         case .segment(let number, let bytes):
             guard !isFull else { return feed(.disk(.full)) }
             directory.contents[.segment(number)] = bytes
             commits += 1
-            feed(.disk(.committed(hasRoom: true)))
+            feed(.disk(.committed(hasCapacity: true)))
         case .probeSpace: feed(.disk(.room(!isFull)))
         case .snapshot(let number, let bytes): unfinished[number, default: []] += bytes
         case .finishSnapshot(let number):

@@ -26,12 +26,12 @@ struct EventStreamTests {
         world.handler.send(id, "")
         world.handler.send(id, "data: 2\n\n")
         let some = world.chunks(peer, count: 2)
-        #expect(some.texts == ["data: 1\n\n", "data: 2\n\n"] && !some.isWhole)
+        #expect(some.texts == ["data: 1\n\n", "data: 2\n\n"] && !some.isComplete)
         world.handler.send(id, "data: 3\n\n")
         world.server.close(id, code: 1000, reason: "")
         world.handler.send(id, "after the end")
         let all = world.chunks(peer, count: 4)
-        #expect(all.texts == ["data: 1\n\n", "data: 2\n\n", "data: 3\n\n"] && all.isWhole && all.rest == 0)
+        #expect(all.texts == ["data: 1\n\n", "data: 2\n\n", "data: 3\n\n"] && all.isComplete && all.rest == 0)
         _ = world.receiveAll(peer)
         peer.shutWriting()
         world.world.turn { world.server.counters.open == 0 }
@@ -51,7 +51,7 @@ struct EventStreamTests {
             return peer.hasEnded
         }
         let found = Chunks(peer.received)
-        #expect(found.texts == ["one"] && !found.isWhole && found.rest == 0)
+        #expect(found.texts == ["one"] && !found.isComplete && found.rest == 0)
         let (socket, other) = world.upgraded()
         world.handler.send(other, "one")
         world.server.close(other, code: 1012, reason: "", abruptly: true)
@@ -163,7 +163,7 @@ struct EventStreamTests {
         world.handler.send(id, "last words")
         world.server.close(id, code: 1001, reason: "gone")
         let all = world.chunks(peer, count: 2)
-        #expect(all.texts == ["last words"] && all.isWhole)
+        #expect(all.texts == ["last words"] && all.isComplete)
         #expect(!world.server.stream(world.handler.held[0]))
         #expect(world.receiveAll(late).hasPrefix("HTTP/1.1 503 "))
         for peer in [peer, late] { peer.shutWriting() }
@@ -241,7 +241,7 @@ struct OverrunTests {
         #expect(channel.ring.capacity <= 512 << 10)
         #expect(world.chunks(quick.peer, count: sent).texts.count == sent)
         let found = world.chunks(slow.peer, count: sent)
-        #expect(found.isWhole && found.rest == 0)
+        #expect(found.isComplete && found.rest == 0)
         #expect(found.texts.last == "gap")
         #expect(found.texts.dropLast().enumerated().allSatisfy { $1 == text + "\($0)" })
         #expect(world.handler.events.first == "overran \(1_000 + found.texts.count - 2)")

@@ -285,7 +285,7 @@ struct FanoutTests {
         #expect(pongs == (0..<20).map { "\($0)" })
         #expect(!connection.isFull)
         let channel = try #require(world.server.channels[0])
-        channel.tidy()
+        channel.releaseUnused()
         #expect(channel.ring.capacity == 64 << 10)
     }
 

@@ -260,7 +260,7 @@ final class ServerWorld {
             let before = peer.received.count
             peer.read()
             if peer.received.count > before { found = Chunks(peer.received) }
-            return found.texts.count >= count || found.isWhole || peer.hasEnded || peer.wasReset
+            return found.texts.count >= count || found.isComplete || peer.hasEnded || peer.wasReset
         }
         return found
     }
@@ -280,13 +280,13 @@ struct Chunks {
     /// The complete chunks, in order.
     var texts: [String] = []
     /// Whether the terminating chunk has arrived.
-    var isWhole = false
+    var isComplete = false
     /// The number of bytes after the last complete chunk.
     var rest = 0
 
     init(_ bytes: [UInt8]) {
         var at = 0
-        while !isWhole, let lineEnd = bytes[at...].firstIndex(of: 13) {
+        while !isComplete, let lineEnd = bytes[at...].firstIndex(of: 13) {
             guard let size = Int(String(decoding: bytes[at..<lineEnd], as: UTF8.self), radix: 16) else {
                 Issue.record("\(String(decoding: bytes[at..<lineEnd], as: UTF8.self)) is not a chunk size")
                 break
@@ -295,7 +295,7 @@ struct Chunks {
             guard bytes.count >= end + 2 else { break }
             #expect(Array(bytes[lineEnd..<lineEnd + 2]) == [13, 10] && Array(bytes[end..<end + 2]) == [13, 10])
             if size == 0 {
-                isWhole = true
+                isComplete = true
             } else {
                 texts.append(String(decoding: bytes[lineEnd + 2..<end], as: UTF8.self))
             }

@@ -5,7 +5,7 @@ extension A2A {
     /// One request, and what is known of the client.
     struct Client: Sendable {
         /// How long a client waits for a task that it does not want as a stream, in milliseconds.
-        private static let patienceMs: UInt64 = 600_000
+        private static let timeoutMs: UInt64 = 600_000
 
         let request: RemoteCall
         /// The agent that is asked; nil for the cluster.
@@ -147,11 +147,11 @@ extension A2A {
             guard !isStream else { return find(id, then: stream) }
             let settings = params["configuration"]
             let isPatient = settings?["returnImmediately"] != .bool(true) && settings?["blocking"] != .bool(false)
-            return wait(for: id, nowMs: isPatient ? atMs : atMs + Self.patienceMs)
+            return wait(for: id, nowMs: isPatient ? atMs : atMs + Self.timeoutMs)
         }
 
         private func wait(for id: String, nowMs: UInt64) -> ExchangeStep {
-            let left = Int(min(atMs + Self.patienceMs - min(nowMs, atMs + Self.patienceMs), 60_000))
+            let left = Int(min(atMs + Self.timeoutMs - min(nowMs, atMs + Self.timeoutMs), 60_000))
             return .ask(.get("/api/tasks/\(id)?wait_ms=\(left)")) { answer in
                 guard answer.isGood else { return refuse(answer) }
                 guard left == 0 || Dialect.State(answer.body).isResting else {

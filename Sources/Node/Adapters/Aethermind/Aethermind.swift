@@ -19,7 +19,7 @@ package struct Aethermind: Service {
     static let tag = Tag("Aethermind", label: "aethermind")
 
     /// Aethermind identifies an agent by a UUID, which is derived from the name here.
-    static let spelling = Spelling(
+    static let spelling = FieldMapping(
         "Aethermind",
         names: [
             "duration_ms": ["duration"], "created_at": ["timestamp"], "Trace.created_at": ["createdAt"],

@@ -7,7 +7,7 @@ import Kit
 /// change. It lasts as long as its client listens.
 struct KeyWatch {
     /// How long a client may take from the answer on until it listens, and how often that is looked at.
-    private static let patienceMs = 5_000
+    private static let timeoutMs = 5_000
     private static let lookMs = 10
 
     let bucket: String
@@ -82,9 +82,9 @@ struct KeyWatch {
 
     /// Sends the values that are there once the client listens.
     private func send(_ keys: [String], waitedMs: Int = 0) -> ExchangeStep {
-        .isHeard(inbox) { isHeard in
-            guard isHeard else {
-                guard waitedMs < Self.patienceMs else { return .silence }
+        .hasSubscribers(inbox) { hasSubscribers in
+            guard hasSubscribers else {
+                guard waitedMs < Self.timeoutMs else { return .silence }
                 return .pause(milliseconds: Self.lookMs) { send(keys, waitedMs: waitedMs + Self.lookMs) }
             }
             return send(keys[...], Progress())
@@ -102,8 +102,8 @@ struct KeyWatch {
                 guard pattern.matches(Array(key.utf8).span.bytes) else { return follow(progress) }
                 return send([key], progress)
             }
-            return .isHeard(inbox) { isHeard in
-                guard isHeard else { return .silence }
+            return .hasSubscribers(inbox) { hasSubscribers in
+                guard hasSubscribers else { return .silence }
                 let headers =
                     "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: \(progress.count)\r\n"
                     + "Nats-Last-Stream: \(progress.revision)\r\n\r\n"

@@ -1,7 +1,7 @@
 import Glibc
 
 /// A command's inputs other than its arguments. Tests replace them.
-package struct Surroundings {
+package struct ProcessEnvironment {
     /// The variables whose names begin with `HYPHA_`.
     package var environment: [String: String] = [:]
     package var hostName = "hypha"
@@ -17,8 +17,8 @@ package struct Surroundings {
     package init() {}
 
     /// The surroundings of this process.
-    package static var current: Surroundings {
-        var found = Surroundings()
+    package static var current: ProcessEnvironment {
+        var found = ProcessEnvironment()
         var entry = environ
         while let text = entry.pointee {
             let parts = String(cString: text).split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false)

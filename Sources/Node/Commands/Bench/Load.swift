@@ -10,7 +10,16 @@ struct Load {
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, Load>) -> [Flag<Settings>] {
         [
-            nodesFlag(path.appending(path: \.nodes), "Nodes to spread the load over"),
+            .list(
+                "node", "URL,…", path.appending(path: \.nodes), "Nodes to spread the load over",
+                default: "\(NodeURL.local)"
+            ) { (text) throws(BadValue) in
+                let node = try NodeURL.read(text)
+                guard !node.isSecure else {
+                    throw BadValue(expected: "an http:// URL, because benchmarks do not use TLS")
+                }
+                return node
+            },
             .value(
                 "seconds", "SECONDS", path.appending(path: \.seconds), "How long to measure", default: "3",
                 variable: false, Read.decimal("a number of seconds from 0.1 to 600") { (0.1...600).contains($0) }),

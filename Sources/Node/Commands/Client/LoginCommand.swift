@@ -32,7 +32,7 @@ struct LoginCommand: AsyncCommand {
         guard node.isSecure || node.target.isLoopback else {
             throw Problem("\(node) cannot be verified without TLS, so the token is not sent; use its https:// address")
         }
-        let given = Surroundings.current.environment["HYPHA_TOKEN"] ?? ""
+        let given = ProcessEnvironment.current.environment["HYPHA_TOKEN"] ?? ""
         let token =
             given.isEmpty
             ? try Keyboard.secret(

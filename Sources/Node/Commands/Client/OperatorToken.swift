@@ -34,11 +34,11 @@ package struct KeySource {
 
     /// Returns the key from `HYPHA_KEY`, `--key-file` or `--data`, in that order; nil if none is given.
     package func key() throws(Problem) -> String? {
-        let surroundings = Surroundings.current
-        if let key = surroundings.environment["HYPHA_KEY"], !key.isEmpty { return trimmed(key) }
+        let process = ProcessEnvironment.current
+        if let key = process.environment["HYPHA_KEY"], !key.isEmpty { return trimmed(key) }
         let path = keyFile.isEmpty ? data.isEmpty ? "" : "\(data)/keys" : keyFile
         guard !path.isEmpty else { return nil }
-        let words = try surroundings.text(of: path).split { $0.isWhitespace }
+        let words = try process.text(of: path).split { $0.isWhitespace }
         guard let key = words.first(where: { $0.hasPrefix("hyk1_") }) else {
             throw Problem("\(path) contains no cluster key")
         }

@@ -34,7 +34,7 @@ struct WorkflowCommand: AsyncCommand {
         let (client, path) = (options.client, "/api/workflows/\(name)" as Client.Path)
         if !file.isEmpty {
             let text: String
-            do { text = try Surroundings.current.readFile(file) } catch { throw Problem("\(file): \(error)") }
+            do { text = try ProcessEnvironment.current.readFile(file) } catch { throw Problem("\(file): \(error)") }
             let definition: JSONValue
             do { definition = try JSONValue(Array(text.utf8)) } catch { throw Problem("\(file): \(error)") }
             let stored = try await client.request(.put, path, body: definition)

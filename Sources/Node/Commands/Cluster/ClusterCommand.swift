@@ -92,8 +92,8 @@ package struct ClusterCommand: Command {
         return list + serveArguments
     }
 
-    package static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self {
-        var reader = try ArgumentReader(for: Self.self, arguments, environment: surroundings.environment)
+    package static func read(_ arguments: [String], _ process: ProcessEnvironment) throws(UsageError) -> Self {
+        var reader = try ArgumentReader(for: Self.self, arguments, environment: process.environment)
         let rest = exchange(&reader.rest, with: [])
         var command: Self = try reader.settings()
         command.serveArguments = rest

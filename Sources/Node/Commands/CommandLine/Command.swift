@@ -12,7 +12,7 @@ package protocol Command: SendableMetatype {
     /// The positional arguments, in order.
     static var operands: [Operand<Self>] { get }
     /// Fills the settings from the arguments after the command's name, and from variables and files.
-    static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self
+    static func read(_ arguments: [String], _ process: ProcessEnvironment) throws(UsageError) -> Self
     /// Refuses settings that contradict each other.
     func check() throws(UsageError)
     /// Runs the command. The program exits with 0 if it returns.
@@ -24,8 +24,8 @@ extension Command {
     package static var operands: [Operand<Self>] { [] }
     package func check() throws(UsageError) {}
 
-    package static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self {
-        try ArgumentReader(for: Self.self, arguments, environment: surroundings.environment).settings()
+    package static func read(_ arguments: [String], _ process: ProcessEnvironment) throws(UsageError) -> Self {
+        try ArgumentReader(for: Self.self, arguments, environment: process.environment).settings()
     }
 
     /// The error for a mistake in how this command was called.

@@ -69,7 +69,7 @@ struct BridgeCommand: Command {
 
     /// The token for each cluster; empty for none. Neither cluster ever receives the token of the other.
     private func chooseTokens(others: [NodeURL]) -> (here: String, there: String) {
-        let environment = Surroundings.current.environment
+        let environment = ProcessEnvironment.current.environment
         func loginToken(at places: [NodeURL]) -> String {
             guard let login = Login.current, places.contains(login.node) else { return "" }
             return login.token

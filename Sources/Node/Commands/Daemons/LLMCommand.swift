@@ -36,7 +36,7 @@ struct LLMCommand: Command {
 
     func run() throws {
         let text: String
-        do { text = try Surroundings.current.readFile(file) } catch {
+        do { text = try ProcessEnvironment.current.readFile(file) } catch {
             throw Problem(
                 "\(file): \(error); this file lists the providers and models, for example \(GatewayConfiguration.example)"
             )

@@ -21,7 +21,7 @@ extension Dispatcher {
                 .tooLarge, "the data for \(coordinator.subject) is too large to pass to its coordinator")
         }
         let inputBytes = 12 * Meter.steps(toParse: body)
-        guard forwarded.hasRoom(for: body.byteCount + inputBytes + attachment.count, label: job.label) else {
+        guard forwarded.hasCapacity(for: body.byteCount + inputBytes + attachment.count, label: job.label) else {
             counters.forwardsRefused += 1
             throw .unavailable(
                 "too many requests (\(forwarded.count)) are waiting for their coordinators; retry later or at another "

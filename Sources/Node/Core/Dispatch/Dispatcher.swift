@@ -72,7 +72,7 @@ struct Dispatcher: Sendable {
         _ job: inout Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Outcome? {
         if job.traits.needsWritable { try engine.checkWritable() }
-        job.call.canWait = parked.hasRoom(for: job.label)
+        job.call.canWait = parked.hasCapacity(for: job.label)
         var coordinator: Coordinator?
         if job.invocation.isCoordinated {
             coordinator = try locate(job, &engine, &reaction)
@@ -128,7 +128,7 @@ struct Dispatcher: Sendable {
                 return try settle(last, job, body, &engine, &reaction)
             }
             let kept = wait.next == nil ? body.array : []
-            guard parked.hasRoom(for: job.label, bytes: kept.count) else {
+            guard parked.hasCapacity(for: job.label, bytes: kept.count) else {
                 counters.waitsRefused += 1
                 throw .unavailable("too many requests are waiting at this node; retry later or at another node")
             }

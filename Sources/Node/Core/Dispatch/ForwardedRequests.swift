@@ -50,7 +50,7 @@ struct ForwardedRequests: Sendable {
     var count: Int { entries.count }
     var wake: Instant? { deadlines.first?.at }
 
-    func hasRoom(for bytes: Int, label: String) -> Bool {
+    func hasCapacity(for bytes: Int, label: String) -> Bool {
         countByLabel[label, default: 0] < Self.maximumCount && byteCount + bytes <= Self.maximumBytes
     }
 

@@ -38,7 +38,7 @@ struct ParkedRequests: Sendable {
     var wake: Instant? { woken.isEmpty ? deadlines.first?.at : Instant(microseconds: 0) }
     var awaitsEvents: Bool { correlations > 0 }
 
-    func hasRoom(for label: String, bytes: Int = 0) -> Bool {
+    func hasCapacity(for label: String, bytes: Int = 0) -> Bool {
         countByLabel[label, default: 0] < Self.maximumPerLabel && byteCount + bytes <= Self.maximumBytes
     }
 

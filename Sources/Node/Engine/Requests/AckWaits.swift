@@ -94,11 +94,11 @@ package struct AckWaits: Sendable {
     private var lanes: [Lane] = []
     package private(set) var count = 0
     private(set) var heldBytes = 0
-    /// The argument of the last call of `isNews`, which is derived from `Replication.reportCount`.
+    /// The argument of the last call of `hasChanged`, which is derived from `Replication.reportCount`.
     private var looked: UInt64?
 
     package var isEmpty: Bool { count == 0 }
-    package var hasRoom: Bool { count < Self.maximumWaiters && heldBytes < Self.maximumBytes }
+    package var hasCapacity: Bool { count < Self.maximumWaiters && heldBytes < Self.maximumBytes }
     /// The earliest deadline.
     package var wake: Instant? {
         var due: Instant?
@@ -109,7 +109,7 @@ package struct AckWaits: Sendable {
     }
 
     package mutating func add(_ waiter: Waiter) {
-        assert(hasRoom, "a write is refused before it is written if its answer could not wait")
+        assert(hasCapacity, "a write is refused before it is written if its response could not wait")
         count += 1
         heldBytes += waiter.heldBytes
         let isPlain = waiter.entries.entries.count == 1
@@ -133,7 +133,7 @@ package struct AckWaits: Sendable {
     }
 
     /// Whether the report count has changed since the last call.
-    package mutating func isNews(_ reportCount: UInt64) -> Bool {
+    package mutating func hasChanged(_ reportCount: UInt64) -> Bool {
         defer { looked = reportCount }
         return looked != reportCount
     }

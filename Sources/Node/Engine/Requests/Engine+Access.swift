@@ -161,7 +161,7 @@ extension Engine {
             return declarations.report(on: address)?.isReadable(event, json, with: grants) ?? true
         case .message:
             // A broadcast is delivered to every agent's mailbox, so any caller who can act as an agent may read it.
-            if address.isEqual(to: Self.everybody) {
+            if address.isEqual(to: Self.broadcastName) {
                 if grants.allowsSome(.act, .agent) { return true }
                 if grants.allows(.read, .agent, address) { return true }
             }
@@ -174,7 +174,7 @@ extension Engine {
 
     /// The grant to read the audit log also covers all direct messages.
     private static let audit = Array("audit".utf8)
-    private static let everybody = Array("broadcast".utf8)
+    private static let broadcastName = Array("broadcast".utf8)
 
     /// Refuses a filter that can match an address that the caller may not read. Dead letters need another check on
     /// delivery (`EnclosedEvent`).

@@ -41,7 +41,7 @@ extension Engine {
             counters.ackRefused += 1
             throw .conflict(unreachable(goal, known: known, of: members.count, size: size))
         }
-        guard acks.hasRoom else {
+        guard acks.hasCapacity else {
             counters.ackRefused += 1
             throw NodeError(
                 .unavailable,
@@ -120,7 +120,7 @@ extension Engine {
     /// Responds to the writes that have reached their level or timed out.
     mutating func advanceAcks(_ reaction: inout Reaction) {
         // Admitting a pending member can make its copy count.
-        if acks.isNews(cluster.replication.reportCount + UInt64(cluster.memberChanges)) {
+        if acks.hasChanged(cluster.replication.reportCount + UInt64(cluster.memberChanges)) {
             let cluster = cluster
             var tally = Tally(cluster)
             for (waiter, nodes) in acks.takeReached({ tally.count($0.entries, $0.goal, in: cluster) }) {
@@ -133,13 +133,13 @@ extension Engine {
             counters.ackWait.observe(from: waiter.since, to: reaction.now)
             release(waiter, .timeout, &reaction)
         }
-        stopAskingIfIdle()
+        stopRequestingIfIdle()
     }
 
     /// Responds to all waiting writes with the level reached so far.
     mutating func releaseAcks(_ why: AckRelease, _ reaction: inout Reaction) {
         for waiter in acks.takeAll() { release(waiter, why, &reaction) }
-        stopAskingIfIdle()
+        stopRequestingIfIdle()
     }
 
     /// Responds to the waiting sessions before this node leaves and disconnects them.

@@ -28,21 +28,21 @@ extension Engine {
         fileprivate let present: [ReplicaID]
         /// The merged version vector of the peers, and the vector of this node.
         fileprivate let read: VersionVector, known: VersionVector
-        fileprivate let areHeard: Bool
-        let areAllHeard: Bool
+        fileprivate let haveReported: Bool
+        let haveAllReported: Bool
 
         /// Whether peers are ahead of this node. Their vectors may then omit logs that only they know to be retired.
         let isBehind: Bool
 
         /// Whether it is certain that no present node has written or received any entry of this entry's log.
         func isUnknownEverywhere(of entry: CompactVector.Entry) -> Bool {
-            areAllHeard && !isBehind && !present.contains(where: entry.matches) && !entry.isNamed(in: read)
+            haveAllReported && !isBehind && !present.contains(where: entry.matches) && !entry.isNamed(in: read)
         }
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
             // An unknown log may be a new log of a member that has no link to this node, so all members must have
             // reported.
-            let isSure = entry.isNamed(in: known) ? areHeard : areAllHeard
+            let isSure = entry.isNamed(in: known) ? haveReported : haveAllReported
             return isSure && !isBehind && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
         }
     }
@@ -65,7 +65,7 @@ extension Engine {
     /// The decision about an incoming request.
     package enum Admission {
         /// Handle the request now.
-        case answer(UnmetToken)
+        case respond(UnmetToken)
         /// Hold the request until `nextWaiter` returns it.
         case wait
         /// The request was refused, and the error response is already among the effects.
@@ -78,11 +78,11 @@ extension Engine {
         _ reaction: inout Reaction
     ) -> Admission {
         guard let token, !token.isEmpty, traits.kind == .read || traits.kind == .write else {
-            return .answer(UnmetToken())
+            return .respond(UnmetToken())
         }
         refreshReading()
         let missing = unread(of: token)
-        guard !missing.isEmpty else { return .answer(UnmetToken()) }
+        guard !missing.isEmpty else { return .respond(UnmetToken()) }
         // A level that cannot be reached is refused at once.
         do throws(NodeError) { _ = try goal(of: ack) } catch {
             refuse(id, error, &reaction)
@@ -90,7 +90,7 @@ extension Engine {
         }
         counters.clockWaits += 1
         guard settings.clockWaitMs > 0, !isLeaving else {
-            return release(id, traits, missing, since: reaction.now, &reaction).map { .answer($0) } ?? .refused
+            return release(id, traits, missing, since: reaction.now, &reaction).map { .respond($0) } ?? .refused
         }
         let waiter = TokenWaits.Waiter(
             id: id, traits: traits, bodyBytes: bodyBytes, token: missing, since: reaction.now,
@@ -116,7 +116,7 @@ extension Engine {
     package mutating func nextWaiter(_ reaction: inout Reaction) -> (id: RequestID, unmet: UnmetToken)? {
         guard !waits.isEmpty else { return nil }
         while reaction.bytes.count < Self.maximumTurnBytes {
-            if waits.isNews(cluster.log.digest) {
+            if waits.hasChanged(cluster.log.digest) {
                 waits.look(at: cluster.log.everKnown, hash: cluster.log.digest)
             }
             waits.expire(isLeaving ? nil : reaction.now)
@@ -198,17 +198,17 @@ extension Engine {
         }
         // Without a full mesh, the neighbours may be as far behind as this node. Only a completed survey of all members
         // shows that this node knows every log.
-        let hasHeardOfAll =
+        let knowsAllMembers =
             isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
             && cluster.replication.isSurveyed(throughMs: cluster.stampMs(now) - min(youngestMs, cluster.stampMs(now)))
         // Treat all logs of members without a report as still growing, even retired ones. A returning member may write
         // to a log that was retired here, until its handshake or a survey of all members shows otherwise.
-        if cluster.mesh.isFull || !hasHeardOfAll { logs += unheard.flatMap(cluster.log.allLogs) }
+        if cluster.mesh.isFull || !knowsAllMembers { logs += unheard.flatMap(cluster.log.allLogs) }
         let linked = others - unheard.count
         return PeerKnowledge(
             present: logs, read: read, known: cluster.log.everKnown,
-            areHeard: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
-            areAllHeard: others == linked || !cluster.mesh.isFull && linked > 0 && hasHeardOfAll,
+            haveReported: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
+            haveAllReported: others == linked || !cluster.mesh.isFull && linked > 0 && knowsAllMembers,
             isBehind: !cluster.log.hasRead(read))
     }
 

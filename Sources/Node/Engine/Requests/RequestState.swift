@@ -11,6 +11,6 @@ package struct RequestState: Sendable {
 
     func checkInvariants() {
         precondition(caller.rights === Caller.nobody.rights, "a caller has outlived its request")
-        precondition(!isHandlingClient, "a request is still being answered")
+        precondition(!isHandlingClient, "a request is still being handled")
     }
 }

@@ -64,7 +64,7 @@ struct TokenWaits: Sendable {
     }
 
     /// Whether the logs have changed since the last call of `look`.
-    func isNews(_ vectorHash: UInt64) -> Bool { checked != vectorHash }
+    func hasChanged(_ vectorHash: UInt64) -> Bool { checked != vectorHash }
 
     /// Moves the waiters whose tokens `vector` covers to `due`.
     mutating func look(at vector: VersionVector, hash: UInt64) {

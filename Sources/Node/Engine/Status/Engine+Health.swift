@@ -7,7 +7,7 @@ package enum HealthProblem: String, Sendable {
     case leaving
     case removed
     case lockedOut = "locked out"
-    case recovering = "waiting for a peer that has what is lost here"
+    case recovering = "recovering lost entries from peers"
     case catchingUp = "catching up"
     case returning
     case diskFull = "read-only"
@@ -123,7 +123,7 @@ extension Engine {
         if isRemoved { return .removed }
         if cluster.isLockedOut { return .lockedOut }
         if recovering != nil { return .recovering }
-        if journal?.hasRoom == false { return .diskFull }
+        if journal?.hasCapacity == false { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
         if isCatchingUp, !postponesClients { return .catchingUp }
         // Missing revocations matter only if clients use tokens, which is typical of a cluster with a key.
@@ -137,7 +137,7 @@ extension Engine {
     /// its peers' writes, which may include revocations.
     package func checkReadable() throws(NodeError) {
         guard !isCatchingUp else { throw .catchingUp }
-        guard journal?.hasRoom == false, cluster.replication.isBehindPeer else { return }
+        guard journal?.hasCapacity == false, cluster.replication.isBehindPeer else { return }
         throw NodeError(
             .unavailable,
             "the disk of this node is full, so it cannot apply the writes of its peers; free some space, or use "
@@ -174,7 +174,7 @@ extension Engine {
     /// Notifies the cluster when this node has become a voter, or its health has changed.
     mutating func announceStatus(_ reaction: inout Reaction) {
         lag.check(cluster, settings.profile, now: reaction.now)
-        diskWatch.check(writingSince: journal?.hasRoom == true ? journal?.flight?.since : nil, now: reaction.now)
+        diskWatch.check(writingSince: journal?.hasCapacity == true ? journal?.flight?.since : nil, now: reaction.now)
         let (me, problem) = (cluster.membership.me, problem)
         let isPending = me.isPending && !cluster.isAdmitted(mayFound: reaction.now >= settledAt)
         // A clock that is ahead would end leases and deadlines early. A recovering node stays impaired until it has

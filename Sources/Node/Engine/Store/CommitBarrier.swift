@@ -79,7 +79,7 @@ struct CommitBarrier: Sendable {
     mutating func cutOff(_ session: SessionID, _ waiting: inout Effects) {
         func isForIt(_ effect: Effect) -> Bool {
             switch effect {
-            case .send(session, _), .tune(session, _), .notify(session): true
+            case .send(session, _), .setChannel(session, _), .notify(session): true
             default: false
             }
         }
@@ -117,7 +117,8 @@ extension Reaction {
         case .broadcast(let channel, let range, let mark): effects.append(.broadcast(channel, moved(range), mark: mark))
         case .datagram(let to, let range): effects.append(.datagram(to: to, moved(range)))
         case .write(let link, let range): effects.append(.write(link, moved(range)))
-        case .stream, .notify, .close, .tune, .closeChannel, .dial, .seek, .hangUp, .wake, .keys, .tenants, .removed,
+        case .stream, .notify, .close, .setChannel, .closeChannel, .dial, .resolveSeeds, .hangUp, .wake, .keys,
+            .tenants, .removed,
             .log, .disk,
             .leaving, .left:
             effects.append(effect)
@@ -129,10 +130,10 @@ extension Effect {
     /// Whether the effect reveals no unsynced state. Datagrams carry only liveness and a hash of the logs.
     var passesBarrier: Bool {
         switch self {
-        case .datagram, .dial, .seek, .wake, .log, .disk: true
+        case .datagram, .dial, .resolveSeeds, .wake, .log, .disk: true
         // A malformed or refused request has read no state. A 504 must wait, because it names the write.
         case .reply(_, let reply, _): [400, 413, 422, 503, 507].contains(reply.status)
-        case .stream, .send, .message, .notify, .close, .tune, .broadcast, .closeChannel, .write, .hangUp, .keys,
+        case .stream, .send, .message, .notify, .close, .setChannel, .broadcast, .closeChannel, .write, .hangUp, .keys,
             .tenants, .removed, .leaving, .left:
             false
         }

@@ -20,9 +20,9 @@ package enum DiskJob: Sendable {
 }
 
 package enum DiskResult: Sendable {
-    /// The oldest pending `commit` or `segment` is on the disk. `hasRoom` is false once the disk is nearly full: the
+    /// The oldest pending `commit` or `segment` is on the disk. `hasCapacity` is false once the disk is nearly full: the
     /// next commits still fit, but later ones may not.
-    case committed(hasRoom: Bool)
+    case committed(hasCapacity: Bool)
     /// The oldest pending `commit` or `segment` did not fit. It will be retried.
     case full
     /// Whether the disk has free space.

@@ -71,7 +71,7 @@ extension Engine {
         var (out, body) = ([UInt8](), [UInt8]())
         guard let part = store.saving?.snapshot.nextPart(index) else {
             // Recovery from a snapshot needs the segment that follows it, so that segment is written first.
-            guard journal?.owesSegment != true else {
+            guard journal?.needsSegment != true else {
                 store.saving?.nextPart = nil
                 return reaction.effects.append(.disk(.probeSpace))
             }

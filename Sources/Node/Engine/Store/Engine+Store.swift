@@ -17,8 +17,9 @@ extension Engine {
         guard let journal, journal.isOpened, !journal.isDirty, !journal.isOpening else { return }
         // All records have been submitted, so a new segment can begin here. No snapshot is saved while a peer's
         // snapshot is being received or merged: recovery would not replay the parts that precede the saved one.
-        let isWhole = !isCatchingUp && transfers.incoming == nil
-        let isSnapshotDue = journal.isSnapshotDue && store.saving == nil && journal.hasRoom && isWhole && !isLeaving
+        let isComplete = !isCatchingUp && transfers.incoming == nil
+        let isSnapshotDue =
+            journal.isSnapshotDue && store.saving == nil && journal.hasCapacity && isComplete && !isLeaving
         guard isSnapshotDue || journal.isSegmentLong else { return }
         beginSegment()
         if isSnapshotDue { beginSaving(&reaction) }
@@ -107,10 +108,10 @@ extension Engine {
     }
 
     package mutating func receive(_ result: DiskResult, _ reaction: inout Reaction) {
-        let hadRoom = journal?.hasRoom ?? true
+        let hadCapacity = journal?.hasCapacity ?? true
         switch result {
-        case .committed(let hasRoom):
-            journal?.committed(hasRoom: hasRoom, now: reaction.now)
+        case .committed(let hasCapacity):
+            journal?.committed(hasCapacity: hasCapacity, now: reaction.now)
             cluster.syncedDigest = store.launchedDigest
             if let launchedRoster = store.launchedRoster { cluster.syncedRoster = launchedRoster }
             if journal?.isUnsynced ?? false {
@@ -118,7 +119,7 @@ extension Engine {
             } else {
                 store.barrier.releaseAll(&reaction)
             }
-            logDiskSpace(before: hadRoom, &reaction)
+            logDiskSpace(before: hadCapacity, &reaction)
         case .full:
             let number = journal?.number
             journal?.foundFull(now: reaction.now)
@@ -126,10 +127,10 @@ extension Engine {
             // start of the new segment, and must be abandoned.
             if journal?.number != number { dropSaving(&reaction) }
             if journal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
-            logDiskSpace(before: hadRoom, &reaction)
+            logDiskSpace(before: hadCapacity, &reaction)
         case .room(let isThere):
             journal?.setHasSpace(isThere, now: reaction.now, into: &reaction.effects)
-            logDiskSpace(before: hadRoom, &reaction)
+            logDiskSpace(before: hadCapacity, &reaction)
             continueSaving(now: reaction.now)
         case .snapshotSaved(let number): saved(number, &reaction)
         case .snapshotLost(let number, let why):
@@ -143,10 +144,10 @@ extension Engine {
         }
     }
 
-    private func logDiskSpace(before hadRoom: Bool, _ reaction: inout Reaction) {
-        guard let hasRoom = journal?.hasRoom, hasRoom != hadRoom else { return }
+    private func logDiskSpace(before hadCapacity: Bool, _ reaction: inout Reaction) {
+        guard let hasCapacity = journal?.hasCapacity, hasCapacity != hadCapacity else { return }
         reaction.effects.append(
-            hasRoom
+            hasCapacity
                 ? .log(.info, "the disk has free space again: this node accepts writes")
                 : .log(
                     .error,
@@ -156,7 +157,7 @@ extension Engine {
     /// Refuses writes while the disk is full or too far behind.
     func checkDisk() throws(NodeError) {
         guard settings.isDurable, journal?.takesMore == false, let journal else { return }
-        if !journal.hasRoom {
+        if !journal.hasCapacity {
             throw NodeError(
                 .diskFull,
                 "the disk of this node is full, so it is read-only; free some space, or send the request to another "

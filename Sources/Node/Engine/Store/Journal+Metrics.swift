@@ -6,7 +6,7 @@ extension Journal {
         out.counter("journal_segments_total", "Journal segments started.", counters.segments)
         out.counter("journal_full_total", "Times the disk ran out of space.", counters.timesFull)
         out.gauge(
-            "journal_has_room", "1 if the disk has free space; 0 if the node is read-only.", hasRoom ? 1 : 0
+            "journal_has_room", "1 if the disk has free space; 0 if the node is read-only.", hasCapacity ? 1 : 0
         )
         out.gauge("unsynced_bytes", "Journal bytes that are not yet on disk.", unsyncedBytes)
         out.gauge(

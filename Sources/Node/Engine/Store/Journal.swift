@@ -62,7 +62,7 @@ struct Journal: Sendable {
     /// Whether the first segment of this run is on the disk. Until then the node sends nothing.
     private(set) var isOpened = false
     /// Whether the disk has space beyond the job in flight.
-    private(set) var hasRoom = true
+    private(set) var hasCapacity = true
     private var probeSpaceAt: Instant?
     /// The log position up to which entries have been journaled (exclusive).
     var noted = 0
@@ -113,13 +113,13 @@ struct Journal: Sendable {
     var isUnsynced: Bool { isDirty || !isOpened || flight?.opensSegment == false }
     var unsyncedBytes: Int { buffer.count + (flight?.job.bytes.count ?? 0) }
     /// Whether a new segment has yet to be submitted.
-    var owesSegment: Bool { opening != nil }
+    var needsSegment: Bool { opening != nil }
     /// Whether a new segment is not on the disk yet.
     var isOpening: Bool { opening != nil || flight?.opensSegment == true }
     /// Whether the disk is idle and there is a job to submit.
     var canLaunch: Bool { flight == nil && (isDirty || opening != nil) }
     /// Whether the journal accepts more writes.
-    var takesMore: Bool { hasRoom && unsyncedBytes < limits.unsyncedBytes }
+    var takesMore: Bool { hasCapacity && unsyncedBytes < limits.unsyncedBytes }
 
     /// Appends one record, whose body is written by `body`.
     mutating func note(_ kind: Record.Kind, _ body: (inout [UInt8]) -> Void) {
@@ -218,7 +218,7 @@ struct Journal: Sendable {
     }
 
     /// Whether the segment has reached its size limit.
-    var isSegmentLong: Bool { hasRoom && base > UInt64(limits.segmentBytes) }
+    var isSegmentLong: Bool { hasCapacity && base > UInt64(limits.segmentBytes) }
 
     var isSnapshotDue: Bool {
         bytesSinceSnapshot > max(limits.snapshotEveryBytes, saved.last?.bytes ?? 0)
@@ -250,7 +250,7 @@ struct Journal: Sendable {
     }
 
     /// Handles the completion of the job in flight.
-    mutating func committed(hasRoom: Bool, now: Instant) {
+    mutating func committed(hasCapacity: Bool, now: Instant) {
         if let flight {
             if flight.opensSegment {
                 previous = nil
@@ -261,7 +261,7 @@ struct Journal: Sendable {
         }
         flight = nil
         isOpened = true
-        setHasSpace(hasRoom, now: now)
+        setHasSpace(hasCapacity, now: now)
     }
 
     /// Handles a job that failed because the disk is full.
@@ -280,8 +280,8 @@ struct Journal: Sendable {
     }
 
     private mutating func setHasSpace(_ isThere: Bool, now: Instant) {
-        if hasRoom, !isThere { counters.timesFull += 1 }
-        hasRoom = isThere
+        if hasCapacity, !isThere { counters.timesFull += 1 }
+        hasCapacity = isThere
         probeSpaceAt = isThere ? nil : now.advanced(milliseconds: limits.probeSpaceMs)
     }
 

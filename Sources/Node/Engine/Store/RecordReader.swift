@@ -88,7 +88,7 @@ struct RecordReader {
         guard let head = head() else { return nil }
         try fill(Record.headBytes + head.length, &directory)
         let body = at + Record.headBytes..<at + Record.headBytes + head.length
-        guard isWhole(head), let kind = Record.Kind(rawValue: window[body.lowerBound]) else { return nil }
+        guard isComplete(head), let kind = Record.Kind(rawValue: window[body.lowerBound]) else { return nil }
         at = body.upperBound
         return .record(kind, Int(base) + body.lowerBound + 1..<Int(base) + body.upperBound)
     }
@@ -116,14 +116,14 @@ struct RecordReader {
             }
             if let head = head() {
                 try fill(Record.headBytes + head.length, &directory)
-                if isWhole(head) { return }
+                if isComplete(head) { return }
             }
             at += 1
         }
     }
 
     /// Whether the body after a head is complete and matches its checksum.
-    private func isWhole(_ head: (length: Int, sum: UInt32)) -> Bool {
+    private func isComplete(_ head: (length: Int, sum: UInt32)) -> Bool {
         guard available >= Record.headBytes + head.length else { return false }
         let bytes = window
         let body = at + Record.headBytes..<at + Record.headBytes + head.length

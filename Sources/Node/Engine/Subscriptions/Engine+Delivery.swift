@@ -80,7 +80,7 @@ extension Engine {
             through: position)
         for session in sessions.ids where sessions[session]?.channel != nil {
             sessions.setResume(session, resume)
-            sessions.tune(session, into: &reaction.effects)
+            sessions.setChannel(session, into: &reaction.effects)
         }
     }
 
@@ -219,7 +219,7 @@ extension Engine {
             let cursor = cursorText(of: session)
             // The cursor covers events still queued on the channel, and a direct message would overtake them. So the
             // session leaves its channel first.
-            reaction.effects.append(.tune(session, nil))
+            reaction.effects.append(.setChannel(session, nil))
             send("drain", to: session, ref: nil, &reaction) { out in
                 out.append(constant: ",\"nodes\":[")
                 for (i, node) in nodes.enumerated() {

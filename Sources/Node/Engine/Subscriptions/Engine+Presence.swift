@@ -19,8 +19,8 @@ extension Engine {
 
     /// Sends the peers the changes to this node's sessions.
     mutating func sendPresence(_ reaction: inout Reaction) {
-        let isWhole = cluster.isWholeDue(.presence)
+        let isComplete = cluster.isFullStateDue(.presence)
         let changes = presence.takeDelta()
-        announce(.presence, isWhole ? presence.whole() : changes, isWhole: isWhole, &reaction)
+        announce(.presence, isComplete ? presence.whole() : changes, isComplete: isComplete, &reaction)
     }
 }

@@ -83,7 +83,7 @@ package struct Presence: Sendable {
     /// The end of the grace period for each agent whose node is gone.
     private var lingeringAgents: [Name: Instant] = [:]
     /// The sessions of each agent at all nodes, visible or not.
-    private var seats: [Name: [ConsumerID]] = [:]
+    private var connectionsByAgent: [Name: [ConsumerID]] = [:]
     /// Agents whose grace period has ended since the last `takeDeparted`.
     private var departed: Set<Name> = []
     /// Local sessions whose changes have not been sent to the peers.
@@ -128,7 +128,7 @@ package struct Presence: Sendable {
     package mutating func identify(_ id: SessionID, _ agent: Name) {
         guard mine[id] != nil, agent.text.utf8.count <= Self.maximumAgentBytes, mine[id]?.agent != agent else { return }
         let seat = ConsumerID(node: me, session: id)
-        unseat(seat, mine[id]?.agent)
+        removeConnection(seat, mine[id]?.agent)
         mine[id]?.agent = agent
         self.seat(seat, agent)
         changed.insert(id)
@@ -150,7 +150,7 @@ package struct Presence: Sendable {
 
     package mutating func close(_ id: SessionID) {
         guard let session = mine.removeValue(forKey: id) else { return }
-        unseat(ConsumerID(node: me, session: id), session.agent)
+        removeConnection(ConsumerID(node: me, session: id), session.agent)
         if session.isNamed { changed.insert(id) }
         for group in session.groups.keys.sorted() {
             changes.append(.left(ConsumerID(node: me, session: id), group: group))
@@ -164,13 +164,13 @@ package struct Presence: Sendable {
         guard !changed.isEmpty else { return [] }
         let ids = changed.sorted()
         changed.removeAll()
-        return SessionList.encode(ids.map { id in (id, mine[id].flatMap { $0.isNamed ? $0 : nil }) }, isWhole: false)
+        return SessionList.encode(ids.map { id in (id, mine[id].flatMap { $0.isNamed ? $0 : nil }) }, isComplete: false)
     }
 
     /// Encodes all named sessions, for a peer that has just been linked.
     package func whole() -> [[UInt8]] {
         SessionList.encode(
-            mine.filter(\.value.isNamed).sorted { $0.key < $1.key }.map { ($0.key, $0.value) }, isWhole: true)
+            mine.filter(\.value.isNamed).sorted { $0.key < $1.key }.map { ($0.key, $0.value) }, isComplete: true)
     }
 
     // MARK: - Peers
@@ -198,7 +198,7 @@ package struct Presence: Sendable {
     }
 
     /// Reads a session list. Throws if it is malformed, and keeps the sessions decoded before the error.
-    package mutating func hear(_ peer: ReplicaID, _ bytes: RawSpan) throws(DecodeError) {
+    package mutating func receiveUpdate(_ peer: ReplicaID, _ bytes: RawSpan) throws(DecodeError) {
         guard peers[peer] != nil else { return }
         counters.rosters += 1
         let (flags, entries) = try SessionList.decode(bytes)
@@ -228,7 +228,7 @@ package struct Presence: Sendable {
             return
         }
         let seat = ConsumerID(node: peer, session: id)
-        unseat(seat, known?.agent)
+        removeConnection(seat, known?.agent)
         peers[peer]?.sessions[id] = session
         if let agent = session?.agent {
             self.seat(seat, agent)
@@ -333,20 +333,22 @@ package struct Presence: Sendable {
     // MARK: - By agent
 
     private mutating func seat(_ seat: ConsumerID, _ agent: Name) {
-        seats[agent, default: []].append(seat)
+        connectionsByAgent[agent, default: []].append(seat)
     }
 
-    private mutating func unseat(_ seat: ConsumerID, _ agent: Name?) {
-        guard let key = agent, var rest = seats.removeValue(forKey: key) else { return }
+    private mutating func removeConnection(_ seat: ConsumerID, _ agent: Name?) {
+        guard let key = agent, var rest = connectionsByAgent.removeValue(forKey: key) else { return }
         if let at = rest.firstIndex(of: seat) {
             rest.swapAt(at, rest.count - 1)
             rest.removeLast()
         }
-        if !rest.isEmpty { seats[key] = rest }
+        if !rest.isEmpty { connectionsByAgent[key] = rest }
     }
 
     private mutating func remove(_ peer: ReplicaID) {
-        for (id, session) in peers[peer]?.sessions ?? [:] { unseat(ConsumerID(node: peer, session: id), session.agent) }
+        for (id, session) in peers[peer]?.sessions ?? [:] {
+            removeConnection(ConsumerID(node: peer, session: id), session.agent)
+        }
         peers[peer] = nil
     }
 
@@ -366,7 +368,7 @@ package struct Presence: Sendable {
     package func isOnline(_ agent: Name, now: Instant) -> Bool {
         let key = agent
         if let until = lingeringAgents[key], until > now { return true }
-        return seats[key]?.contains { seat in
+        return connectionsByAgent[key]?.contains { seat in
             guard seat.node != me, let since = peers[seat.node]?.goneSince else { return true }
             return since.advanced(milliseconds: graceMs) > now
         } ?? false

@@ -94,7 +94,7 @@ extension Engine {
     /// the logs may still exist there.
     private func seeminglyLost(_ resume: Resume, now: Instant) -> [CompactVector.Entry] {
         let unknown = unknownLogs(resume.seen).filter { !resume.lost.contains($0) }
-        guard !unknown.isEmpty, hasJoined, cluster.membership.isWhole else { return [] }
+        guard !unknown.isEmpty, hasJoined, cluster.membership.isComplete else { return [] }
         // An absent member may never return, so it delays the report of a gap only until the replay's wait times out.
         guard hasWaited(resume, now: now) || cluster.roster.members.allSatisfy(\.isPresent) else { return [] }
         let peers = peerKnowledge(now: now)
@@ -219,7 +219,7 @@ extension Engine {
             return suspend(resume, of: session)
         }
         sessions.setResume(session, nil)
-        sessions.tune(session, into: &reaction.effects)
+        sessions.setChannel(session, into: &reaction.effects)
         return .done
     }
 
@@ -239,9 +239,10 @@ extension Engine {
         guard !peers.isBehind else { return true }
         return writers.contains { writer in
             guard let member = cluster.membership.member(writer), member.isPresent else {
-                return !cluster.membership.isWhole
+                return !cluster.membership.isComplete
             }
-            return member.incarnation.epoch > 1 && cluster.replication.vector(of: writer) == nil && !peers.areAllHeard
+            return member.incarnation.epoch > 1 && cluster.replication.vector(of: writer) == nil
+                && !peers.haveAllReported
         }
     }
 

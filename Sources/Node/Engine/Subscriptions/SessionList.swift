@@ -24,7 +24,7 @@ enum SessionList {
     static let frameBytes = 64 << 10
 
     /// Encodes sessions into one or more frames. A nil session is one that has closed.
-    static func encode(_ sessions: [(SessionID, Presence.Session?)], isWhole: Bool) -> [[UInt8]] {
+    static func encode(_ sessions: [(SessionID, Presence.Session?)], isComplete: Bool) -> [[UInt8]] {
         var frames: [[UInt8]] = []
         var frame: [UInt8] = [0]
         for (id, session) in sessions {
@@ -47,7 +47,7 @@ enum SessionList {
             }
         }
         frames.append(frame)
-        guard isWhole else { return frames }
+        guard isComplete else { return frames }
         for at in frames.indices {
             var flags = Flags.whole
             if at == 0 { flags.insert(.first) }

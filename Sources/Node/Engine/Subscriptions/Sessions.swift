@@ -145,7 +145,7 @@ package struct Sessions: Sendable {
     ) {
         sessions[id] = Session(form: form, agent: nil, caller: caller, filters: form == .webSocket ? nil : [])
         identify(id, agent)
-        tune(id, into: &effects)
+        setChannel(id, into: &effects)
     }
 
     /// Sets or clears the agent of a session.
@@ -162,7 +162,7 @@ package struct Sessions: Sendable {
     /// Updates a session after its rights have changed.
     mutating func setCaller(_ id: SessionID, _ caller: Caller, into effects: inout [Effect]) {
         sessions[id]?.caller = caller
-        tune(id, into: &effects)
+        setChannel(id, into: &effects)
     }
 
     package mutating func close(_ id: SessionID, into effects: inout [Effect]) {
@@ -192,7 +192,7 @@ package struct Sessions: Sendable {
         sessions[id]?.filters = filters
         if wantsCursors { sessions[id]?.wantsCursors = true }
         if let resume { setResume(id, resume) }
-        tune(id, into: &effects)
+        setChannel(id, into: &effects)
     }
 
     /// Removes one filter, or all filters if `filter` is nil.
@@ -203,7 +203,7 @@ package struct Sessions: Sendable {
         if let filter { filters.remove(filter) } else { filters = [] }
         sessions[id]?.filters = filters
         if filters.isEmpty { setResume(id, nil) }
-        tune(id, into: &effects)
+        setChannel(id, into: &effects)
     }
 
     /// Stores the progress of a replay; nil once the session has caught up.
@@ -235,7 +235,7 @@ package struct Sessions: Sendable {
     }
 
     /// Moves a session to the channel of its subscription.
-    package mutating func tune(_ id: SessionID, into effects: inout [Effect]) {
+    package mutating func setChannel(_ id: SessionID, into effects: inout [Effect]) {
         guard let session = sessions[id] else { return }
         let filters = session.filters ?? [.everySEMPEvent]
         let wantsChats = filters.contains { $0.kind == .chat }
@@ -253,7 +253,7 @@ package struct Sessions: Sendable {
         guard new != old else { return }
         if let new { channels[Int(new.rawValue)]?.listeners += 1 }
         sessions[id]?.channel = new
-        effects.append(.tune(id, new))
+        effects.append(.setChannel(id, new))
         leave(old, into: &effects)
     }
 

@@ -58,7 +58,7 @@ extension Engine {
                 Conflict(
                     kind: .overwrittenField, subject: document, detail: last.name,
                     kept: stamp > last.stamp ? "removed" : Self.shown(last.value),
-                    lost: stamp > last.stamp ? Self.shown(last.value) : "the removal of what was written before"))
+                    lost: stamp > last.stamp ? Self.shown(last.value) : "the deletion of an earlier value"))
         }
         guard declarations.isReported(kind, field), let here = documents.write(to: field, of: document),
             isConcurrent(here.stamp, with: stamp, context), here.value != value

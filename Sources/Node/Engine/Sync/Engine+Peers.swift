@@ -29,7 +29,7 @@ extension Engine {
             switch type {
             case .presence:
                 defer { if presence.hasChanges { notifications.occurrences.append(.consumersChanged) } }
-                try presence.hear(peer, bytes)
+                try presence.receiveUpdate(peer, bytes)
             case MajorityLease.frame: try receiveLease(bytes, from: peer, &reaction)
             default: notifications.occurrences.append(.frame(type, from: peer, bytes.array))
             }
@@ -38,12 +38,12 @@ extension Engine {
         }
     }
 
-    /// Broadcasts soft state, such as the list of sessions, to all members: either a delta or, with `isWhole`, all of
+    /// Broadcasts soft state, such as the list of sessions, to all members: either a delta or, with `isComplete`, all of
     /// it.
     mutating func announce(
-        _ type: Frame.FrameType, _ bodies: [[UInt8]], isWhole: Bool, _ reaction: inout Reaction
+        _ type: Frame.FrameType, _ bodies: [[UInt8]], isComplete: Bool, _ reaction: inout Reaction
     ) {
-        cluster.announce(type, bodies, isWhole: isWhole, into: &clusterEffects, &reaction.bytes)
+        cluster.announce(type, bodies, isComplete: isComplete, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
     }
 

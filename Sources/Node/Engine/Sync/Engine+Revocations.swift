@@ -29,7 +29,7 @@ extension Engine {
             noteConflict(
                 Conflict(
                     kind: .wroteAfterRevocation, subject: subject, detail: String(decoding: by, as: UTF8.self),
-                    kept: "what it wrote", lost: ""))
+                    kept: "its writes", lost: ""))
         }
     }
 }

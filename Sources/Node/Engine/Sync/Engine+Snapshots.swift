@@ -127,7 +127,7 @@ extension Engine {
     }
 
     /// Whether requests wait for a merge to end. They are refused instead if a full disk has stopped it.
-    package var postponesClients: Bool { transfers.isMergingIntoState && journal?.hasRoom ?? true }
+    package var postponesClients: Bool { transfers.isMergingIntoState && journal?.hasCapacity ?? true }
 
     // MARK: - Sending
 

@@ -62,11 +62,11 @@ extension Engine {
             lease.copies.awaited[stamp] = nil
             notifications.occurrences.append(.stored(wait.kind, wait.key))
         }
-        stopAskingIfIdle()
+        stopRequestingIfIdle()
     }
 
     /// Ends the requests for immediate reports once no write waits for them.
-    mutating func stopAskingIfIdle() {
+    mutating func stopRequestingIfIdle() {
         if acks.isEmpty, lease.copies.awaited.isEmpty { cluster.cancelConfirmations() }
     }
 }

@@ -134,7 +134,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// catching up with the peers' handshakes covers it.
     private func knowsAll(of node: ReplicaID, _ roster: Roster) -> Bool {
         guard engine.cluster.replication.hasReadHandshakes != false else { return false }
-        let isSettled = engine.cluster.replication.isRelaying && engine.cluster.replication.isReadByEverybody(node)
+        let isSettled = engine.cluster.replication.isRelaying && engine.cluster.replication.isReadByAllMembers(node)
         return roster.members.allSatisfy { member in
             guard member.replica != me else { return true }
             if isSettled { return member.isPresent }
@@ -270,13 +270,13 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.send(type, to: peer, &reaction, body)
     }
 
-    /// Broadcasts a service's soft state to all members: either a delta or, with `isWhole`, all of it.
-    package mutating func announce(_ type: Frame.FrameType, _ bodies: [[UInt8]], isWhole: Bool) {
-        engine.announce(type, bodies, isWhole: isWhole, &reaction)
+    /// Broadcasts a service's soft state to all members: either a delta or, with `isComplete`, all of it.
+    package mutating func announce(_ type: Frame.FrameType, _ bodies: [[UInt8]], isComplete: Bool) {
+        engine.announce(type, bodies, isComplete: isComplete, &reaction)
     }
 
     /// Whether the next `announce` of this type has to carry the whole state.
-    package func isWholeDue(_ type: Frame.FrameType) -> Bool { engine.cluster.isWholeDue(type) }
+    package func isFullStateDue(_ type: Frame.FrameType) -> Bool { engine.cluster.isFullStateDue(type) }
 
     /// Sends a service's complete soft state to one peer. Call it on `Occurrence.linked`.
     package mutating func introduce(_ type: Frame.FrameType, to peer: ReplicaID, _ state: () -> [[UInt8]]) {

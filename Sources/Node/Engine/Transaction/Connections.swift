@@ -25,7 +25,7 @@ package struct Connections: ~Copyable, EngineView {
         engine.sessions.identify(session, agent)
         engine.presence.identify(session, agent)
         // The agent decides which chat messages the client may see.
-        engine.sessions.tune(session, into: &reaction.effects)
+        engine.sessions.setChannel(session, into: &reaction.effects)
         engine.notifications.occurrences.append(.opened(session, agent: agent))
     }
 

@@ -61,7 +61,7 @@ package indirect enum ExchangeStep: Sendable {
     /// buffered until the exchange takes them.
     case listen(String, milliseconds: Int, then: @Sendable ([UInt8]?) -> ExchangeStep)
     /// Check whether the client is still subscribed to a subject.
-    case isHeard(String, then: @Sendable (Bool) -> ExchangeStep)
+    case hasSubscribers(String, then: @Sendable (Bool) -> ExchangeStep)
     /// Start a concurrent exchange for the same client, and continue.
     case beside(ExchangeStep, then: @Sendable () -> ExchangeStep)
     /// Continue after a delay.

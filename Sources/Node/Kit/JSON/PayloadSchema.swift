@@ -137,7 +137,7 @@ package struct PayloadSchema: Sendable {
         _ steps: Steps
     ) -> String? {
         func fits(_ part: JSONValue) -> Bool { problem(value, part, place, depth + 1, steps) == nil }
-        func say(_ text: String) -> String { "\(named(place)) \(text)" }
+        func problemText(_ text: String) -> String { "\(named(place)) \(text)" }
         guard steps.left > 0 else { return Self.unfinished }
         steps.left -= Self.cost(of: key, rule, in: schema, on: value)
         guard steps.left > 0 else { return Self.unfinished }
@@ -147,21 +147,23 @@ package struct PayloadSchema: Sendable {
         case "type":
             let names = (rule.elements ?? [rule]).compactMap(\.string)
             return names.contains { value.has(type: $0) }
-                ? nil : say("must be \(names.joined(separator: " or ")), and is \(value.phrase)")
+                ? nil : problemText("must be \(names.joined(separator: " or ")), and is \(value.phrase)")
         case "enum":
             return rule.elements?.contains { $0.means(value) } ?? true
-                ? nil : say("must be one of the values that the schema lists")
-        case "const": return rule.means(value) ? nil : say("must be \(String(decoding: rule.encoded(), as: UTF8.self))")
+                ? nil : problemText("must be one of the values that the schema lists")
+        case "const":
+            return rule.means(value) ? nil : problemText("must be \(String(decoding: rule.encoded(), as: UTF8.self))")
         case "anyOf":
-            return rule.elements?.contains(where: fits) ?? true ? nil : say("matches none of the alternatives")
+            return rule.elements?.contains(where: fits) ?? true ? nil : problemText("matches none of the alternatives")
         case "oneOf":
-            return rule.elements?.count(where: fits) == 1 ? nil : say("must match exactly one of the alternatives")
+            return rule.elements?.count(where: fits) == 1
+                ? nil : problemText("must match exactly one of the alternatives")
         case "allOf":
             for part in rule.elements ?? [] {
                 if let found = problem(value, part, place, depth + 1, steps) { return found }
             }
             return nil
-        case "not": return fits(rule) ? say("must not match the schema in `not`") : nil
+        case "not": return fits(rule) ? problemText("must not match the schema in `not`") : nil
         default: break
         }
         switch value {
@@ -171,9 +173,11 @@ package struct PayloadSchema: Sendable {
             guard key == "minLength" || key == "maxLength" else { return nil }
             let count = text.unicodeScalars.count
             if key == "minLength", let least = rule.double, Double(count) < least {
-                return say("is shorter than \(least)")
+                return problemText("is shorter than \(least)")
             }
-            if key == "maxLength", let most = rule.double, Double(count) > most { return say("is longer than \(most)") }
+            if key == "maxLength", let most = rule.double, Double(count) > most {
+                return problemText("is longer than \(most)")
+            }
             return nil
         case .number:
             guard let bound = rule.double, let number = value.double else { return nil }
@@ -186,7 +190,7 @@ package struct PayloadSchema: Sendable {
                 case "multipleOf": bound > 0 && (number / bound).rounded() * bound == number
                 default: true
                 }
-            return isRight ? nil : say("must satisfy \(key) \(String(decoding: rule.encoded(), as: UTF8.self))")
+            return isRight ? nil : problemText("must satisfy \(key) \(String(decoding: rule.encoded(), as: UTF8.self))")
         case .bool, .null: return nil
         }
     }

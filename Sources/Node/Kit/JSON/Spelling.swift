@@ -2,7 +2,7 @@
 ///
 /// A value is converted along its schema, so free-form data and the keys of maps stay as they are. The schema is
 /// converted by the same rules, so the API reference matches the responses.
-package struct Spelling: Sendable {
+package struct FieldMapping: Sendable {
     /// The prefix for the names of converted schemas.
     private let prefix: String
     private let names: [String: [String]]

@@ -180,19 +180,19 @@ package struct ShareRequest: Sendable {
 /// at a time, starting with the largest share.
 private struct ShareSearch: Sendable {
     /// The timeout for one peer, and for the whole request, in milliseconds.
-    static let patienceMs: UInt64 = 500
+    static let timeoutMs: UInt64 = 500
     static let longestMs = 1_500
 
     private var asked: Set<ReplicaID> = []
     /// This node's shares at the time of its last request.
     private var had: [UInt64]?
     /// When to try the next peer; nil if none is left.
-    private(set) var askAgain: Instant?
+    private(set) var nextRequestAt: Instant?
 
     /// Skips one peer for each timeout that has passed. A forwarded request needs this, because its search starts over
     /// with each attempt.
     mutating func skipPeers(timedOutAfterMs ageMs: Int, _ wanted: ShareRequest, _ tx: borrowing Transaction) throws {
-        for _ in 0..<max(0, ageMs) / Int(Self.patienceMs) {
+        for _ in 0..<max(0, ageMs) / Int(Self.timeoutMs) {
             if let peer = try wanted.richest(besides: asked, tx) { asked.insert(peer) }
         }
     }
@@ -202,11 +202,11 @@ private struct ShareSearch: Sendable {
         let shares = try wanted.amounts.map {
             try BoundedCounter($0.name, of: wanted.document, tx)?.share(of: tx.cluster.me) ?? 0
         }
-        guard shares != had || askAgain.map({ $0 <= tx.now }) == true else { return }
-        (had, askAgain) = (shares, nil)
+        guard shares != had || nextRequestAt.map({ $0 <= tx.now }) == true else { return }
+        (had, nextRequestAt) = (shares, nil)
         guard let richest = try wanted.richest(besides: asked, tx) else { return }
         asked.insert(richest)
-        askAgain = tx.now.advanced(milliseconds: Self.patienceMs)
+        nextRequestAt = tx.now.advanced(milliseconds: Self.timeoutMs)
         let missing = zip(wanted.amounts, shares).map { ($0.name, $0.amount - min($0.amount, $1)) }
         tx.cluster.send(ShareRequest.frame, to: richest) { ShareRequest(wanted.document, missing).encode(into: &$0) }
     }
@@ -270,7 +270,7 @@ extension Response {
             try search.advance(wanted, &tx)
             guard forwardedAgeMs == nil else { return .proposed() }
             return .wait(
-                for: .document(kind, key), ms: ShareSearch.longestMs, retryAt: search.askAgain,
+                for: .document(kind, key), ms: ShareSearch.longestMs, retryAt: search.nextRequestAt,
                 else: try .refused(refusal)
             ) { [search] (owner: inout Owner, tx) in try spending(&owner, &tx, search, refusals, attempt) }
         }

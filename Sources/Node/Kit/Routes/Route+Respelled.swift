@@ -3,8 +3,8 @@ import JSON
 
 extension Route {
     /// An adapter's copy of a route. It has the same input, grants and handler, but renames the fields of responses
-    /// (`Spelling`).
-    package init<Native>(_ route: Route<Native>, under prefix: String, tag: Tag, spelling: Spelling) {
+    /// (`FieldMapping`).
+    package init<Native>(_ route: Route<Native>, under prefix: String, tag: Tag, spelling: FieldMapping) {
         guard case .parsed(let parse) = route.handler else { preconditionFailure("a direct handler responds itself") }
         let schema = route.operation.statuses.first { $0.code < 300 }?.schema ?? .any
         var operation = route.operation
@@ -22,7 +22,7 @@ extension Route {
 
 private struct Respelled: Invocation {
     let native: any Invocation
-    let spelling: Spelling
+    let spelling: FieldMapping
     let schema: Schema
 
     var isCoordinated: Bool { native.isCoordinated }

@@ -65,12 +65,12 @@ final class AdapterExchanges: LoopObserver {
     private var ready: [Running] = []
     private var pauses: [(due: UInt64, exchange: Running)] = []
     /// The limit on response bytes parsed in one event loop iteration, and the count so far.
-    private static let mostBytes = 1 << 20
+    private static let maximumBytes = 1 << 20
     private var takenBytes = 0
     /// The maximum number of JSON values in a response that is parsed for an adapter.
     private static let maximumValues = 500_000
     /// Whether a request was sent to the core in this event loop iteration, so that another iteration may be needed.
-    private var hasAsked = false
+    private var hasRequested = false
 
     init(_ loop: EventLoop, _ router: Router, _ side: ClientSide) {
         (self.loop, self.router, self.side) = (loop, router, side)
@@ -181,7 +181,7 @@ final class AdapterExchanges: LoopObserver {
 
     private func ask(_ requests: [APIRequest], for exchange: Running) {
         exchange.answers = Array(repeating: nil, count: requests.count)
-        hasAsked = true
+        hasRequested = true
         // Assign all ids first: the core may respond at once, and the first response must not look like the last.
         let ids = requests.map { _ in RequestID(side.server.makeConnectionID().rawValue) }
         exchange.open = Set(ids)
@@ -250,11 +250,11 @@ final class AdapterExchanges: LoopObserver {
     ) {
         guard let (exchange, index) = asked.removeValue(forKey: request) else { return }
         exchange.open.remove(request)
-        var answer = APIResponse(status: Int(status), body: body, atMs: loop.now / 1_000)
-        (answer.tag, answer.stamp, answer.cursor) = (
+        var response = APIResponse(status: Int(status), body: body, atMs: loop.now / 1_000)
+        (response.tag, response.stamp, response.cursor) = (
             head?.tag.map { "\"\($0)\"" }, head?.stamp?.description, head?.cursor
         )
-        exchange.answers[index] = answer
+        exchange.answers[index] = response
         guard exchange.open.isEmpty, let step = exchange.next else { return }
         if let refusal = exchange.answers.lazy.compactMap(\.self).first(where: { $0.status == 401 }) {
             // An invalid credential gets a 401 in every protocol. An open stream just ends.
@@ -268,7 +268,7 @@ final class AdapterExchanges: LoopObserver {
     // MARK: - Listening
 
     /// Consumes a NATS message if it is for an exchange.
-    func hear(_ connection: ConnectionID, _ message: RawSpan) -> Bool {
+    func receiveMessage(_ connection: ConnectionID, _ message: RawSpan) -> Bool {
         guard listeners > 0, let exchange = running[connection], exchange.isListening else { return false }
         guard exchange.heard.count < Self.maximumBuffered else {
             go(on: exchange, .end(ExchangeStep.Ending(isSilent: true)))
@@ -293,16 +293,16 @@ final class AdapterExchanges: LoopObserver {
     // MARK: - Steps
 
     var deadline: UInt64 {
-        hasAsked || !ready.isEmpty ? 0 : min(pauses.lazy.map(\.due).min() ?? .max, closings.first?.due ?? .max)
+        hasRequested || !ready.isEmpty ? 0 : min(pauses.lazy.map(\.due).min() ?? .max, closings.first?.due ?? .max)
     }
 
     func endTurn(now: UInt64) {
-        hasAsked = false
+        hasRequested = false
         while let (due, connection) = closings.first, due <= now {
             closings.removeFirst()
             guard running[connection] != nil else { continue }
             end(connection)
-            side.answer(
+            side.respond(
                 connection, ExchangeStep.Ending(status: 503, body: ["message": "the client has disconnected"]),
                 clock: nil)
         }
@@ -324,7 +324,7 @@ final class AdapterExchanges: LoopObserver {
         ready = []
         takenBytes = 0
         for (index, exchange) in exchanges.enumerated() {
-            guard takenBytes < Self.mostBytes else { return ready.insert(contentsOf: exchanges[index...], at: 0) }
+            guard takenBytes < Self.maximumBytes else { return ready.insert(contentsOf: exchanges[index...], at: 0) }
             run(exchange)
         }
     }
@@ -353,8 +353,8 @@ final class AdapterExchanges: LoopObserver {
                 exchange.client.exchanges += 1
                 go(on: new, other)
                 exchange.next = then()
-            case .isHeard(let subject, let then):
-                exchange.next = then(exchange.inbox.map { side.nats.isHeard(subject, by: $0.client) } ?? false)
+            case .hasSubscribers(let subject, let then):
+                exchange.next = then(exchange.inbox.map { side.nats.hasSubscribers(subject, by: $0.client) } ?? false)
             case .send(let message, let then):
                 guard begin(exchange) else { return end(exchange.connection) }
                 send(message, to: exchange)
@@ -394,6 +394,6 @@ final class AdapterExchanges: LoopObserver {
             if let body = ending.body { send(body, to: exchange) }
             return side.server.close(exchange.connection, code: 1_000, reason: "")
         }
-        side.answer(exchange.connection, ending, clock: exchange.client.clock)
+        side.respond(exchange.connection, ending, clock: exchange.client.clock)
     }
 }

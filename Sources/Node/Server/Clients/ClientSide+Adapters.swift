@@ -31,7 +31,7 @@ extension ClientSide {
     }
 
     /// Sends an adapter's non-streaming response.
-    func answer(_ connection: ConnectionID, _ ending: ExchangeStep.Ending, clock: CompactVector?) {
+    func respond(_ connection: ConnectionID, _ ending: ExchangeStep.Ending, clock: CompactVector?) {
         var lines = HTTPHeaderLines()
         if let clock {
             var text: [UInt8] = []
@@ -41,7 +41,7 @@ extension ClientSide {
         if let session = ending.session { lines.add("Mcp-Session-Id", session) }
         if ending.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
         recordResponse(connection, status: UInt16(ending.status))
-        answer(
+        respond(
             connection, UInt16(ending.status), ending.body == nil ? nil : "application/json", lines,
             ending.body?.encoded() ?? [])
     }

@@ -12,7 +12,7 @@ import Transport
 /// It belongs to one event loop: that of the node, or that of an I/O thread (`ClientThreads`).
 final class ClientSide: ClientHandler, Clients, LoopObserver {
     /// The node's properties that the client side needs.
-    struct Surroundings: Sendable {
+    struct NodeProperties: Sendable {
         /// Whether to serve `/ws/echo`.
         let hasEcho: Bool
         /// How many files the process may open; 0 if that is unknown.
@@ -44,7 +44,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     private(set) var exchanges: AdapterExchanges!
     private(set) var nats: NATSClients!
-    private let node: Surroundings
+    private let node: NodeProperties
     private let router: Router
     private var posts = PlainPosts()
     /// The exchanges that run beside open streams, or are about to (`Operation.companion`).
@@ -58,7 +58,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     private var nextWarningAt: UInt64 = 0
 
     /// Creates the server without starting to listen.
-    init(_ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ node: Surroundings) {
+    init(_ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ node: NodeProperties) {
         (self.loop, self.gate, self.node) = (loop, gate, node)
         router = node.hasEcho ? .withEcho : .standard
         http = HTTPMetrics(labels: router.labels)
@@ -72,7 +72,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     }
 
     /// Changes the accepted credentials, and discards results cached from earlier requests.
-    func believe(_ change: (inout Credentials) throws -> Void) rethrows {
+    func updateCredentials(_ change: (inout Credentials) throws -> Void) rethrows {
         try change(&credentials)
         routeAgain()
     }
@@ -91,7 +91,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     }
 
     /// The credential of a request. Throws if it is invalid, or if its host has sent too many invalid ones.
-    private func proof(
+    private func authenticatedCredential(
         _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool
     ) throws(Refusal) -> Credential {
         try check(connection) { () throws(Refusal) in
@@ -100,7 +100,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
     }
 
     /// The credential of a NATS client, with or without a token.
-    func proof(_ connection: ConnectionID, token: String?) throws(Refusal) -> Credential {
+    func authenticatedCredential(_ connection: ConnectionID, token: String?) throws(Refusal) -> Credential {
         try check(connection) { () throws(Refusal) in
             guard let token else { return nil }
             return try credentials.check(token)
@@ -199,19 +199,19 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             }
             guard head.method != .options else {
                 server.setMetricsLabel(connection, Router.preflightLabel)
-                if server.isSpare(connection) { throw Self.crowded }
-                return answer(connection, 204, nil, HTTPHeaderLines.preflight, [])
+                if server.isSpare(connection) { throw Self.connectionLimit }
+                return respond(connection, 204, nil, HTTPHeaderLines.preflight, [])
             }
             let (request, endpoint, agent) = try router.route(head, bytes)
             server.setMetricsLabel(connection, endpoint.label)
-            if server.isSpare(connection), !request.isForCore { throw Self.crowded }
+            if server.isSpare(connection), !request.isForCore { throw Self.connectionLimit }
             switch endpoint.target {
             case .service, .node:
                 let isStream = request.traits.kind == .stream
                 let claim = Claim(
                     agent,
                     endpoint.operation.skipsAuthentication
-                        ? .network : try proof(connection, head, bytes, isStream: isStream))
+                        ? .network : try authenticatedCredential(connection, head, bytes, isStream: isStream))
                 if isStream, cause == .unnamed {
                     throw Refusal(
                         .forbidden,
@@ -231,7 +231,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
                 }
                 feed(.request(RequestID(connection.rawValue), request, by: claim, after: token, ack: ack), body)
             case .exchange(let route):
-                let claim = Claim(agent, try proof(connection, head, bytes, isStream: false))
+                let claim = Claim(agent, try authenticatedCredential(connection, head, bytes, isStream: false))
                 let exchange = route.begin(
                     call(of: route, connection, head, bytes, body: body, claim), request.parameters)
                 exchanges.begin(
@@ -244,7 +244,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             if let (name, value) = error.header { lines.add(name, value) }
             if error.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
             let (status, body) = error.response
-            answer(connection, status, "application/json", lines, body)
+            respond(connection, status, "application/json", lines, body)
         }
     }
 
@@ -255,7 +255,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         switch route {
         case .socket(let command):
             let query: ServerRoute.SocketQuery = try request.query()
-            let credential = try proof(connection, head, bytes, query: query.token, isStream: true)
+            let credential = try authenticatedCredential(connection, head, bytes, query: query.token, isStream: true)
             failures.abandoned(connection)
             guard server.upgrade(connection, head, bytes) else { return }
             feed(.sessionOpened(SessionID(connection.rawValue), by: Claim(query.agent, credential)), RawSpan())
@@ -268,22 +268,22 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         case .resourceMetadata:
             let metadata = ServerRoute.ResourceMetadata(
                 base: base(of: connection, head, bytes), issuer: credentials.webTokens.issuer)
-            return answer(connection, 200, "application/json", HTTPHeaderLines(), metadata.encoded())
+            return respond(connection, 200, "application/json", HTTPHeaderLines(), metadata.encoded())
         case .ticket:
             let query: ServerRoute.TicketQuery = try request.query()
-            let credential = try proof(connection, head, bytes, isStream: false)
+            let credential = try authenticatedCredential(connection, head, bytes, isStream: false)
             failures.abandoned(connection)
             guard !credential.isAnonymous else {
                 throw Refusal(
                     .unauthenticated, "a ticket needs a token; send one as Authorization: Bearer")
             }
             let ticket = ServerRoute.Ticket(try credentials.tickets.make(credential, for: query.path))
-            return answer(connection, 201, "application/json", HTTPHeaderLines(), ticket.encoded())
+            return respond(connection, 201, "application/json", HTTPHeaderLines(), ticket.encoded())
         case .authority:
             guard !authorities.isEmpty else {
                 throw Refusal(.notFound, "this cluster has no key, and so no certificate authority")
             }
-            return answer(connection, 200, "text/plain", HTTPHeaderLines(), authorities)
+            return respond(connection, 200, "text/plain", HTTPHeaderLines(), authorities)
         case .console: document = .console
         case .openAPI: document = .openAPI
         case .referencePage: document = .reference
@@ -295,36 +295,36 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         guard path == "/" || !path.hasSuffix("/") else {
             var lines = HTTPHeaderLines()
             lines.add("Location", "../\(path.split(separator: "/").last ?? "")")
-            return answer(connection, 308, nil, lines, [])
+            return respond(connection, 308, nil, lines, [])
         }
-        answer(connection, 200, document.contentType, document.headers, document.body)
+        respond(connection, 200, document.contentType, document.headers, document.body)
     }
 
     /// The error for a request on a spare connection. At the connection limit, only routes that the core itself
     /// handles, such as `/health`, are served.
-    private static let crowded = Refusal(
+    private static let connectionLimit = Refusal(
         .unavailable, "this node has reached its connection limit; close some connections, or connect to another node")
 
     func connectionLimitReached() {
-        complain(
+        warnRateLimited(
             "the connection limit for \(node.descriptors) open files is reached; raise that limit (ulimit -n, or "
                 + "LimitNOFILE= of the service), or spread the clients over more nodes")
     }
 
     func receivedPeerFrame(_ remote: SocketAddress) {
-        complain(
+        warnRateLimited(
             "a peer from \(remote) connected to the client port; its --join must name the gossip address, "
                 + "\(node.gossip)")
     }
 
     /// Logs a warning that clients can cause, at most once a minute.
-    private func complain(_ message: @autoclosure () -> String) {
+    private func warnRateLimited(_ message: @autoclosure () -> String) {
         guard loop.now >= nextWarningAt else { return }
         nextWarningAt = loop.now + 60_000_000
         node.log(.warning, message())
     }
 
-    func answer(
+    func respond(
         _ connection: ConnectionID, _ status: UInt16, _ contentType: StaticString?, _ lines: HTTPHeaderLines,
         _ body: [UInt8]
     ) {
@@ -364,7 +364,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             guard let token = message["token"]?.string else {
                 throw Refusal(.invalidRequest, "token: required, a string", field: "token")
             }
-            let credential = try proof(connection, token: token)
+            let credential = try authenticatedCredential(connection, token: token)
             failures.abandoned(connection)
             feed(.sessionAuthenticated(SessionID(connection.rawValue), credential, ref: ref?.encoded()), RawSpan())
         } catch {
@@ -413,12 +413,12 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     func perform(_ effect: Effect, _ bytes: RawSpan) {
         switch effect {
-        case .reply(let request, let reply, let body): answer(request, reply, bytes, body)
+        case .reply(let request, let reply, let body): respond(request, reply, bytes, body)
         case .send(let session, let range):
             server.send(ConnectionID(session.rawValue), .text, bytes.extracting(range))
         case .message(let session, let number, let range):
             let (connection, message) = (ConnectionID(session.rawValue), bytes.extracting(range))
-            if !exchanges.hear(connection, message) { nats.give(connection, number, message) }
+            if !exchanges.receiveMessage(connection, message) { nats.give(connection, number, message) }
         case .stream(let request):
             // A client that is gone, or sent HEAD, gets no stream.
             let connection = ConnectionID(request.rawValue)
@@ -432,13 +432,13 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         case .close(let session, let code, let reason):
             // 1006 stands for a lost connection, and no close frame may contain it (RFC 6455, section 7.4.1).
             server.close(ConnectionID(session.rawValue), code: code, reason: reason, abruptly: code == 1_006)
-        case .tune(let session, let channel):
+        case .setChannel(let session, let channel):
             server.setChannel(ConnectionID(session.rawValue), channel.map { BroadcastChannel($0.rawValue) })
         case .broadcast(let channel, let range, let mark):
             server.broadcast(BroadcastChannel(channel.rawValue), bytes.extracting(range), mark: mark)
         case .closeChannel(let channel): server.closeChannel(BroadcastChannel(channel.rawValue))
         case .leaving: drain()
-        case .datagram, .dial, .seek, .write, .hangUp, .wake, .keys, .tenants, .removed, .log, .disk, .left:
+        case .datagram, .dial, .resolveSeeds, .write, .hangUp, .wake, .keys, .tenants, .removed, .log, .disk, .left:
             preconditionFailure("\(effect) is not an effect for a client")
         }
     }
@@ -448,7 +448,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         failures.answered(connection, status: status, from: server.host(connection), at: loop.now)
     }
 
-    private func answer(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) {
+    private func respond(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) {
         guard !exchanges.take(request, reply, bytes, body) else { return }
         let connection = ConnectionID(request.rawValue)
         // The request got a plain response instead of a stream, so its companion exchange will not start.

@@ -90,7 +90,7 @@ final class ClientThreads: Clients, LoopObserver {
     func perform(_ effect: Effect, _ bytes: RawSpan) {
         switch effect {
         case .reply(let id, _, _), .stream(let id): add(effect, for: id.rawValue)
-        case .send(let id, _), .message(let id, _, _), .notify(let id), .close(let id, _, _), .tune(let id, _):
+        case .send(let id, _), .message(let id, _, _), .notify(let id), .close(let id, _, _), .setChannel(let id, _):
             add(effect, for: id.rawValue)
         default: for index in current.indices { current[index].append(effect) }
         }

@@ -211,7 +211,7 @@ final class NATSClients {
         settings.wantsHeaders = options["headers"] == .bool(true)
         settings.wantsNoResponders = settings.wantsHeaders && options["no_responders"] == .bool(true)
         let token = ["auth_token", "pass", "jwt"].lazy.compactMap { options[$0]?.string }.first { !$0.isEmpty }
-        switch try? side.proof(connection, token: token) {
+        switch try? side.authenticatedCredential(connection, token: token) {
         // Refuse a tenant's credential too. NATS input always goes to the node's own core, which a tenant's client must
         // never reach.
         case nil, .tenant?:
@@ -294,7 +294,7 @@ final class NATSClients {
     }
 
     /// Whether a client is subscribed to a subject.
-    func isHeard(_ subject: String, by connection: ConnectionID) -> Bool {
+    func hasSubscribers(_ subject: String, by connection: ConnectionID) -> Bool {
         let subject = Array(subject.utf8)
         return clients[connection]?.subjects.values.contains {
             $0 == subject || AddressPattern($0)?.matches(subject.span.bytes) ?? false

@@ -7,7 +7,7 @@ import NodeCore
 /// core as a single input, a *burst*.
 struct PlainPosts {
     /// A new burst begins once the bodies exceed this size.
-    private static let mostBytes = 64 << 10
+    private static let maximumBytes = 64 << 10
 
     /// The cached routing result for a request head.
     private struct Known {
@@ -44,7 +44,7 @@ struct PlainPosts {
 
     /// Whether a post with a cached head can join the current burst.
     func fits(_ serial: UInt64, bodyBytes: Int) -> Bool {
-        (items.isEmpty || serial == self.serial) && bodies.count + bodyBytes <= Self.mostBytes
+        (items.isEmpty || serial == self.serial) && bodies.count + bodyBytes <= Self.maximumBytes
     }
 
     var count: Int { items.count }

@@ -58,7 +58,7 @@ final class Certificates {
     /// The names and addresses under which clients are expected to reach this node, besides those of its network
     /// interfaces.
     private var hosts: [String] {
-        var all = [Surroundings.current.hostName] + options.host
+        var all = [ProcessEnvironment.current.hostName] + options.host
         all += (options.http + options.nats).map { $0.host }
         if let host = Self.host(ofURL: options.publicURL) { all.append(host) }
         return all.filter { $0 != "0.0.0.0" && $0 != "::" }
@@ -74,7 +74,7 @@ final class Certificates {
         let identity = try newIdentity()
         var trusted = authorities.joined()
         if !options.clientAuthorities.isEmpty {
-            do { trusted += try Surroundings.current.readFile(options.clientAuthorities) } catch {
+            do { trusted += try ProcessEnvironment.current.readFile(options.clientAuthorities) } catch {
                 throw Problem("--client-ca \(options.clientAuthorities): \(error)")
             }
         }

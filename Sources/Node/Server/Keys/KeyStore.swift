@@ -17,7 +17,7 @@ struct KeyStore {
 
     /// The stored keys; nil if there are none, or they cannot be read.
     var secrets: Cluster.Secrets? {
-        guard let text = try? Surroundings.current.readFile(path),
+        guard let text = try? ProcessEnvironment.current.readFile(path),
             let (ring, sealing) = try? Self.read(text, path), let first = sealing,
             let library = try? OpenSSL.shared.get()
         else { return nil }
@@ -30,7 +30,7 @@ struct KeyStore {
         var ring = KeyRing()
         var sealing: ClusterKey.ID?
         if !directory.isEmpty, access(path, F_OK) == 0 {
-            (ring, sealing) = try Self.read(Surroundings.current.text(of: path), path)
+            (ring, sealing) = try Self.read(ProcessEnvironment.current.text(of: path), path)
         }
         var source = KeySource()
         source.keyFile = options.keyFile
@@ -81,7 +81,7 @@ struct KeyStore {
     func save(_ secrets: Cluster.Secrets) throws(Problem) {
         let text = Self.heading + Self.text(secrets)
         // Skip the write if nothing has changed, so that a node can start on a full disk.
-        guard !directory.isEmpty, (try? Surroundings.current.readFile(path)) != text else { return }
+        guard !directory.isEmpty, (try? ProcessEnvironment.current.readFile(path)) != text else { return }
         let temporary = path + ".new"
         unlink(temporary)
         let file = Glibc.open(temporary, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)

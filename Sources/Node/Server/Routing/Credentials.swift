@@ -128,9 +128,9 @@ struct Credentials {
         }
         // The format is `hyt_[TENANT.]ID_SECRET[.FINGERPRINT]`.
         let name = parts[1].split(separator: ".", omittingEmptySubsequences: false)
-        let proof = Credential.token(
+        let verified = Credential.token(
             String(name.last ?? ""), digest: try Self.digest(String(parts[2].prefix { $0 != "." })))
-        return name.count == 2 ? .tenant(String(name[0]), proof, issuedMs: .max) : proof
+        return name.count == 2 ? .tenant(String(name[0]), verified, issuedMs: .max) : verified
     }
 
     private static func digest(_ secret: String) throws(Refusal) -> [UInt8] {

@@ -29,13 +29,13 @@ struct Tickets: Sendable {
         var members: [(key: String, value: JSONValue)] = [
             ("until", .number("\(WallClock.milliseconds() + Self.lifetimeMs)")), ("path", .string(path)),
         ]
-        var proof = credential
+        var holder = credential
         if case .tenant(let name, let inner, let issuedMs) = credential {
             members.append(("tenant", .string(name)))
             members.append(("issued", .number("\(min(issuedMs, WallClock.milliseconds()))")))
-            proof = inner
+            holder = inner
         }
-        switch proof {
+        switch holder {
         case .loopback, .network, .tenant: throw Refusal(.unauthenticated, "a ticket needs a token")
         case .key(let id): members.append(("key", .string("\(id)")))
         case .token(let id, let digest):
@@ -57,13 +57,13 @@ struct Tickets: Sendable {
             let library = try? OpenSSL.shared.get(),
             keys.contains(where: { library.mac($0, text).equalsInConstantTime(seal) }),
             let content = try? JSONValue(text), content["path"]?.string == path,
-            content["until"]?.double ?? 0 > Double(WallClock.milliseconds()), let proof = Self.proof(content)
+            content["until"]?.double ?? 0 > Double(WallClock.milliseconds()), let holder = Self.credential(in: content)
         else { return nil }
-        guard let tenant = content["tenant"]?.string else { return proof }
-        return .tenant(tenant, proof, issuedMs: content["issued"]?.whole ?? 0)
+        guard let tenant = content["tenant"]?.string else { return holder }
+        return .tenant(tenant, holder, issuedMs: content["issued"]?.whole ?? 0)
     }
 
-    private static func proof(_ content: JSONValue) -> Credential? {
+    private static func credential(in content: JSONValue) -> Credential? {
         if let id = content["token"]?.string, let digest = content["digest"]?.string {
             return .token(id, digest: bytes(Array(digest.utf8)) ?? [])
         }

@@ -64,7 +64,7 @@ struct WebTokens: Sendable {
         guard !version.isEmpty else { throw Problem("\(file): no such file") }
         let (library, text): (OpenSSL, String)
         do {
-            (library, text) = (try OpenSSL.shared.get(), try Surroundings.current.readFile(file))
+            (library, text) = (try OpenSSL.shared.get(), try ProcessEnvironment.current.readFile(file))
         } catch {
             throw Problem("\(file): \(error)")
         }
@@ -171,9 +171,9 @@ struct WebTokens: Sendable {
                 throw Problem("roles: expected an array of strings")
             }
         }
-        let proof = Credential.statement(.init(subject: subject, roles: roles, untilMs: until, signers: [signer]))
-        guard let tenant = claims["tenant"] else { return proof }
+        let verified = Credential.statement(.init(subject: subject, roles: roles, untilMs: until, signers: [signer]))
+        guard let tenant = claims["tenant"] else { return verified }
         guard let name = tenant.string else { throw Problem("tenant: expected a string") }
-        return .tenant(name, proof, issuedMs: try moment("iat") ?? 0)
+        return .tenant(name, verified, issuedMs: try moment("iat") ?? 0)
     }
 }

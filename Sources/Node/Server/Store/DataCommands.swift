@@ -18,7 +18,7 @@ struct DataCheckCommand: Command {
     func run() throws {
         let (report, _) = try DataReport.read(directory)
         printOutput(checkText(report, directory: directory))
-        guard report.isWhole else { throw ExitCode.failure }
+        guard report.isComplete else { throw ExitCode.failure }
     }
 }
 

@@ -40,7 +40,7 @@ extension DataReport {
     }
 
     /// Whether all files are present and intact.
-    var isWhole: Bool { allDamage.isEmpty && allFiles.allSatisfy { $0.file.problem == nil } }
+    var isComplete: Bool { allDamage.isEmpty && allFiles.allSatisfy { $0.file.problem == nil } }
 
     /// A summary such as `2 files, 4096 bytes, 7 entries, including 1 tenant`.
     var size: String {
@@ -56,10 +56,10 @@ extension DataReport {
 func checkText(_ report: DataReport, directory: String) -> String {
     var table = Table(["FILE", "BYTES", "RECORDS", "ENTRIES", "STATE"], rightAligned: [1, 2, 3])
     for (path, file) in report.allFiles {
-        let state = file.problem.map { "damaged: \($0)" } ?? file.note ?? "whole"
+        let state = file.problem.map { "damaged: \($0)" } ?? file.note ?? "intact"
         table.add([path, "\(file.size)", "\(file.records)", "\(file.entries)", state])
     }
-    if report.isWhole { return table.text + "\(printable(directory)) is intact: \(report.size)\n" }
+    if report.isComplete { return table.text + "\(printable(directory)) is intact: \(report.size)\n" }
     let damage = report.allDamage.map { "  \(printable($0))\n" }.joined()
     return table.text + "\(printable(directory)) is damaged:\n\(damage)"
 }
@@ -78,7 +78,7 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
         ("cluster", report.cluster), ("replica", report.replica.map { "\($0)" } ?? "none yet"),
         ("epoch", "\(report.epoch)"), ("purpose", meaning), ("events", "\(report.events)"),
         ("documents", "\(report.documents)"), ("signals", "\(report.signals)"), ("files", report.size),
-        ("state", report.isWhole ? "whole" : "damaged; see hypha data check"),
+        ("state", report.isComplete ? "intact" : "damaged; see hypha data check"),
     ]
     var table = Table(["LOG", "HEAD"], rightAligned: [1])
     for log in report.logs {
@@ -88,7 +88,7 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
     guard !report.tenants.isEmpty else { return text }
     var tenants = Table(["TENANT", "EVENTS", "DOCUMENTS", "STATE"], rightAligned: [1, 2])
     for (realm, tenant) in report.tenants {
-        tenants.add([realm, "\(tenant.events)", "\(tenant.documents)", tenant.isWhole ? "whole" : "damaged"])
+        tenants.add([realm, "\(tenant.events)", "\(tenant.documents)", tenant.isComplete ? "intact" : "damaged"])
     }
     return text + tenants.text
 }

@@ -28,7 +28,7 @@ enum DirectoryCopy {
                 report.tenants.append((realm: realm, report: tenant))
                 copies.append(to)
             }
-            if !report.isWhole, !acceptsLoss { throw refusal(report, source, target, purpose) }
+            if !report.isComplete, !acceptsLoss { throw refusal(report, source, target, purpose) }
             // The node's own directory is marked last: until then, the whole copy counts as unfinished.
             for path in copies.reversed() {
                 let directory = try DirectoryPath.open(path)

@@ -9,7 +9,7 @@ import Transport
 /// from fsync Failures?", ATC 2020): then the writer does no more jobs, and the process has to end.
 struct DiskWriter<Calls: FileCalls>: Sendable {
     /// The thresholds for preallocated space, in bytes.
-    struct Room: Sendable {
+    struct FreeSpaceLimits: Sendable {
         /// Space is preallocated in steps of this size, or in smaller ones if the file system is nearly full.
         var step = 4 << 20
         /// Below this much preallocated space, the disk counts as full. It still suffices for the commits that are
@@ -50,7 +50,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
 
     private let calls: Calls
     private let directory: String
-    private let room: Room
+    private let room: FreeSpaceLimits
     private let clock: @Sendable () -> UInt64
     private var segment: Open?
     private var draft: Draft?
@@ -63,7 +63,10 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     private(set) var health = DiskHealth()
 
     /// `directory` is the path for messages. `clock` counts microseconds.
-    init(_ calls: Calls, directory: String, room: Room = Room(), clock: @escaping @Sendable () -> UInt64) {
+    init(
+        _ calls: Calls, directory: String, room: FreeSpaceLimits = FreeSpaceLimits(),
+        clock: @escaping @Sendable () -> UInt64
+    ) {
         (self.calls, self.directory, self.room, self.clock) = (calls, directory, room, clock)
     }
 
@@ -129,12 +132,12 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         var open = segment!
         let isDone = try append(bytes, to: &open)
         segment = open
-        return isDone ? .committed(hasRoom: hasRoom(ahead: open.reserved - open.end)) : .full
+        return isDone ? .committed(hasCapacity: hasCapacity(ahead: open.reserved - open.end)) : .full
     }
 
     /// Appends bytes and syncs them. False if there is no space; then the file is unchanged.
     private mutating func append(_ bytes: [UInt8], to open: inout Open) throws(Refusal) -> Bool {
-        guard try makeRoom(for: bytes.count, in: &open) else { return false }
+        guard try makeSpace(for: bytes.count, in: &open) else { return false }
         do throws(Refusal) {
             try write(bytes, to: open)
             try sync(open)
@@ -160,7 +163,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         guard let next else { return .full }
         seal(segment)
         segment = next
-        return .committed(hasRoom: hasRoom(ahead: next.reserved - next.end))
+        return .committed(hasCapacity: hasCapacity(ahead: next.reserved - next.end))
     }
 
     /// Creates a file with these bytes, and syncs it and its directory. Returns nil, leaving no file, if there is no
@@ -190,7 +193,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     // MARK: - Reserved space
 
     /// Reserves space for `count` bytes, and more if available. False if not even these bytes fit.
-    private mutating func makeRoom(for count: Int, in open: inout Open) throws(Refusal) -> Bool {
+    private mutating func makeSpace(for count: Int, in open: inout Open) throws(Refusal) -> Bool {
         let needed = open.end + count
         if open.reserved - needed >= room.enough { return true }
         for ahead in [room.step, room.enough, room.least, 0] {
@@ -200,7 +203,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     }
 
     /// Whether this much reserved space is enough for further commits.
-    private mutating func hasRoom(ahead: Int) -> Bool {
+    private mutating func hasCapacity(ahead: Int) -> Bool {
         isNearlyFull = ahead < (isNearlyFull ? room.enough : room.least)
         return !isNearlyFull
     }
@@ -209,7 +212,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         if var open = segment {
             defer { segment = open }
             _ = try reserve(upTo: open.end + room.enough, in: &open)
-            return hasRoom(ahead: open.reserved - open.end)
+            return hasCapacity(ahead: open.reserved - open.end)
         }
         // There is no segment yet, so probe with a temporary file.
         let name = "room.tmp"

@@ -35,14 +35,14 @@ final class DurableStore {
         let typed = [programName] + CommandLine.arguments.dropFirst().map(shellQuoted) + ["--accept-loss"]
         opening.commandToAcceptLoss = typed.joined(separator: " ")
         let begin = MonotonicClock.now()
-        var told = begin
+        var reportedAt = begin
         let core = try NodeCore.open(
             settings, &reader, opening, wallMilliseconds: WallClock.milliseconds(),
             now: Instant(microseconds: MonotonicClock.now()), rng: rng
         ) { done, all in
             let now = MonotonicClock.now()
-            guard now - told >= 1_000_000 else { return }
-            told = now
+            guard now - reportedAt >= 1_000_000 else { return }
+            reportedAt = now
             log(.info, "reading \(lock.path): \(done >> 20) of \(all >> 20) MiB")
         }
         log(

@@ -21,7 +21,7 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
     private let descriptor: Int32
     private let memory: UnsafeMutableRawPointer
     /// The crashes of earlier processes.
-    private(set) var deaths: [Death] = []
+    private(set) var deaths: [CrashRecord] = []
 
     /// Opens or creates the file. A mark that the previous process left set is recorded as a crash.
     init(path: String) throws(Problem) {
@@ -51,12 +51,12 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
         Glibc.close(descriptor)
     }
 
-    private func death(in slot: Int) -> Death? {
+    private func death(in slot: Int) -> CrashRecord? {
         let start = memory + slot * Self.slotBytes
         let length = Int(start.load(fromByteOffset: 8, as: UInt16.self))
         guard (1...DocumentMap.maximumNameBytes).contains(length) else { return nil }
         let name = UnsafeRawBufferPointer(start: start + Self.headerBytes, count: length)
-        return Death(id: start.load(as: UInt64.self), document: String(decoding: name, as: UTF8.self))
+        return CrashRecord(id: start.load(as: UInt64.self), document: String(decoding: name, as: UTF8.self))
     }
 
     func begin(_ kind: DocumentKind, key: [UInt8]) {

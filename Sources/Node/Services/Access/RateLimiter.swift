@@ -54,9 +54,9 @@ package struct RateLimiter: Sendable {
         account.requests += requests
         account.bytes += bytes
         let maximumRequests = limits.requests ?? Self.requestsPerMs * Int(limits.withinMs)
-        let mostBytes = limits.bytes ?? Self.bytesPerMs * Int(limits.withinMs)
-        guard account.requests <= maximumRequests, account.bytes <= mostBytes else {
-            let limit = account.requests > maximumRequests ? "\(maximumRequests) requests" : "\(mostBytes) bytes"
+        let maximumBytes = limits.bytes ?? Self.bytesPerMs * Int(limits.withinMs)
+        guard account.requests <= maximumRequests, account.bytes <= maximumBytes else {
+            let limit = account.requests > maximumRequests ? "\(maximumRequests) requests" : "\(maximumBytes) bytes"
             throw refusal(
                 rights, "\(limit) in \(limits.withinMs / 1_000) s", account.windowEnd.milliseconds(since: now))
         }

@@ -58,8 +58,8 @@ package struct RefusalAudit: Sendable {
     }
 
     private mutating func note(_ origin: Origin, _ reason: String, _ now: Instant) {
-        let hasRoom = origins[origin] != nil || origins.count < Self.maximumOrigins
-        let origin = hasRoom ? origin : Origin(type: origin.type, field: "subject", name: "others")
+        let hasCapacity = origins[origin] != nil || origins.count < Self.maximumOrigins
+        let origin = hasCapacity ? origin : Origin(type: origin.type, field: "subject", name: "others")
         if origins[origin] == nil {
             new.append(origin)
             newSince = newSince ?? now

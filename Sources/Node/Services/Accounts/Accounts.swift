@@ -135,7 +135,7 @@ package struct Accounts: Service {
             "\(agent.shown) has \(counter.value) credits, but this side of the cluster may spend only "
                 + "\(counter.share(of: tx.cluster.me)), and \(amount) are needed; the others are held by \(names), "
                 + "which is not reachable: send the request there, wait for it, or run `hypha members remove` if it "
-                + "is gone for good")
+                + "will not return")
         return .lacking(ShareRequest(DocumentKind.account.name(agent), [("credits", UInt64(amount))]), refusal: refusal)
     }
 

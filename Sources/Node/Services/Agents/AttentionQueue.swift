@@ -43,14 +43,14 @@ struct AttentionQueue: Sendable {
         /// the relation, and 1 for having waited an hour.
         func priority(at nowMs: UInt64) -> Double {
             let urgency: Double = deadlineMs.map { max(0, 1 - Double($0 - min($0, nowMs)) / Self.horizonMs) } ?? 0
-            let age = nowMs > lastMs ? min(1, Double(nowMs - lastMs) / Self.patienceMs) : 0
+            let age = nowMs > lastMs ? min(1, Double(nowMs - lastMs) / Self.timeoutMs) : 0
             return 10 * (0.4 * importance / 10 + 0.3 * urgency + 0.2 * relation + 0.1 * age)
         }
 
         /// A deadline starts to raise the priority one day ahead.
         private static let horizonMs: Double = 86_400_000
         /// Waiting raises the priority for at most one hour.
-        private static let patienceMs: Double = 3_600_000
+        private static let timeoutMs: Double = 3_600_000
     }
 
     /// Sorted bytewise by id.

@@ -42,10 +42,10 @@ package struct Batch: Service {
                 for (index, value) in writes.enumerated() {
                     var location = "writes[\(index)]"
                     do throws(NodeError) {
-                        let (kind, method, thing) = try identify(value, body)
-                        location += "." + kind.thing
+                        let (kind, method, resource) = try identify(value, body)
+                        location += "." + kind.resource
                         try tx.meter.require(for: "a batch with this write")
-                        let write = try kind.read(body.extracting(thing.range))
+                        let write = try kind.read(body.extracting(resource.range))
                         if let write = write as? Contexts.Write { namespaces.append(write.key.namespace) }
                         results.append(try write.stage(method, &tx))
                     } catch {
@@ -91,19 +91,19 @@ package struct Batch: Service {
     /// Parses one element of `writes`. Returns its type, its HTTP method, and the JSON object with its arguments.
     private static func identify(
         _ value: JSONScanner.Value, _ body: RawSpan
-    ) throws(NodeError) -> (kind: any Write.Type, method: String, thing: JSONScanner.Value) {
+    ) throws(NodeError) -> (kind: any Write.Type, method: String, resource: JSONScanner.Value) {
         let names = ["event", "context", "node", "edge"]
         guard value.kind == .object else { throw .invalid("expected an object, found \(value.kind.phrase)") }
         let fields = try Members(value, body)
         try fields.checkNames(names + ["method"])
         let things = fields.all.filter { $0.name != "method" }
-        guard things.count == 1, let (name, thing) = things.first else {
+        guard things.count == 1, let (name, resource) = things.first else {
             throw .invalid("expected one of \(names.joined(separator: ", ")), found \(things.count) of them")
         }
-        guard thing.kind == .object else {
-            throw .invalid(field: "\(name)", "expected an object, found \(thing.kind.phrase)")
+        guard resource.kind == .object else {
+            throw .invalid(field: "\(name)", "expected an object, found \(resource.kind.phrase)")
         }
-        let kinds = NewBatch.kinds.filter { $0.thing == name }
+        let kinds = NewBatch.kinds.filter { $0.resource == name }
         var method = kinds[0].methods[0]
         if let given = fields["method"], given.kind != .null {
             method = given.kind == .string ? JSONText.text(given, body) : ""
@@ -112,10 +112,10 @@ package struct Batch: Service {
             throw .invalid(
                 field: "method", "expected \(kinds.flatMap { $0.methods }.joined(separator: " or ")) with \(name)")
         }
-        guard name != "event" || thing.range.count <= maximumEventBytes else {
+        guard name != "event" || resource.range.count <= maximumEventBytes else {
             throw NodeError(.tooLarge, "an event may have \(maximumEventBytes) bytes; shorten its payload")
         }
-        return (kind, method, thing)
+        return (kind, method, resource)
     }
 }
 

@@ -5,10 +5,10 @@ import Graph
 import JSON
 import Kit
 
-/// One kind of write in a batch. Its JSON form is `{"method": "PUT", "context": {…}}`, where `thing` is the name of the
+/// One kind of write in a batch. Its JSON form is `{"method": "PUT", "context": {…}}`, where `resource` is the name of the
 /// second field and `methods` lists the allowed values of the first.
 protocol Write: JSONRepresentable {
-    static var thing: String { get }
+    static var resource: String { get }
     static var methods: [String] { get }
     static func read(_ json: RawSpan) throws(NodeError) -> Self
     /// Checks the caller's grants, then stages the write.
@@ -32,28 +32,30 @@ struct WriteResult: JSONView {
 
 /// The schema of the request body. `Batch.run` enforces it.
 struct NewBatch: JSONRecord {
-    /// All kinds of write. If a write omits `method`, it gets the first method of the first kind with its `thing`.
+    /// All kinds of write. If a write omits `method`, it gets the first method of the first kind with its `resource`.
     static let kinds: [any Write.Type] = [
         Encoded<NewEvent>.self, Contexts.Write.self, Contexts.Key.self, Graph.NewNode.self, Graph.Patch.self,
         Graph.NodeID.self, NewEdge.self, Edges.self,
     ]
 
-    private struct Of<Thing: Write>: JSONRecord {
-        var thing: Thing?, method = ""
+    private struct Of<Resource: Write>: JSONRecord {
+        var resource: Resource?, method = ""
 
         /// The name in the OpenAPI document, such as `BatchDeleteEdge`.
         static var requestSchemaName: String? {
             "Batch"
-                + [Thing.methods[0], Thing.thing].map { $0.prefix(1).uppercased() + $0.dropFirst().lowercased() }
+                + [Resource.methods[0], Resource.resource].map {
+                    $0.prefix(1).uppercased() + $0.dropFirst().lowercased()
+                }
                 .joined()
         }
 
         static var fields: [JSONField<Self>] {
             let (isDefault, methods) = (
-                kinds.first { $0.thing == Thing.thing } == Thing.self, JSONType.oneOf(Thing.methods)
+                kinds.first { $0.resource == Resource.resource } == Resource.self, JSONType.oneOf(Resource.methods)
             )
             return [
-                .required(Thing.thing, \.thing, .optional(.record)),
+                .required(Resource.resource, \.resource, .optional(.record)),
                 isDefault ? .field("method", \.method, methods) : .required("method", \.method, methods),
             ]
         }
@@ -75,7 +77,7 @@ struct NewBatch: JSONRecord {
 // MARK: - Events and context
 
 extension Encoded<NewEvent>: Write {
-    static var thing: String { "event" }
+    static var resource: String { "event" }
     static var methods: [String] { ["POST"] }
     static func read(_ json: RawSpan) -> Self { Self(bytes: json.array) }
 
@@ -87,7 +89,7 @@ extension Encoded<NewEvent>: Write {
 }
 
 extension Contexts.Write: Write {
-    static let thing = "context", methods = ["PUT", "PATCH"]
+    static let resource = "context", methods = ["PUT", "PATCH"]
 
     func stage(_ method: String, _ tx: inout Transaction) throws(NodeError) -> WriteResult {
         try tx.check(.write, .context, key.namespace)
@@ -98,7 +100,7 @@ extension Contexts.Write: Write {
 }
 
 extension Contexts.Key: Write {
-    static let thing = "context", methods = ["DELETE"]
+    static let resource = "context", methods = ["DELETE"]
 
     func stage(_ method: String, _ tx: inout Transaction) throws(NodeError) -> WriteResult {
         try Contexts.Write(deleting: self).stage(method, &tx)
@@ -120,24 +122,24 @@ extension GraphWrite {
 }
 
 extension Graph.NewNode: GraphWrite {
-    static let thing = "node", methods = ["POST"]
+    static let resource = "node", methods = ["POST"]
     func write(_ tx: inout Transaction) throws(NodeError) -> Graph.Written { try Graph.post(self, &tx) }
 }
 
 extension Graph.Patch: GraphWrite {
-    static let thing = "node", methods = ["PATCH"]
+    static let resource = "node", methods = ["PATCH"]
     func write(_ tx: inout Transaction) throws(NodeError) -> Graph.Written { try Graph.patch(self, &tx) }
 }
 
 extension Graph.NodeID: GraphWrite {
-    static let thing = "node", methods = ["DELETE"]
+    static let resource = "node", methods = ["DELETE"]
     func write(_ tx: inout Transaction) throws(NodeError) -> Graph.Written { try Graph.delete(self, &tx) }
 }
 
 private struct NewEdge: GraphWrite {
     var source = "", edge = Graph.Edge()
 
-    static let thing = "edge", methods = ["POST"]
+    static let resource = "edge", methods = ["POST"]
     static let fields: [JSONField<Self>] = [
         .required("from", \.source, Graph.reference, "The node that the edge belongs to."), .inline(\.edge),
     ]
@@ -148,7 +150,7 @@ private struct NewEdge: GraphWrite {
 private struct Edges: GraphWrite {
     var source = "", target = "", type: Name?
 
-    static let thing = "edge", methods = ["DELETE"]
+    static let resource = "edge", methods = ["DELETE"]
     static let fields: [JSONField<Self>] = [
         .required("from", \.source, Graph.reference, "The node that the edges belong to."),
         .required("to", \.target, Graph.reference), .field("type", \.type, .optional(.anyName)),

@@ -10,7 +10,7 @@ import Kit
 /// One poll is a *round*. It ends when all polled peers have responded, or after a timeout.
 package struct Console: Service {
     /// The timeout of a round, in milliseconds.
-    private static let patienceMs: UInt64 = 700
+    private static let timeoutMs: UInt64 = 700
     private static let roundEnded = WaitKey.condition("views", "")
     /// The maximum number of members shown. In a larger cluster, this node shows itself, some linked peers, and members
     /// that are not alive.
@@ -34,7 +34,7 @@ package struct Console: Service {
         let round = rounds
         if deadline == nil {
             shown = Self.choose(tx)
-            deadline = tx.now.advanced(milliseconds: Self.patienceMs)
+            deadline = tx.now.advanced(milliseconds: Self.timeoutMs)
             for peer in tx.cluster.linkedPeers where !silent.contains(peer) && shown.contains(peer) {
                 if tx.cluster.send(ViewFrame.type, to: peer, { ViewFrame.ask(about: shown).encode(into: &$0) }) {
                     silent.insert(peer)

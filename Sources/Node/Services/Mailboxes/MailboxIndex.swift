@@ -13,8 +13,8 @@ struct MailboxIndex: Sendable {
     /// The maximum number of tracked agents, including those without a mailbox.
     private static let maximumAgents = 2 * maximum
     /// The receiver of broadcasts.
-    static let everybody = Name("\(MessageDraft.everybody)")
-    private static let broadcastReceiverBytes = everybody.bytes
+    static let broadcastName = Name("\(MessageDraft.broadcastName)")
+    private static let broadcastReceiverBytes = broadcastName.bytes
 
     private var boxes = ByteMap<Mailbox>()
     /// The newest broadcasts, in stamp order.

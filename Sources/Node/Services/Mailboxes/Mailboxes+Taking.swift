@@ -189,7 +189,7 @@ extension Mailboxes {
     }
 
     private static func wait(_ input: some TakeInput, for agent: Name) -> Response<Messages> {
-        .wait(for: arrival(for: agent), arrival(for: MailboxIndex.everybody), ms: input.waitMs, else: .ok([]))
+        .wait(for: arrival(for: agent), arrival(for: MailboxIndex.broadcastName), ms: input.waitMs, else: .ok([]))
     }
 
     static func arrival(for receiver: Name) -> WaitKey { .condition("mail", receiver) }

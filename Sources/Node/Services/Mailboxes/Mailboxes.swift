@@ -37,7 +37,7 @@ package struct Mailboxes: Service {
         let draft = try MessageDraft(bytes)
         let receiver = Name(bytes: JSONText.canonical(draft.receiver, bytes))
         let isRepeated = draft.id.flatMap { tx.events.position(of: $0) } != nil
-        if receiver == MailboxIndex.everybody {
+        if receiver == MailboxIndex.broadcastName {
             try tx.checkIsNotDenied(.write, .agent, nil)
         } else if !isRepeated, !tx.documents.exists(DocumentKind.mailbox.name(receiver)) {
             // Validate first, so that a rejected message does not open a mailbox.
@@ -77,7 +77,7 @@ package struct Mailboxes: Service {
         guard !key.isEmpty, key.count <= Name.maximumBytes else {
             throw .badQuery("agent_id", "expected a name of 1 to \(Name.maximumBytes) bytes")
         }
-        guard agent != MailboxIndex.everybody else {
+        guard agent != MailboxIndex.broadcastName else {
             throw .badQuery("agent_id", "\"broadcast\" is reserved for sending to all agents, and has no mailbox")
         }
         return Name(bytes: key)
@@ -178,7 +178,7 @@ package struct Mailboxes: Service {
         let view = event.view
         guard let receiver = Name(canonical: json.span.bytes.extracting(view.address)) else { return }
         var agents = [receiver]
-        if receiver == MailboxIndex.everybody {
+        if receiver == MailboxIndex.broadcastName {
             agents = tx.clients.sessions.agentNames.filter { !json[view.agent].elementsEqual($0.canonical) }
         }
         // One frame for all clients on `/ws`, and one for all event streams.

@@ -5,7 +5,7 @@ import JSON
 /// A direct message as a client sent it: validated, not yet accepted.
 struct MessageDraft: EventDraft {
     static let kind = EventKind.message
-    static let everybody: StaticString = "broadcast"
+    static let broadcastName: StaticString = "broadcast"
     static let defaultPriority: UInt8 = 5
     static let maximumPriority: UInt8 = 10
 
@@ -25,7 +25,7 @@ struct MessageDraft: EventDraft {
         try fields.refuseOthers(bytes)
         id = try JSONText.id(fields[.id], bytes)
         sender = try JSONText.nonEmpty(fields[.sender], "sender")
-        guard !JSONText.matches(sender, Self.everybody, bytes) else {
+        guard !JSONText.matches(sender, Self.broadcastName, bytes) else {
             throw .invalid(
                 field: "sender", "\"broadcast\" is reserved for sending to all agents, and cannot be a sender")
         }

@@ -6,7 +6,7 @@ import Kit
 
 /// Quarantines documents whose processing crashes the node (docs/operations/quarantine.md).
 ///
-/// At startup, the server reports which documents were being decided when earlier processes died (`Death`). The service
+/// At startup, the server reports which documents were being decided when earlier processes died (`CrashRecord`). The service
 /// adds these deaths to the replicated document `quarantine/<document>`, so deaths at different nodes add up. At
 /// `fatalDeaths`, every node stops deciding the document until an operator releases or deletes it. A node counts its
 /// own deaths before it has written them, because it might crash again first.

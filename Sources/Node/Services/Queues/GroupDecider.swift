@@ -184,7 +184,7 @@ struct GroupDecider: Sendable {
         (self.group, self.options, self.view) = (group, options, view)
     }
 
-    var hasRoom: Bool { freshCount < Self.window && items.count - freshCount < Self.maximumOpen }
+    var hasCapacity: Bool { freshCount < Self.window && items.count - freshCount < Self.maximumOpen }
     /// The first entry of a log that may belong to the group.
     func first(of log: ReplicaID) -> UInt64 { (creatorVectors.map { $0[log] }.min() ?? 0) + 1 }
     /// The number of entries currently assigned to consumers.
@@ -369,12 +369,12 @@ struct GroupDecider: Sendable {
 
     /// Chooses a consumer with capacity: by affinity if possible, otherwise by `sharing`, with round-robin on ties.
     private func nextConsumer(_ affinity: Affinity) -> Int? {
-        if affinity.key != 0, let at = consumer(for: affinity), hasRoom(consumers[at]) { return at }
+        if affinity.key != 0, let at = consumer(for: affinity), hasCapacity(consumers[at]) { return at }
         var best: (rank: (Int, Int), at: Int)?
         for offset in 0..<consumers.count {
             let at = (cursor + offset) % consumers.count
             let consumer = consumers[at]
-            guard hasRoom(consumer) else { continue }
+            guard hasCapacity(consumer) else { continue }
             let distance = consumer.id.node == view.me ? 0 : 1
             let rank = options.sharing == .nearest ? (distance, consumer.inFlight) : (consumer.inFlight, distance)
             if let best, best.rank <= rank { continue }
@@ -383,7 +383,7 @@ struct GroupDecider: Sendable {
         return best?.at
     }
 
-    private func hasRoom(_ consumer: Consumer) -> Bool {
+    private func hasCapacity(_ consumer: Consumer) -> Bool {
         consumer.credit > 0 && consumer.inFlight < consumer.limit && !unreachable.contains(consumer.id.node)
     }
 

@@ -76,7 +76,7 @@ struct LocalConsumers: Sendable {
     mutating func open(_ session: SessionID, limit: Int, _ acks: AckMode, into effects: inout [Effect]) {
         guard consumers[session] == nil else {
             consumers[session]?.limit = limit
-            return makeRoom(session, into: &effects)
+            return makeSpace(session, into: &effects)
         }
         consumers[session] = Consumer(limit: limit, acks: acks)
     }
@@ -89,7 +89,7 @@ struct LocalConsumers: Sendable {
 
     mutating func setFull(_ session: SessionID, _ isFull: Bool, into effects: inout [Effect]) {
         consumers[session]?.isFull = isFull
-        if !isFull { makeRoom(session, into: &effects) }
+        if !isFull { makeSpace(session, into: &effects) }
     }
 
     // MARK: - From the coordinators
@@ -240,11 +240,11 @@ struct LocalConsumers: Sendable {
     private mutating func end(_ key: EntryKey, _ delivery: Delivery, into effects: inout [Effect]) {
         forget(key, delivery)
         consumers[delivery.session]?.inFlight -= 1
-        makeRoom(delivery.session, into: &effects)
+        makeSpace(delivery.session, into: &effects)
     }
 
     /// Notifies coordinators that a consumer has capacity.
-    private mutating func makeRoom(_ session: SessionID, into effects: inout [Effect]) {
+    private mutating func makeSpace(_ session: SessionID, into effects: inout [Effect]) {
         guard let consumer = consumers[session], consumer.inFlight < consumer.limit, !consumer.isFull else { return }
         let room = consumer.limit - consumer.inFlight
         if !consumer.waiting.isEmpty {

@@ -58,7 +58,7 @@ struct QueueGroup: Sendable {
     }
 
     /// Whether there is a backlog to scan, and capacity for more entries.
-    var isScanning: Bool { backlog != nil && decider.hasRoom }
+    var isScanning: Bool { backlog != nil && decider.hasCapacity }
 
     /// The time of the group's next work; may be in the past.
     func wake(now: Instant) -> Instant? {

@@ -344,7 +344,7 @@ extension Queues {
     ) {
         guard groups[name]?.isScanning == true, let backlog = groups[name]?.backlog else { return }
         for position in max(backlog, tx.events.positions.lowerBound)..<max(backlog, tx.events.index.end) {
-            guard budget > 0, !tx.meter.isOver(slice), groups[name]?.decider.hasRoom == true else {
+            guard budget > 0, !tx.meter.isOver(slice), groups[name]?.decider.hasCapacity == true else {
                 groups[name]?.backlog = position
                 return
             }
@@ -381,7 +381,7 @@ extension Queues {
             }
         }
         if let affinity {
-            guard groups[name]?.decider.hasRoom == true else { return groups[name]!.backlog = position }
+            guard groups[name]?.decider.hasCapacity == true else { return groups[name]!.backlog = position }
             decide(name, .found(key, position: position, affinity: affinity), &tx)
         } else if isOpen {
             decide(name, .void(key), &tx)

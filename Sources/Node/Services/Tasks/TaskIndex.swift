@@ -27,7 +27,7 @@ struct TaskIndex: Sendable {
     /// The tasks that each agent has claimed.
     private var claims: [Name: Set<Name>] = [:]
 
-    var hasRoom: Bool { all.count < Self.maximum }
+    var hasCapacity: Bool { all.count < Self.maximum }
     func claimed(by agent: Name) -> Set<Name> { claims[agent] ?? [] }
 
     /// Notes what has become of a task; nil if it is gone.

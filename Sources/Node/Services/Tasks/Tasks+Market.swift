@@ -14,7 +14,7 @@ extension Tasks {
     private static let othersPayMs: UInt64 = 10_000
 
     /// Whether some node still holds a part of a task's reward.
-    func owes(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+    func hasPendingFrames(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
         guard state.terms.reward > 0 else { return false }
         return try BoundedCounter(TaskField.reward, of: DocumentKind.task.name(state.terms.id), tx)?.value ?? 0 > 0
     }

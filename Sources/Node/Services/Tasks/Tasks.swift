@@ -66,7 +66,7 @@ package struct Tasks: Service {
         if let deadline = terms.deadlineMs, deadline <= tx.nowMs {
             throw .invalid(field: "deadline_at", "has passed: it is \(ISOTime.text(milliseconds: tx.nowMs)) here")
         }
-        guard index.hasRoom else {
+        guard index.hasCapacity else {
             refused += 1
             throw NodeError(
                 .limitReached,
@@ -266,7 +266,7 @@ package struct Tasks: Service {
         let name = DocumentKind.task.name(decider.id)
         guard !effects.contains(.forget) else {
             // A node that is away may still have to pay somebody.
-            return try owes(decider.state, tx) ? nil : tx.cluster.forgetFinished(name)
+            return try hasPendingFrames(decider.state, tx) ? nil : tx.cluster.forgetFinished(name)
         }
         var fields = FieldChanges()
         for case .set(let field, let value) in effects { fields.set(field, value) }

@@ -33,9 +33,9 @@ private struct Ends {
         case .datagram(let text):
             receiver.endResponse()
             return text
-        case .response(let challenge, isProof: false):
+        case .response(let challenge, provesKey: false):
             #expect(challenge.count == 54)
-            if case .response(let proof, isProof: true) = sender.open(
+            if case .response(let proof, provesKey: true) = sender.open(
                 challenge.span.bytes, from: Self.address(2), now: now)
             {
                 _ = receiver.open(proof.span.bytes, from: Self.address(1), now: now)
@@ -111,9 +111,10 @@ struct DatagramSealTests {
         ends.now = ends.now.advanced(milliseconds: 4_000)
         a.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: stopped, into: &bytes)
         guard
-            case .response(let challenge, isProof: false) = b.open(
+            case .response(let challenge, provesKey: false) = b.open(
                 bytes.span.bytes, from: Ends.address(1), now: ends.now),
-            case .response(let proof, isProof: true) = a.open(challenge.span.bytes, from: Ends.address(2), now: stopped)
+            case .response(let proof, provesKey: true) = a.open(
+                challenge.span.bytes, from: Ends.address(2), now: stopped)
         else {
             Issue.record("no challenge, or no proof")
             return
@@ -130,9 +131,9 @@ struct DatagramSealTests {
         var (a, b, bytes) = (ends.seal(), ends.seal(), [UInt8]())
         a.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: ends.now, into: &bytes)
         guard
-            case .response(let challenge, isProof: false) = b.open(
+            case .response(let challenge, provesKey: false) = b.open(
                 bytes.span.bytes, from: Ends.address(1), now: ends.now),
-            case .response(let proof, isProof: true) = a.open(
+            case .response(let proof, provesKey: true) = a.open(
                 challenge.span.bytes, from: Ends.address(2), now: ends.now)
         else {
             Issue.record("no challenge, or no proof")

@@ -93,7 +93,7 @@ struct DirectoryCopyTests {
         let node = try NodeOnDisk(folder["data"])
         #expect(node.post(200)?.contains("\"id\"") == true)
         let report = try DirectoryCopy.make(of: folder["data"], at: folder["b/backup"], as: .backup, acceptsLoss: false)
-        #expect(report.isWhole && report.events == 200 && report.replica == node.replica)
+        #expect(report.isComplete && report.events == 200 && report.replica == node.replica)
         #expect(
             refusal(folder["data"], folder["b/backup"], .backup)?.hasSuffix(
                 "is not empty; name a directory that is new or empty") == true)

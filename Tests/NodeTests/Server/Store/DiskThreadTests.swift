@@ -24,7 +24,7 @@ struct DiskThreadTests {
             woken += 1
             for result in thread.takeResults() {
                 switch result {
-                case .committed(let hasRoom): answers.append("committed \(hasRoom)")
+                case .committed(let hasCapacity): answers.append("committed \(hasCapacity)")
                 case .snapshotSaved(let number): answers.append("saved \(number)")
                 case .room(let isThere): answers.append("room \(isThere)")
                 default: Issue.record("\(result)")

@@ -18,7 +18,7 @@ private struct Bench {
     var unanswered: [UInt8] = []
     var number: UInt64 = 0
 
-    static let room = DiskWriter<FaultyDisk>.Room(step: 8_192)
+    static let room = DiskWriter<FaultyDisk>.FreeSpaceLimits(step: 8_192)
 
     init(seed: UInt64 = 1) {
         disk = FaultyDisk(seed: seed)
@@ -77,8 +77,8 @@ private struct Bench {
     }
 }
 
-private func isCommitted(_ result: DiskResult?, hasRoom: Bool? = nil) -> Bool {
-    if case .committed(let room)? = result { hasRoom == nil || room == hasRoom } else { false }
+private func isCommitted(_ result: DiskResult?, hasCapacity: Bool? = nil) -> Bool {
+    if case .committed(let room)? = result { hasCapacity == nil || room == hasCapacity } else { false }
 }
 private func isFull(_ result: DiskResult?) -> Bool { if case .full? = result { true } else { false } }
 private func isRoom(_ result: DiskResult?, _ expected: Bool) -> Bool {
@@ -99,9 +99,9 @@ struct DiskWriterTests {
     )
     func plain() throws {
         var bench = Bench()
-        #expect(isCommitted(bench.segment(), hasRoom: true))
+        #expect(isCommitted(bench.segment(), hasCapacity: true))
         #expect(bench.writer.health.syncs.count == 2, "the file and its name")
-        for size in [1, 700, 3_000, 9_000] { #expect(isCommitted(bench.commit(size), hasRoom: true)) }
+        for size in [1, 700, 3_000, 9_000] { #expect(isCommitted(bench.commit(size), hasCapacity: true)) }
         #expect(bench.writer.health.syncs.count == 6)
         #expect(bench.writer.health.bytesWritten == 12_741)
         #expect(bench.holdsExactlyWhatWasCommitted())
@@ -118,16 +118,16 @@ struct DiskWriterTests {
     func full() {
         var bench = Bench()
         bench.disk.capacity = 20_000
-        #expect(isCommitted(bench.segment(), hasRoom: true))
+        #expect(isCommitted(bench.segment(), hasCapacity: true))
         var warnedAt: Int?
         var answers = 0
         while true {
             let result = bench.commit(500)
             if isFull(result) { break }
             answers += 1
-            guard case .committed(let hasRoom)? = result else { break }
-            if !hasRoom, warnedAt == nil { warnedAt = answers }
-            if warnedAt != nil { #expect(!hasRoom, "no room comes back by itself") }
+            guard case .committed(let hasCapacity)? = result else { break }
+            if !hasCapacity, warnedAt == nil { warnedAt = answers }
+            if warnedAt != nil { #expect(!hasCapacity, "no room comes back by itself") }
         }
         #expect(answers == (20_000 - 40) / 500, "to the last byte")
         #expect(warnedAt.map { answers - $0 >= 2_048 / 500 - 1 } == true, "four more commits fitted")
@@ -139,7 +139,7 @@ struct DiskWriterTests {
         #expect(isRoom(bench.writer.perform(.probeSpace), false), "a little free space is not enough to resume")
         bench.disk.capacity = 40_000
         #expect(isRoom(bench.writer.perform(.probeSpace), true))
-        #expect(isCommitted(bench.commit(bench.unanswered), hasRoom: true))
+        #expect(isCommitted(bench.commit(bench.unanswered), hasCapacity: true))
         #expect(bench.holdsExactlyWhatWasCommitted())
     }
 
@@ -166,9 +166,9 @@ struct DiskWriterTests {
         #expect(bench.disk.fileNames.isEmpty)
         bench.disk.capacity = 8_300
         #expect(isRoom(bench.writer.perform(.probeSpace), true) && bench.disk.fileNames.isEmpty)
-        #expect(isCommitted(bench.segment(), hasRoom: true) && isCommitted(bench.commit(100)))
+        #expect(isCommitted(bench.segment(), hasCapacity: true) && isCommitted(bench.commit(100)))
         bench.disk.capacity = bench.disk.bytes(of: "log-0000000000000001")!.count
-        #expect(isCommitted(bench.segment(), hasRoom: true), "it uses the first segment's preallocated space")
+        #expect(isCommitted(bench.segment(), hasCapacity: true), "it uses the first segment's preallocated space")
         #expect(bench.holdsExactlyWhatWasCommitted())
         bench.disk.capacity = 180
         #expect(isFull(bench.segment(9_000)))
@@ -183,9 +183,9 @@ struct DiskWriterTests {
         var bench = Bench()
         bench.disk.canReserve = false
         bench.disk.capacity = 20_000
-        #expect(isCommitted(bench.segment(), hasRoom: true))
+        #expect(isCommitted(bench.segment(), hasCapacity: true))
         var answers: [Bool] = []
-        while case .committed(let hasRoom)? = bench.commit(500) { answers.append(hasRoom) }
+        while case .committed(let hasCapacity)? = bench.commit(500) { answers.append(hasCapacity) }
         #expect(answers.count == (20_000 - 40) / 500)
         #expect(answers.first == true && answers.last == false)
         #expect(isRoom(bench.writer.perform(.probeSpace), false))

@@ -28,8 +28,8 @@ enum SubjectFrame {
         let interest: Interest
     }
 
-    static func encode(isWhole: Bool, address: String, _ changes: ArraySlice<Change>, into out: inout [UInt8]) {
-        out += [0, isWhole ? 1 : 0]
+    static func encode(isComplete: Bool, address: String, _ changes: ArraySlice<Change>, into out: inout [UInt8]) {
+        out += [0, isComplete ? 1 : 0]
         append(Array(address.utf8), to: &out)
         out.append(varint: UInt64(changes.count))
         for change in changes {

@@ -100,8 +100,8 @@ extension Subjects {
         guard !route.isEmpty else { return false }
         let silent = session.flatMap { clients[$0]?.settings.hasEcho == false ? $0 : nil }
         var written = WrittenMessage(message)
-        let isHeard = deliver(&written, bytes, to: route, except: silent, &tx)
-        guard !route.peers.isEmpty || !route.peerQueues.isEmpty else { return isHeard }
+        let hasSubscribers = deliver(&written, bytes, to: route, except: silent, &tx)
+        guard !route.peers.isEmpty || !route.peerQueues.isEmpty else { return hasSubscribers }
         let chosen = choose(route.peerQueues)
         for peer in route.peers {
             forward(message, bytes, to: peer, forEverybody: true, chosen[peer] ?? [], &tx)
@@ -143,16 +143,16 @@ extension Subjects {
         _ message: inout WrittenMessage, _ bytes: RawSpan, to route: Route, except silent: SessionID?,
         _ tx: inout Transaction
     ) -> Bool {
-        var isHeard = !route.queues.isEmpty
+        var hasSubscribers = !route.queues.isEmpty
         for id in route.everybody where receivers[Int(id)].session != silent {
             give(&message, bytes, to: id, &tx)
-            isHeard = true
+            hasSubscribers = true
         }
         for (_, members) in route.queues {
             turn &+= 1
             give(&message, bytes, to: members[turn % members.count], &tx)
         }
-        return isHeard
+        return hasSubscribers
     }
 
     /// Chooses a node for each queue, where one of its members gets the message.

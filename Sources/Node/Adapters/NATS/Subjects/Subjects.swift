@@ -192,8 +192,8 @@ package struct Subjects: Service {
                         throw NodeError(.tooMuchWork, "Too Many Deliveries: publish fewer messages at once")
                     }
                     counters.published += 1
-                    let isHeard = pass(message, bytes, from: session, &tx)
-                    if !isHeard, !reply.isEmpty, settings.wantsNoResponders {
+                    let hasSubscribers = pass(message, bytes, from: session, &tx)
+                    if !hasSubscribers, !reply.isEmpty, settings.wantsNoResponders {
                         sayNobody(message, bytes, to: session, &tx)
                     }
                 }
@@ -272,9 +272,9 @@ package struct Subjects: Service {
     mutating func tellPeers(_ tx: inout Transaction) {
         guard !changes.isEmpty else { return }
         let address = tx.settings.pubSubAddress
-        let isWhole = tx.cluster.isWholeDue(SubjectFrame.type)
-        let frames = isWhole ? everything(address) : Self.frames(changes, isWhole: false, address)
-        tx.cluster.announce(SubjectFrame.type, frames, isWhole: isWhole)
+        let isComplete = tx.cluster.isFullStateDue(SubjectFrame.type)
+        let frames = isComplete ? everything(address) : Self.frames(changes, isComplete: false, address)
+        tx.cluster.announce(SubjectFrame.type, frames, isComplete: isComplete)
         changes.removeAll(keepingCapacity: true)
     }
 
@@ -284,14 +284,14 @@ package struct Subjects: Service {
             $0.pattern == $1.pattern
                 ? $0.queue.lexicographicallyPrecedes($1.queue) : $0.pattern.lexicographicallyPrecedes($1.pattern)
         }
-        return Self.frames(all.map { SubjectFrame.Change(isNew: true, interest: $0) }, isWhole: true, address)
+        return Self.frames(all.map { SubjectFrame.Change(isNew: true, interest: $0) }, isComplete: true, address)
     }
 
-    private static func frames(_ changes: [SubjectFrame.Change], isWhole: Bool, _ address: String) -> [[UInt8]] {
+    private static func frames(_ changes: [SubjectFrame.Change], isComplete: Bool, _ address: String) -> [[UInt8]] {
         stride(from: 0, to: max(1, changes.count), by: SubjectFrame.maximumChanges).map { start in
             let part = changes[start..<min(start + SubjectFrame.maximumChanges, changes.count)]
             var frame: [UInt8] = []
-            SubjectFrame.encode(isWhole: isWhole && start == 0, address: address, part, into: &frame)
+            SubjectFrame.encode(isComplete: isComplete && start == 0, address: address, part, into: &frame)
             return frame
         }
     }
@@ -303,7 +303,7 @@ package struct Subjects: Service {
             let address = tx.settings.pubSubAddress
             if !isKnown, !address.isEmpty {
                 isKnown = true
-                tx.cluster.announce(SubjectFrame.type, everything(address), isWhole: true)
+                tx.cluster.announce(SubjectFrame.type, everything(address), isComplete: true)
             }
             tx.cluster.introduce(SubjectFrame.type, to: peer) { everything(address) }
         case .unlinked(let peer):

@@ -1,7 +1,7 @@
 /// Records which document a service is processing, in a place that survives a crash of the process.
 ///
 /// A document that crashes one node would also crash every node that takes over, and every restart. The server
-/// implements this protocol. If it finds the marker still set at the next start, it reports a `Death`, and the
+/// implements this protocol. If it finds the marker still set at the next start, it reports a `CrashRecord`, and the
 /// `Quarantine` service isolates the document.
 package protocol DecisionMarker: AnyObject, Sendable {
     /// Records that processing of a document begins, replacing the previous mark.
@@ -11,7 +11,7 @@ package protocol DecisionMarker: AnyObject, Sendable {
 }
 
 /// A crash of the process while a service was processing a document.
-package struct Death: Hashable, Sendable {
+package struct CrashRecord: Hashable, Sendable {
     /// A random id, so that a crash is counted once even if it is reported several times.
     package let id: UInt64
     package let document: String

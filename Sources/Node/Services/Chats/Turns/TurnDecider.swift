@@ -151,14 +151,15 @@ struct TurnDecider: Sendable {
             return
         }
         if let token, let highest, token < highest.token {
-            throw .staleToken(token, highest.token, "the turn in chat \(chat.shown)", whose: Self.whose(highest))
+            throw .staleToken(
+                token, highest.token, "the turn in chat \(chat.shown)", holderText: Self.holderText(highest))
         }
         if let granted = state.granted { throw .notYourTurn(agent, in: chat, granted) }
-        throw .conflict("\(agent.shown) has no turn in chat \(chat.shown) to release: \(Self.whose(highest))")
+        throw .conflict("\(agent.shown) has no turn in chat \(chat.shown) to release: \(Self.holderText(highest))")
     }
 
     /// Describes the last holder of the turn and how the turn ended, for error messages.
-    static func whose(_ grant: TurnGrant?) -> String {
+    static func holderText(_ grant: TurnGrant?) -> String {
         guard let grant else { return "no agent has had it yet" }
         switch grant.state {
         case .granted: return "\(grant.agent.shown) has it until \(grant.lease.text)"

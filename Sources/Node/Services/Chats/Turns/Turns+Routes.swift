@@ -31,7 +31,7 @@ private struct RulesPatch: TurnRequest {
     }
 }
 
-private struct Ask: TurnRequest {
+private struct RequestTurn: TurnRequest {
     var chat: Name = "", agent: Name?, priority = TurnState.defaultPriority
 
     static let fields: [JSONField<Self>] = [
@@ -146,7 +146,7 @@ extension Turns {
             RulesPatch.self, .patch, "", "Change how turns are taken",
             about: "For the owner and admins. `moderator: null` removes the moderator."),
         decided(
-            Ask.self, .post, "/request", "Request the turn",
+            RequestTurn.self, .post, "/request", "Request the turn",
             about: "Without a moderator, the agent gets the turn when it is free and all agents before it in the queue "
                 + "have had it. The request may be repeated."),
         decided(GrantTurn.self, .post, "/grant", "Grant the turn", about: "For the moderator, the owner and admins."),

@@ -61,7 +61,7 @@ package struct Turns: Service {
             }
             if given < highest.token {
                 throw .staleToken(
-                    given, highest.token, "the turn in chat \(chat.shown)", whose: TurnDecider.whose(highest))
+                    given, highest.token, "the turn in chat \(chat.shown)", holderText: TurnDecider.holderText(highest))
             }
         }
         if let holder {
@@ -70,7 +70,7 @@ package struct Turns: Service {
         }
         if token != nil {
             throw .conflict(
-                "your turn in chat \(chat.shown) is over: \(TurnDecider.whose(state.highest)); request it again with "
+                "your turn in chat \(chat.shown) is over: \(TurnDecider.holderText(state.highest)); request it again with "
                     + "POST /api/chats/{id}/speaker/request")
         }
         guard role == .guest || state.rules.required else { return }
