@@ -152,7 +152,7 @@ struct TurnDecider: Sendable {
         }
         if let token, let highest, token < highest.token {
             throw .staleToken(
-                token, highest.token, "the turn in chat \(chat.shown)", holderText: Self.holderText(highest))
+                token, highest.token, "the turn in chat \(chat.shown)", whose: Self.holderText(highest))
         }
         if let granted = state.granted { throw .notYourTurn(agent, in: chat, granted) }
         throw .conflict("\(agent.shown) has no turn in chat \(chat.shown) to release: \(Self.holderText(highest))")

@@ -61,7 +61,7 @@ package struct Turns: Service {
             }
             if given < highest.token {
                 throw .staleToken(
-                    given, highest.token, "the turn in chat \(chat.shown)", holderText: TurnDecider.holderText(highest))
+                    given, highest.token, "the turn in chat \(chat.shown)", whose: TurnDecider.holderText(highest))
             }
         }
         if let holder {
