@@ -137,7 +137,7 @@ struct MarketTests {
         world.deliver()
         for node in 0..<3 { world.grant("ada", 4, at: node) }
         world.run(milliseconds: 3_000)
-        let requests = [
+        let requests: [(URLText, String, [Int])] = [
             ("/api/accounts/bob/grants", #"{"amount":100,"id":"\#(id(number))"}"#, [100, 12]),
             // No single node holds this many of the credits.
             ("/api/accounts/ada/transfers", #"{"to":"bob","amount":5,"id":"\#(id(10 + number))"}"#, [105, 7]),
