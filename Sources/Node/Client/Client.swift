@@ -103,7 +103,7 @@ public struct Client: Sendable {
             ("Upgrade", "websocket"), ("Connection", "Upgrade"), ("Sec-WebSocket-Version", "13"),
             ("Sec-WebSocket-Key", String(decoding: key, as: UTF8.self)),
         ]
-        let deadline = ContinuousClock.now + min(requestTimeout, .seconds(10))
+        let deadline = ContinuousClock.now + min(requestTimeout, max(pool.connectTimeout, .seconds(10)))
         let reader = try await start(request, at: node, until: deadline)
         guard reader.head.status == 101 else { throw try await Response(reader, until: deadline).error }
         guard

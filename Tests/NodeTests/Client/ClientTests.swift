@@ -66,9 +66,9 @@ private func header(_ name: String, in request: String) -> String? {
     request.split(separator: "\r\n").first { $0.hasPrefix("\(name): ") }.map { String($0.dropFirst(name.count + 2)) }
 }
 
-/// A client that tries each server once. Its timeout allows for other tests that occupy the cooperative pool.
+/// A client that tries each server once. Its timeouts allow for other tests that occupy the cooperative pool.
 private func makeClient(_ servers: ScriptedServer..., agent: String? = nil, token: String? = nil) -> Client {
-    var client = Client(nodes: servers.map(\.node), agent: agent, token: token)
+    var client = Client(nodes: servers.map(\.node), agent: agent, token: token, connectTimeout: .seconds(1_800))
     (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(1_800))
     return client
 }

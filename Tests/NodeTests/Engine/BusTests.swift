@@ -75,8 +75,8 @@ struct BusEventTests {
         "are refused with the field and the reason",
         arguments: [
             (#"{"topic":"","type":"t","source":"s"}"#, "topic: must not be empty"),
-            (#"{"topic":"a..b","type":"t","source":"s"}"#, "topic: expected segments between dots"),
-            (#"{"topic":"a.*","type":"t","source":"s"}"#, "topic: expected segments between dots"),
+            (#"{"topic":"a..b","type":"t","source":"s"}"#, "topic: expected dot-separated segments"),
+            (#"{"topic":"a.*","type":"t","source":"s"}"#, "topic: expected dot-separated segments"),
             (#"{"topic":7,"type":"t","source":"s"}"#, "topic: expected a non-empty string, found a number"),
             (#"{"topic":"a","source":"s"}"#, "type: required"), (#"{"topic":"a","type":"t"}"#, "source: required"),
             (#"{"topic":"a","type":"t","source":"s","response_topic":"x.>"}"#, "response_topic: expected"),

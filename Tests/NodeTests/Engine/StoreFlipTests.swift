@@ -75,6 +75,6 @@ import Testing
                 if outcome == .refused { try broken.restart { $0.acceptsLoss = true } }
             }
         }
-        #expect((outcomes["said"] ?? 0) > Soak.share(0, of: 50))
+        #expect((outcomes["reported"] ?? 0) > Soak.share(0, of: 50))
     }
 }

@@ -101,7 +101,7 @@ struct SubscriptionTests {
         "get an error that explains an invalid filter",
         arguments: [
             ("7", "filter: expected an object with scope, types or agents, found a number"),
-            (#"{"scope":7}"#, "filter.scope: expected segments between dots"),
+            (#"{"scope":7}"#, "filter.scope: expected dot-separated segments"),
             (#"{"types":[]}"#, "filter.types: expected an array of"),
             (#"{"types":["joke"]}"#, "filter.types"), (#"{"types":"test"}"#, "filter.types"),
             (#"{"types":[1]}"#, "filter.types"),

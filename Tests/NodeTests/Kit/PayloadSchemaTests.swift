@@ -10,7 +10,7 @@ struct PayloadSchemaTests {
             (#"{"type":"integer"}"#, "3.0", nil), (#"{"type":"integer"}"#, "3.5", "must be integer"),
             (#"{"type":["string","null"]}"#, "1", "must be string or null"),
             (#"{"enum":[1,"a",{"b":[2]}]}"#, #"{"b":[2.0]}"#, nil), (#"{"const":1}"#, "2", "must be 1"),
-            (#"{"properties":{"a":{"minimum":2}}}"#, #"{"a":1,"b":0}"#, "a must keep to minimum 2"),
+            (#"{"properties":{"a":{"minimum":2}}}"#, #"{"a":1,"b":0}"#, "a must satisfy minimum 2"),
             (#"{"required":["a","b"]}"#, #"{"a":1}"#, "b is required"),
             (#"{"properties":{"a":true},"additionalProperties":false}"#, #"{"a":1,"b":0}"#, "b is not allowed"),
             (#"{"items":{"maxLength":2}}"#, #"["ab","é","abc"]"#, "[2] is longer than 2"),

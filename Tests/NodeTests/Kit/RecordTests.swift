@@ -41,7 +41,7 @@ struct RecordTests {
             (#"{"id":"a","least":11}"#, "least: is above most"),
             (
                 #"{"id":"a","parts":[{"most":1.5}]}"#,
-                "parts[0].most: expected a whole number from 0 on, found the number 1.5"
+                "parts[0].most: expected a whole number of at least 0, found the number 1.5"
             ),
             (#"{"id":"a","parts":[{},{"mots":1}]}"#, "parts[1].mots: unknown field; the known ones are least, most"),
         ])

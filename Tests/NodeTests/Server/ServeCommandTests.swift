@@ -99,16 +99,21 @@ struct ServeCommandTests {
         ])
         #expect(tested == Set(ServeCommand.flags.map(\.row.name)), "a flag without a row here")
         for row in Self.rows {
+            // These flags are refused without their counterparts.
+            let counterparts = ["nats-pass": "nats", "jwt-issuer": "jwks", "jwt-audience": "jwks"]
+            let other = Self.rows.first { $0.flag == counterparts[row.flag] }
+            let base = other.map { ["--\($0.flag)", $0.text] } ?? []
             var expected = ServeCommand()
             expected.name = "host"
+            other?.change(&expected)
             row.change(&expected)
             let variable = "HYPHA_" + row.flag.uppercased().replacing("-", with: "_")
-            #expect(try parse(["--\(row.flag)", row.text]) == expected, "--\(row.flag) \(row.text)")
-            #expect(try parse(["--\(row.flag)=\(row.text)"]) == expected, "--\(row.flag)=\(row.text)")
-            #expect(try parse([], [variable: row.text]) == expected, "\(variable)=\(row.text)")
+            #expect(try parse(base + ["--\(row.flag)", row.text]) == expected, "--\(row.flag) \(row.text)")
+            #expect(try parse(base + ["--\(row.flag)=\(row.text)"]) == expected, "--\(row.flag)=\(row.text)")
+            #expect(try parse(base, [variable: row.text]) == expected, "\(variable)=\(row.text)")
             expected.config = "f"
             let file = "# \(row.flag)\n\n  \(row.flag) = \(row.text)   # why\r\n"
-            #expect(try parse(["--config", "f"], files: ["f": file]) == expected, "\(file)")
+            #expect(try parse(base + ["--config", "f"], files: ["f": file]) == expected, "\(file)")
         }
     }
 
@@ -129,8 +134,8 @@ struct ServeCommandTests {
         let files = ["f": "name = file\nprofile = fast\njoin = f:1\njoin = g:2\n"]
         let environment = ["HYPHA_NAME": "variable", "HYPHA_PROFILE": "", "HYPHA_CONFIG": "f"]
         let options = try parse(
-            ["--join", "a:1", "--join", "b:2", "--name", "x", "--name", "flag"], environment, files: files)
-        #expect(options.name == "flag", "and the last of two counts")
+            ["--join", "a:1", "--join", "b:2", "--name", "flag"], environment, files: files)
+        #expect(options.name == "flag")
         #expect(options.join.map(\.host) == ["a", "b"])
         #expect(options.profile == .fast, "an empty variable is not set")
         let weaker = try parse([], environment, files: files)

@@ -405,10 +405,10 @@ struct AgentTests {
         }
         func members(_ count: Int) -> String { (0..<count).map { "\"m\($0)\":1" }.joined(separator: ",") }
         #expect(register(0, "a", #"{"available_resources":[\#(texts("r", 1_001))]}"#).message.contains("at most 1000"))
-        #expect(register(0, "a", #"{"public_profile":{\#(members(257))}}"#).message.contains("at most 256 members"))
+        #expect(register(0, "a", #"{"public_profile":{\#(members(257))}}"#).message.contains("at most 256 fields"))
         #expect(
             register(0, "a", #"{"metadata":{\#(members(257))}}"#).message.contains(
-                "metadata: may have at most 256 members"))
+                "metadata: may have at most 256 fields"))
         let full = #"{"available_resources":[\#(texts("r", 1_000))],"public_profile":{\#(members(256))}}"#
         #expect(register(0, "a", full).status == 201)
         #expect(world.send(0, .patch("/api/agents/a"), #"{"public_profile":{"n":1}}"#).status == 400)
@@ -427,7 +427,7 @@ struct AgentTests {
             .post("/compat/registry/agents/no/heartbeat"),
         ] {
             let response = world.send(0, request, "{}")
-            #expect(response.status == 404 && response.message.hasPrefix("unknown agent no: introduce it with PUT"))
+            #expect(response.status == 404 && response.message.hasPrefix("unknown agent no: register it with PUT"))
         }
     }
 }

@@ -132,7 +132,7 @@ struct AttentionTests {
         for i in 0...1 { #expect(focus(i) == nil && order(i) == ["x"]) }
         #expect(world.announced(1, "AgentStatusUpdates").last?["current_focus"] as? String == nil)
         let gone = world.send(1, .delete("/api/agents/a/attention/y"))
-        #expect(gone.status == 404 && gone.message.hasPrefix("a has no dialogue y here"))
+        #expect(gone.status == 404 && gone.message.hasPrefix("a has no dialogue y"))
         // Both sides at once.
         #expect(world.send(0, .post("/api/agents/a/attention/next")).object["current_focus"] as? String == "x")
         world.pass(milliseconds: 1)

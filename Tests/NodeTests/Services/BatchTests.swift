@@ -132,7 +132,7 @@ struct BatchTests {
             (#"{"context":{"key":"k","value":1}}"#, 400, "Validation error: writes[2].context.namespace: required"),
             (#"{"context":{"namespace":"b","key":"k"}}"#, 400, "Validation error: writes[2].context.value: required"),
             (set("history"), 400, "Validation error: writes[2].context.key: history and watch"),
-            (set("k", "1", in: "a..b"), 400, "Validation error: writes[2].context.namespace: expected segments"),
+            (set("k", "1", in: "a..b"), 400, "Validation error: writes[2].context.namespace: expected dot-separated"),
             (set("k", #""\#(String(repeating: "x", count: 512 << 10))""#), 413, "writes[2].context: a value may have"),
             (
                 #"{"context":{"namespace":"b","key":"k","value":1,"agent_id":"eve"}}"#, 403,
@@ -218,9 +218,11 @@ struct BatchTests {
         }
         let before = world.traces(0)
         let keys = world.batch(0, set("1"), set("2"), set("3"))
-        #expect(keys.status == 507 && keys.message.hasPrefix("writes[2].context: namespace a has 2 keys"))
+        #expect(
+            keys.status == 507
+                && keys.message.hasPrefix("writes[2].context: namespace a has reached its limit of 2 keys"))
         let names = world.batch(0, set("1", in: "a"), set("1", in: "b"), set("1", in: "c"))
-        #expect(names.status == 507 && names.message.hasPrefix("writes[2].context: there are 2 namespaces"))
+        #expect(names.status == 507 && names.message.hasPrefix("writes[2].context: the limit of 2 namespaces"))
         #expect(world.traces(0) == before)
         #expect(world.batch(0, set("1", in: "a"), set("1", in: "b")).status == 200)
     }
@@ -231,7 +233,9 @@ struct BatchTests {
         let long = "\"\(String(repeating: "x", count: 500 << 10))\""
         let before = world.traces(0)
         let values = world.send(0, .post("/api/batch"), batch((0..<11).map { set("\($0)", long) }))
-        #expect(values.status == 413 && values.message.hasPrefix("writes[10].context: up to here"), "\(values.message)")
+        #expect(
+            values.status == 413 && values.message.hasPrefix("writes[10].context: this write would"),
+            "\(values.message)")
         // A reward without a pattern inherits those of its parent. If the parent has not arrived, their number is
         // unknown.
         let parent = #","parent_ids":["0190b5e2-7c1a-4d3e-9f00-1234567890ab"]"#

@@ -70,7 +70,7 @@ struct ChatTests {
             (#"{"chat_type":"private","created_by":"x","participants":["owner"],"id":"p"}"#, 400, "id: "),
             (#"{"chat_type":"private","created_by":"x","participants":["owner"],"join":"open"}"#, 400, "join: "),
             (#"{"chat_type":"private","id":"c","created_by":"x","participants":["owner"]}"#, 400, "id: "),
-            (#"{"chat_type":"group","id":"c","created_by":"x"}"#, 409, "made by owner"),
+            (#"{"chat_type":"group","id":"c","created_by":"x"}"#, 409, "created by owner"),
         ] {
             let response = world.chats(0, .post("/api/chats"), body)
             #expect(response.status == status && response.message.contains(part), "\(body): \(response.text)")

@@ -91,7 +91,7 @@ struct ContextTests {
         #expect(deleted.status == 204 && !deleted.stamp.isEmpty)
         advanceStamp()
         for i in 0...1 {
-            #expect(world.get(i, "plan é/1").message == "no key plan é/1 in namespace global; PUT sets one")
+            #expect(world.get(i, "plan é/1").message == "no key plan é/1 in namespace global; create it with PUT")
             #expect(world.send(i, delete).status == 404 && world.send(i, patch, #"{"value":1}"#).status == 404)
             #expect(
                 world.send(i, .get("/api/context?limit=9")).text == #"[{"namespace":"global","keys":0}]"#)
@@ -212,8 +212,8 @@ struct ContextTests {
                 "ttl: unknown field; the known ones are value, agent_id, ttl_ms"
             ),
             ("global", "k", #"{"value":1,"agent_id":3}"#, "agent_id: expected a string of 1 to 1024 bytes"),
-            ("a..b", "k", #"{"value":1}"#, "namespace: expected segments between dots"),
-            ("a.*", "k", #"{"value":1}"#, "namespace: expected segments between dots"),
+            ("a..b", "k", #"{"value":1}"#, "namespace: expected dot-separated segments"),
+            ("a.*", "k", #"{"value":1}"#, "namespace: expected dot-separated segments"),
         ])
     mutating func mistakes(namespace: String, key: String, body: String, message: String) {
         let before = world.nodes[0].engine.cluster.log.end
@@ -261,7 +261,7 @@ struct ContextTests {
         }
         for n in 1..<20 { _ = world.set(0, "k\(n)", "1") }
         let full = world.set(0, "one more", "1")
-        #expect(full.status == 507 && full.message.hasPrefix("namespace global has 20 keys"))
+        #expect(full.status == 507 && full.message.hasPrefix("namespace global has reached its limit of 20 keys"))
         #expect(world.set(0, "k", "2").status == 200 && world.set(0, "k", "2", in: "another").status == 201)
         let crowded = world.set(0, "k", "2", in: "a third")
         #expect(crowded.status == 507 && crowded.message.hasPrefix("the limit of 2 namespaces is reached"))

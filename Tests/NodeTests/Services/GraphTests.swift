@@ -204,7 +204,7 @@ struct GraphTests {
         func members(_ range: Range<Int>) -> String { range.map { #""m\#($0)":1"# }.joined(separator: ",") }
         let full = #"{"id":"\#(id(1))","type":"t","data":{\#(members(0..<4_000))}}"#
         #expect(world.send(0, .post("/api/graph/nodes"), full).status == 201)
-        #expect(patch(0, 1, #"{"data":{"one more":1}}"#).message.contains("at most 4000 members"))
+        #expect(patch(0, 1, #"{"data":{"one more":1}}"#).message.contains("at most 4000 fields"))
         #expect(patch(0, 1, #"{"data":{"one more":1,"m1":null}}"#).status == 200)
         #expect(
             world.send(0, .post("/api/graph/nodes"), #"{"type":"t","data":{\#(members(0..<4_001))}}"#).status == 400)

@@ -146,7 +146,7 @@ struct TurnTests {
                 (world.turn(i, request, as: "ada", "{\"agent_id\":\"bob\"}"), 403, "the request comes from ada"),
                 (world.turn(i, request, as: "ada", "{\"priority\":11}"), 400, "priority"),
                 (world.turn(i, grant, as: "bob"), 403, "bob is member of chat c and may not grant"),
-                (world.turn(i, revoke, as: "gus"), 403, "its owner or an admin may"),
+                (world.turn(i, revoke, as: "gus"), 403, "ask its owner or an admin"),
                 (world.turn(i, rules, as: "bob", "{\"slot_ms\":500}"), 403, "change how turns are taken"),
                 (world.turn(i, rules, as: "ada", "{\"slot_ms\":5}"), 400, "slot_ms"),
                 (world.turn(i, rules, as: "ada", "{\"moderator\":\"out\"}"), 403, "out is not a member"),

@@ -12,7 +12,7 @@ package final class ConnectionPool: Sendable {
     private static let maximumIdleTime = Duration.seconds(50)
 
     private let trust: TLSTrust
-    private let connectTimeout: Duration
+    let connectTimeout: Duration
     private let idle = Mutex<[NodeURL: [Idle]]>([:])
 
     package init(trust: TLSTrust, connectTimeout: Duration) {

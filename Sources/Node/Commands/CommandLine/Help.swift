@@ -22,6 +22,12 @@ package struct HelpPage: Sendable {
         self.modes = modes
     }
 
+    /// Breaks a long usage line before an optional flag.
+    private static func wrapped(_ line: String) -> String {
+        guard line.count > 110, let cut = line.prefix(110).lastIndex(of: "[") else { return line }
+        return line[..<cut].dropLast() + "\n           " + line[cut...]
+    }
+
     /// One line for each way to call the command.
     func synopsis(_ shown: [FlagRow], operands: [String]) -> [String] {
         let start = "hypha \(name)\(shown.isEmpty ? "" : " [flags]")"
@@ -31,7 +37,7 @@ package struct HelpPage: Sendable {
 
     /// The whole help of a command: usage, operands, aligned flags with their variables, examples.
     func text(_ shown: [FlagRow], operands: [(usage: String, summary: String)]) -> String {
-        let usage = synopsis(shown, operands: operands.map(\.usage)).joined(separator: "\n       ")
+        let usage = synopsis(shown, operands: operands.map(\.usage)).map(Self.wrapped).joined(separator: "\n       ")
         var lines = [summary, "", "usage: \(usage)"]
         if !detail.isEmpty { lines += ["", detail] }
         if !operands.isEmpty {

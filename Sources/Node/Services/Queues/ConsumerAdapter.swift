@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import JSON
 
-/// Connects queue groups to clients of another protocol, such as NATS. The adapter sends events in that protocol's
+/// Connects queue groups to clients of another protocol. The adapter sends events in that protocol's
 /// format, and decides when an event is acknowledged (`Queues.ack`).
 package protocol ConsumerAdapter {
     /// Determines which events of a sticky group go to the same consumer.

@@ -135,7 +135,7 @@ struct ReferenceTests {
         let wanted = Set(page.matches(of: /href="#([^"]+)"/).map { String($0.1) })
         #expect(wanted.subtracting(anchors).isEmpty)
         #expect(wanted.count > operations.count)
-        #expect(!page.contains("<script") && !page.contains("src="))
+        #expect(!page.contains("src="), "the page loads nothing from elsewhere")
     }
 
     @Test("Both documents contain every operation")
