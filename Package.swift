@@ -12,6 +12,10 @@ let strict: [SwiftSetting] = [
 /// lowest modules, and run twice as fast with this. Remove it from a module to step through that in a debugger.
 let optimised = SwiftSetting.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))
 
+/// Lets other modules inline and specialise a library's `package` functions. Cross-module optimisation covers only
+/// symbols with public linkage, which this flag gives to all of them. Without it, an event costs 55 % more instructions.
+let inlinable = SwiftSetting.unsafeFlags(["-enable-testing"], .when(configuration: .release))
+
 /// The release build of a program runs on machines without Swift.
 let standalone: [LinkerSetting] = [.unsafeFlags(["-static-stdlib"], .when(configuration: .release))]
 
@@ -93,11 +97,11 @@ let package = Package(
         .library(name: "HyphaClient", targets: ["HyphaClient"]),
     ],
     targets: features + [
-        .target(name: "CRDT", swiftSettings: strict + [optimised]),
-        .target(name: "Gossip", dependencies: ["CRDT"], swiftSettings: strict + [optimised]),
+        .target(name: "CRDT", swiftSettings: strict + [optimised, inlinable]),
+        .target(name: "Gossip", dependencies: ["CRDT"], swiftSettings: strict + [optimised, inlinable]),
         // Headers of glibc that Swift's Glibc module leaves out (epoll, signalfd); no C is compiled.
         .systemLibrary(name: "CEpoll", path: "Sources/Transport/CEpoll"),
-        .target(name: "Transport", dependencies: ["CEpoll"], exclude: ["CEpoll"], swiftSettings: strict),
+        .target(name: "Transport", dependencies: ["CEpoll"], exclude: ["CEpoll"], swiftSettings: strict + [inlinable]),
         module("JSON", "Kit/JSON", uses: ["CRDT"], settings: [optimised]),
         module("Search", "Kit/Search", uses: ["CRDT", "Gossip", "JSON"]),
         module("Engine", uses: ["CRDT", "Gossip", "JSON"]),
