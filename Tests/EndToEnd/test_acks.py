@@ -125,7 +125,7 @@ def test_a_majority_is_based_on_the_configured_cluster_size(make_cluster):
     assert "Hypha-Ack" not in alone.post("/api/events?ack=local", event()).headers
 
 
-def test_the_parameter_overrides_the_header_and_reads_ignore_the_level(three):
+def test_the_parameter_overrides_the_header_and_reads_do_not_wait(three):
     node = three[0]
     strong = node.post("/api/events?ack=mem:3", event(), headers={"Hypha-Ack": "mem:99"})
     assert strong.status_code == 201 and strong.headers["Hypha-Ack"] == "mem:3"
@@ -133,7 +133,8 @@ def test_the_parameter_overrides_the_header_and_reads_ignore_the_level(three):
     assert node.post("/api/events", event(), headers={"Hypha-Ack": "99"}).status_code == 409
     assert node.post("/api/events?ack=mem%3A2", event()).status_code == 201
     for path in "/api/events", "/api/signals", "/health":
-        reply = node.get(path, headers={"Hypha-Ack": "nonsense"})
+        assert node.get(path, headers={"Hypha-Ack": "nonsense"}).status_code == 400
+        reply = node.get(path, headers={"Hypha-Ack": "99"})
         assert reply.status_code == 200 and "Hypha-Ack" not in reply.headers
 
 

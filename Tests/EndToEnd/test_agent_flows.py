@@ -111,7 +111,7 @@ def test_an_unregistered_agent_gets_an_error_that_explains_registration(three, s
     nobody, ada = unique("nobody"), scenario.agent("ada")
     bob = scenario.agent("bob")
     chat = scenario.chat(ada, bob)["id"]
-    hint = (nobody, "introduce")
+    hint = (nobody, "register")
     scenario.refused(404, *hint, method="GET", path=f"/api/agents/{nobody}")
     scenario.refused(404, *hint, method="PATCH", path=f"/api/agents/{nobody}", body={"status": "idle"}, by=nobody)
     scenario.refused(404, *hint, method="DELETE", path=f"/api/agents/{nobody}")
@@ -156,7 +156,7 @@ def test_retiring_an_agent_cleans_up_its_state(three, scenario):
                 while True:
                     reader.next("event")
             assert ended.value.code in (1000, None), ended.value
-    scenario.refused(404, bob, "introduce", method="GET", path=f"/api/agents/{bob}")
+    scenario.refused(404, bob, "register", method="GET", path=f"/api/agents/{bob}")
     assert bob not in scenario.get(chat_path)["participants"]
     poll(lambda: scenario.get(f"{chat_path}/speaker")["current_speaker"] is None, 10, "the floor is free")
     assert scenario.get(f"/api/tasks/{task['id']}")["status"] == "open"

@@ -140,7 +140,7 @@ def test_a_number_that_does_not_fit_is_refused(one, number):
 ])
 def test_a_duplicate_field_is_refused(one, body, key):
     reply = post(one, body.encode())
-    assert reply.status == 400 and "twice" in reply.message, reply
+    assert reply.status == 400 and "duplicate field" in reply.message, reply
     second = len(body[: body.rindex(f'"{key}"')].encode())
     assert key in reply.message or str(second) in reply.message, reply
 

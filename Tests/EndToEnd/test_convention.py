@@ -138,8 +138,7 @@ def test_a_creating_request_that_is_repeated_at_other_nodes_creates_one_thing(ma
     ok(nodes[0], "POST", "/api/workflows/w0/execute?wait_ms=0", {"id": "old"})
     by_id = [path for path, operations in openapi["paths"].items() if path.startswith("/api/")
              and {"$ref": "#/components/parameters/IdempotencyKey"} in operations.get("post", {}).get("parameters", [])]
-    # A workflow and an edge are identified by their content.
-    assert len(by_id) == len(CREATING) + 2, by_id
+    assert len(by_id) == len(CREATING), by_id
     for path, (body, listing) in CREATING.items():
         for extra, key in ({}, "order 1"), ({}, "order 2"), ({"id": str(uuid.uuid4())}, None):
             before = nodes[0].get(f"{listing}?limit=1000")

@@ -81,7 +81,7 @@ def test_a_full_disk_makes_the_node_read_only_until_space_is_free(make_cluster_t
             (small_disk / "ballast").unlink()
             poll(lambda: len(writers.so_far()) > len(acknowledged) + 20, 60, "writes come back by themselves")
             poll(lambda: "read-only" not in health(node), 20, "/health no longer reports read-only")
-            node.wait_for_output("room")
+            node.wait_for_output("has free space again")
         assert not writers.failures, writers.failures[:3]
         last = node.emit({"type": "ready", "scope": "s", "trace_id": "t", "agent_id": "last", "payload": {}})
         for received in listeners.wait_for({*writers.acknowledged, last["id"]}, [node], seconds=20):

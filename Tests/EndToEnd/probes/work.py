@@ -132,7 +132,7 @@ def for_each(t):
 @probe("workflows within workflows")
 def nested_workflows(t):
     t.send(PUT("/api/workflows/w0", {"steps": [SKIPPED]}))
-    t.fill(17, lambda n: PUT(f"/api/workflows/w{n + 1}", {"steps": [{"id": "s", "workflow": f"w{n}", "retry": {"attempts": 1}}]}))
+    t.fill(17, lambda n: PUT(f"/api/workflows/w{n + 1}", {"steps": [{"id": "s", "workflow": f"w{n}"}]}))
     for depth, status in ((16, "completed"), (17, "failed")):
         t.send(POST(f"/api/workflows/w{depth}/execute?wait_ms=0", {"id": f"e{depth}", "input": numbers(1_000)}))
         assert outcome(t, f"e{depth}") == status
