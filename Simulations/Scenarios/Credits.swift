@@ -22,6 +22,11 @@ struct CreditShares: Scenario {
             try cluster.expectBalances([Collaboration.grant - 5, 5], "a repeated grant or transfer moves credits once")
         }
 
+        // Moves the payee's credits into the share of the node that leaves.
+        for (payer, payee) in [(1, 0), (0, 1)] {
+            cluster.pay(from: payer, to: payee, amount: 5, at: 3)
+            try cluster.run(milliseconds: 3_000)
+        }
         cluster.leave(3)
         try cluster.run(milliseconds: 20_000)
         cluster.pay(from: 1, to: 0, amount: 5, at: 2)
@@ -29,7 +34,8 @@ struct CreditShares: Scenario {
         try cluster.expectBalances([Collaboration.grant, 0], "a node that leaves gives its shares away")
 
         // Received credits go into the share of the node that makes the transfer.
-        try cluster.act(.pay(0, 1, amount: Collaboration.grant, id: EventKey(&cluster.faults).text), at: 2)
+        cluster.pay(from: 0, to: 1, amount: Collaboration.grant, at: 2)
+        try cluster.run(milliseconds: 3_000)
         cluster.start(3)
         try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 3_000)
         cluster.crash(2)
@@ -56,7 +62,7 @@ struct ShareOfALeaver: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
-        for agent in 0..<3 { try cluster.act(.grant(agent, id: EventKey(&cluster.faults).text), at: 1) }
+        for agent in 0..<3 { try cluster.grant(agent, at: 1) }
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         try cluster.isolate([0])
         try cluster.run(milliseconds: 300_000)
@@ -83,7 +89,7 @@ struct ClonedShare: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.setUpAgents()
-        try cluster.act(.grant(0, id: EventKey(&cluster.faults).text), at: 0)
+        try cluster.grant(0, at: 0)
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         cluster.cut(Cut.between([0, 1], [2]))
         cluster.inject(.clone(of: 0, on: 2))
@@ -107,7 +113,7 @@ struct ClonedReward: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         let task = Collaboration.paid + "0"
         try cluster.setUpAgents()
-        try cluster.act(.grant(0, id: EventKey(&cluster.faults).text), at: 0)
+        try cluster.grant(0, at: 0)
         try cluster.act(.post(task: task), at: 0)
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         cluster.cut(Cut.between([0], [1]))
@@ -130,6 +136,14 @@ struct ClonedReward: Scenario {
 }
 
 extension Cluster {
+    /// Adds credits to the share of this node. A request with an id would run at its coordinator instead.
+    fileprivate func grant(_ agent: Int, at node: Int) throws(Violation) {
+        let body = #"{"amount":\#(Collaboration.grant)}"#
+        let request = Request.post("/api/accounts/\(AgentAction.name(agent))/grants")
+        let (status, json) = try response(request, Array(body.utf8), at: node)
+        guard status == 200 else { throw Violation("a grant succeeds at node \(node)", "\(status) \(json)") }
+    }
+
     fileprivate func pay(from payer: Int, to payee: Int, amount: Int, at node: Int) {
         let body = #"{"to":"\#(AgentAction.name(payee))","amount":\#(amount)}"#
         send(.post("/api/accounts/\(AgentAction.name(payer))/transfers"), body, to: nodes[node])

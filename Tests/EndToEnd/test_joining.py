@@ -41,7 +41,7 @@ def started():
 def test_a_failed_join_is_explained_at_both_nodes(one, started, tmp_path):
     gossip = one.gossip_address
     alone = {
-        "connected to the client port": lone(tmp_path, "port", [f"{one.host}:{one.http}"]),
+        "this is its client port": lone(tmp_path, "port", [f"{one.host}:{one.http}"]),
         'belongs to cluster "hypha"': lone(tmp_path, "other", [gossip], "--cluster", "other"),
         "no node listens there": lone(tmp_path, "nobody", [f"{LOOPBACK}:{free_ports(1)}"]),
         "unknown.invalid": lone(tmp_path, "name", ["unknown.invalid:7946"]),

@@ -8,7 +8,7 @@ import Transport
 /// Runs one agent: takes its tasks from the cluster, lets its program do them, and answers.
 final class AgentRunner: Sendable {
     /// What all agents of one `hypha run` have in common.
-    struct ProcessEnvironment: Sendable {
+    struct Context: Sendable {
         let cluster: Client
         let directory: String
         /// Where `hypha.py` is, for Python.
@@ -31,11 +31,12 @@ final class AgentRunner: Sendable {
         /// The program is there.
         var isReady = false
         var work: Task<Void, Never>?
+        weak var worker: Worker?
         var token: (text: String, until: UInt64)?
     }
 
     let program: AgentProgram
-    private let around: ProcessEnvironment
+    private let around: Context
     /// Acts as this agent.
     private let client: Client
     private let state = Mutex(State())
@@ -44,7 +45,7 @@ final class AgentRunner: Sendable {
     /// The lifetime of an agent's token, in milliseconds; each is used for half of it.
     private static let tokenMs: UInt64 = 3_600_000
 
-    init(_ program: AgentProgram, _ around: ProcessEnvironment) {
+    init(_ program: AgentProgram, _ around: Context) {
         (self.program, self.around) = (program, around)
         var client = around.cluster
         client.agent = program.name
@@ -90,6 +91,7 @@ final class AgentRunner: Sendable {
         while !isDone, !state.withLock({ $0.isReady }) { try await Task.sleep(for: .milliseconds(20)) }
         guard !isDone else { return }
         let worker = Worker(client: client, concurrency: room) { [self] in try await handle($0) }
+        state.withLock { $0.worker = worker }
         try await withThrowingTaskGroup(of: Void.self) { group in
             group.addTask { [self] in
                 var backoff = Backoff()
@@ -150,7 +152,9 @@ final class AgentRunner: Sendable {
             if !Task.isCancelled { log("\(id): \(reason)") }
             throw TaskFailure(reason, isRetryable: retry, retryAfter: afterMs.map { .milliseconds($0) })
         case .lost(let reason):
-            log("\(id): \(reason); somebody else does it")
+            log("\(id): \(reason); returning the task")
+            // Otherwise the cluster assigns the task to this worker again, and its attempts are soon used up.
+            await state.withLock { $0.worker }?.setConcurrency(0)
             throw TaskFailure.lost(reason)
         }
     }

@@ -7,7 +7,7 @@ import Transport
 /// The agents of a folder, as long as `hypha run` runs.
 package struct RunningFolder {
     private var folder: AgentFolder
-    private let around: AgentRunner.ProcessEnvironment
+    private let around: AgentRunner.Context
     private var runners: [String: AgentRunner] = [:]
     /// The gateway to models that the folder asks for.
     private var gateway: ChildProcess?
@@ -32,7 +32,7 @@ package struct RunningFolder {
                 ], variables: variables)
             (url, secret) = ("http://\(address)", drawn)
         }
-        around = AgentRunner.ProcessEnvironment(
+        around = AgentRunner.Context(
             cluster: .forUser(nodes), directory: folder.path, library: library,
             gateway: url.isEmpty ? nil : url, gatewaySecret: secret,
             log: { agent, text in writeAll(Array("\(agent)  \(printable(text))\n".utf8), to: STDERR_FILENO) })
