@@ -111,10 +111,11 @@ struct ClonedReward: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .credits(size: 2, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        let task = Collaboration.paid + "0"
         try cluster.setUpAgents()
         try cluster.grant(0, at: 0)
-        try cluster.act(.post(task: task), at: 0)
+        // Without an id, the task and its reward stay at the node that will be cloned.
+        let terms = #"{"created_by":"\#(AgentAction.name(0))","description":"d","reward":\#(Collaboration.reward)}"#
+        let task = try cluster.response(.post("/api/tasks"), Array(terms.utf8), at: 0).1["id"]?.string ?? ""
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         cluster.cut(Cut.between([0], [1]))
         cluster.inject(.clone(of: 0, on: 1))
