@@ -115,7 +115,7 @@ struct ClonedReward: Scenario {
         try cluster.grant(0, at: 0)
         // Without an id, the task and its reward stay at the node that will be cloned.
         let terms = #"{"created_by":"\#(AgentAction.name(0))","description":"d","reward":\#(Collaboration.reward)}"#
-        let task = try cluster.response(.post("/api/tasks"), Array(terms.utf8), at: 0).1["id"]?.string ?? ""
+        let task = try cluster.response(.post("/api/tasks"), Array(terms.utf8), at: 0).1["id"]?.text ?? ""
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         cluster.cut(Cut.between([0], [1]))
         cluster.inject(.clone(of: 0, on: 1))

@@ -284,7 +284,7 @@ package struct Mesh: Sendable {
         let why =
             isRefused
             ? "it has none of this node's keys; give this one the cluster's key (HYPHA_KEY or --key-file)"
-            : "no node listens there; start it, or correct --join"
+            : "no node listens there, or it is unreachable; check the peer, the network and --join"
         logJoinFailure(address, why, now: now, into: &effects)
     }
 
