@@ -11,8 +11,9 @@ extension NodeCore {
     package enum Input: Sendable {
         /// The time requested by `Effect.wake` has come. Extra ticks are harmless.
         case tick
-        /// A client request; the bytes are its body. `after` is the client's causal token: the response waits until
-        /// this node has caught up with it or times out. The response to a write waits until it has reached `ack`.
+        /// A client request; the bytes are its body. `after` is the client's causal token (`Hypha-Clock`): the request
+        /// waits until this node has applied the writes that it names, or times out. The response to a write waits
+        /// until as many nodes have the write as `ack` requires.
         case request(RequestID, Request, by: Claim, after: CompactVector? = nil, ack: AckLevel = .local)
         /// Several writes to the same route, from one or more clients. Each gets, in order, the response of a `request`
         /// without a causal token or an ack level. The per-input work is done once for all of them.
@@ -33,9 +34,9 @@ extension NodeCore {
         case sessionClosed(SessionID)
         /// The result of `Effect.notify`: all data for the client has left this process.
         case sessionEmptied(SessionID)
-        /// The client reads too slowly, so it was removed from its channel and its pending messages were dropped.
-        /// `mark` is that of the last broadcast that it received in full; nil if it has received none since it joined
-        /// the channel.
+        /// The client reads too slowly, so the server has dropped its pending messages and removed it from its
+        /// broadcast channel. `mark` identifies the last broadcast that it received in full; nil if it has received
+        /// none since it joined the channel.
         case sessionOverran(SessionID, mark: UInt64?)
         /// A datagram arrived; the bytes are its content.
         case datagram(from: Address)

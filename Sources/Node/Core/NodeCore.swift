@@ -19,12 +19,13 @@ import Kit
 package struct NodeCore: ~Copyable, Sendable {
     package var engine: Engine
     var services: ServiceSet
-    /// Requests that wait until this node has caught up with their causal tokens.
+    /// Requests that wait until this node has applied the writes named in their `Hypha-Clock` header, or until their
+    /// service has indexed earlier writes (`earlyLists`).
     private var waiting: [RequestID: Waiting] = [:]
     /// Streams that start once this node has found its cluster, in request order.
     private var earlyStreams: [RequestID] = []
-    /// List requests that wait until their service has processed its backlog, each with the `Reconciler.backlog` round
-    /// at its arrival.
+    /// List requests that wait until their service has indexed all earlier writes. `round` is the value of
+    /// `Reconciler.backlog` when the request arrived.
     private var earlyLists: [(id: RequestID, round: Int)] = []
     private var postponed = PostponedInputs()
     /// The changes that services apply next. The buffer is reused to avoid an allocation per input.
@@ -114,8 +115,8 @@ package struct NodeCore: ~Copyable, Sendable {
             services.schedule(&engine)
             engine.finish(services.wake, &reaction)
         case .request(let id, let request, let claim, _, _) where request.isAboutNode:
-            // Status does not depend on pending writes, and must be available while the disk is stuck. Do nothing else
-            // here: no effect for a resumed client or a peer may overtake the held effects.
+            // Respond to a status request at once: it does not depend on unsynced writes, and must work while the disk
+            // is stuck. Do no other work here, because its effects would overtake those that still wait for the disk.
             respond(id, request, request.traits, claim, .local, Engine.UnmetToken(), .new, bytes, &reaction)
         default:
             var cutOff: SessionID?
@@ -182,8 +183,8 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
-    /// Handles postponed inputs: any that exceed the queue's limit, and once the merge is over as many as the budget
-    /// allows.
+    /// Handles client inputs that were queued during a snapshot merge. While the merge lasts, it handles only those
+    /// that exceed the queue's limit; afterwards, as many as the work budget allows.
     private mutating func resumeClients(_ reaction: inout Reaction) {
         let slice = engine.meter.slice()
         while postponed.isOverfull || !postponed.isEmpty && !engine.postponesClients && !engine.meter.isOver(slice) {
@@ -356,7 +357,8 @@ package struct NodeCore: ~Copyable, Sendable {
             &reaction)
     }
 
-    /// The progress of a request. It counts against its caller's limits only once, and waits for a backlog only once.
+    /// Which waits a request has already been through: the one for its `Hypha-Clock`, and the one for its service's
+    /// index. This keeps a resumed request from being charged to its caller's rate limits again, or from waiting twice.
     private enum Stage { case new, afterClock, afterBacklog }
 
     private mutating func respond(
@@ -515,7 +517,8 @@ package struct NodeCore: ~Copyable, Sendable {
         do throws(NodeError) {
             try services.charge(bytes: bytes.byteCount, engine, reaction)
             let command = try services.dispatcher.router.command(for: bytes)
-            // A direct handler finds the `ref` in its own pass over the message.
+            // Extract the command's `ref`, which the reply repeats. Handlers on the hot path (`.direct`) skip this,
+            // because they find it while they scan the message.
             var ref: [UInt8]?
             if case .parsed = command.handler {
                 ref = try CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)

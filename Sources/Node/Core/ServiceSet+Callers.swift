@@ -10,7 +10,8 @@ extension ServiceSet {
         nonmutating _modify { yield &accessEntry.service }
     }
 
-    /// Verifies a claim, makes it the current caller, and checks its rate limits and its grants for the request.
+    /// Authenticates the identity that a client presents (`claim`), makes it the current caller, and checks its rate
+    /// limits and its permissions for the request.
     ///
     /// - Parameter bodyBytes: The size to count against the caller's limits; nil if the request was counted before.
     mutating func admit(
@@ -27,7 +28,7 @@ extension ServiceSet {
         do throws(NodeError) { try engine.check(needs) } catch { throw denied(error, engine, reaction) }
     }
 
-    /// Verifies the claim of a client that opens a connection, and checks that it has at least one grant.
+    /// Authenticates a client that opens a connection, and checks that it has at least one permission.
     mutating func admit(_ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction) throws(NodeError) {
         try identify(claim, &engine, reaction)
         do throws(NodeError) { try engine.checkIsKnown() } catch { throw denied(error, engine, reaction) }
@@ -46,7 +47,8 @@ extension ServiceSet {
         do throws(NodeError) {
             let (caller, isDueEarlier) = try engine.withTransaction(directory, &silent) { (tx) throws(NodeError) in
                 let caller = try access.service.admit(claim, tx)
-                // The caller may wait or stay connected beyond the expiry of its credential.
+                // Schedule a check for when the credential expires, because the caller may still be waiting or
+                // connected then.
                 return (caller, access.service.watchExpiry(of: caller, tx))
             }
             engine.currentRequest.caller = caller
@@ -89,7 +91,7 @@ extension ServiceSet {
                 guard let credential = subjects.service.caller(of: session)?.credential else { return }
                 try admit(Claim(nil, credential), &engine, reaction)
                 try charge(bytes: 0, engine, reaction)
-            // An adapter's response belongs to a request that was checked and charged.
+            // These need no check. An adapter's response belongs to a request that was already authorised and charged.
             case .respond, .closed: break
             }
         } catch {

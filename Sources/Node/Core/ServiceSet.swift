@@ -28,8 +28,8 @@ struct ServiceSet: Sendable {
     /// The earliest wake time of any service; nil for never.
     var wake: Instant? { .earliest(due?.wake, postponed) }
 
-    /// The backlog round of the service that provides a request's list (`Reconciler.backlog`); nil if the request need
-    /// not wait.
+    /// The progress counter (`Reconciler.backlog`) of the service whose index a list request reads, if that index is
+    /// behind; nil if the request need not wait.
     func backlog(for request: Request) -> Int? {
         guard case .service(_, let owner)? = request.endpoint?.target else { return nil }
         let source = request.endpoint?.operation.listSource.map { ObjectIdentifier($0) } ?? owner
@@ -55,8 +55,8 @@ struct ServiceSet: Sendable {
         try run(direct: handler, parameters, body, for: call.client, &engine, &reaction)
     }
 
-    /// Runs a handler on the hot path. It cannot change a service, so new events are reported only if some service
-    /// follows their kind.
+    /// Runs a handler on the hot path. Such a handler has no access to a service's state, so the cached set of event
+    /// kinds that services follow stays valid, and new events of other kinds are not passed to the services.
     @inline(__always) func run(
         direct handler: DirectHandler, _ parameters: RequestParameters, _ body: RawSpan, for client: Call.Client,
         _ engine: inout Engine, _ reaction: inout Reaction
@@ -94,9 +94,10 @@ struct ServiceSet: Sendable {
 
     /// Runs the services' due work, and then continues the waiting requests.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        // Do this first, so that no service delivers anything to a client whose access has ended.
+        // Check credentials first, so that no service delivers anything to a client whose access has ended.
         checkConnections(&engine, &reaction)
-        // Services have to learn first which requests and sessions were ended. `NodeCore.follow` calls this again.
+        // If notifications are pending, such as for sessions that the check has just closed, services must get them
+        // first. `NodeCore.follow` delivers them and then calls this method again.
         guard !engine.notifications.hasOccurrences else { return }
         postponed = nil
         engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.advance(&tx) } }

@@ -17,7 +17,8 @@ package struct ServerStatus: Sendable {
     let connections: Int
     /// The longest event loop iteration of the last ten seconds.
     let longestTurnMicroseconds: UInt64
-    /// A disk fault that a tenant's core has found. The node's own core may not have written since.
+    /// A disk fault that a tenant's core has found. It is passed in because the node's own core notices a fault only
+    /// when it writes.
     let tenantProblem: HealthProblem?
     let writeMetrics: @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
 

@@ -30,7 +30,7 @@ package protocol Service: Sendable {
     /// Configures other services that this one uses. Called once, before the first input.
     static func configure(_ services: ServiceDirectory)
 
-    /// The kinds of events for which `apply` is called. `apply` itself cannot change them.
+    /// The kinds of events for which the core calls `apply`. `apply` must not change this value.
     var followedEvents: EventKinds { get }
 
     /// Updates the service's indexes. The same change may arrive twice, so re-read the document instead of
@@ -40,7 +40,7 @@ package protocol Service: Sendable {
     /// Sends an event of a private kind to the clients that may see it. Called in the order of the log, after `apply`.
     mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction)
 
-    /// Reacts to clients and peers that come and go, and to frames from peers.
+    /// Handles a notification that a client or peer has come or gone, or that a peer has sent a frame.
     mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction)
 
     /// Does work that has become due. Called after its reconcilers, following changes and occurrences, and at `wake`.

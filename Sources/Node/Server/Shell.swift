@@ -232,7 +232,8 @@ final class Shell {
         let rng = SeededRandom(seed: (Entropy.next(), Entropy.next(), Entropy.next(), Entropy.next()))
         var settings = settings
         openMarker(&settings, directory: store?.path)
-        // A core derives all later wall times from this pair, so both must describe the start of the loop's turn.
+        // Compute the wall time at the start of this event loop iteration. The core derives all later wall times from
+        // it and `loop.now`, so both must describe the same moment.
         let wall = WallClock.milliseconds() - (MonotonicClock.now() - loop.now) / 1_000
         let core =
             if let store {
@@ -243,8 +244,9 @@ final class Shell {
         return Instance(tenant: settings.tenant ?? "", realm: realm, number: number, store: store, core)
     }
 
-    /// Opens a core's `DecisionMarker`, and adds the crashes that it has recorded to the settings. Without a data
-    /// directory, the marker file is in shared memory, named after the user, the peer address and the cluster.
+    /// Opens the file that records which document a core is processing (`DecisionMarker`), and adds the crashes that it
+    /// has recorded to the settings. Without a data directory, the file is in shared memory, named after the user, the
+    /// peer address and the cluster.
     private func openMarker(_ settings: inout NodeSettings, directory: String?) {
         let name = Array("\(geteuid()) \(datagrams.address) \(settings.cluster)".utf8)
         let path =
@@ -299,7 +301,7 @@ final class Shell {
             }
         }
         useLinkKeys()
-        // A client certificate is trusted only as long as the key that signed it.
+        // Rebuild the TLS identity, so that client certificates signed with a dropped key are no longer accepted.
         renewCertificate()
         let (tickets, tokens) = (Tickets(secrets), Self.operatorTokens(secrets))
         clients.run { $0.updateCredentials { ($0.tickets, $0.operatorTokens) = (tickets, tokens) } }
@@ -320,7 +322,7 @@ final class Shell {
     /// Opens the ports for clients, and returns their addresses.
     private func listenForClients(_ options: ServeCommand, descriptors: Int) throws -> [String] {
         var settings = ClientSettings()
-        // A node has to end within 5 s of SIGTERM.
+        // Give connections only 2 s to close, because the process must exit within 5 s of SIGTERM.
         settings.closeSeconds = 2
         // Reserve some descriptors for peers and the disk.
         if descriptors > 0 {
@@ -416,7 +418,7 @@ final class Shell {
 
     /// Serves until the node has left, and returns the exit code.
     func run() -> Int32 {
-        // Reading the data directory may have taken long.
+        // Refresh the loop's cached time, because reading the data directory may have taken long.
         loop.updateClock()
         beginServing()
         announceMembers()

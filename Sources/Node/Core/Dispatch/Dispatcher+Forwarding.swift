@@ -13,7 +13,8 @@ extension Dispatcher {
         _ job: Job, _ body: RawSpan, to coordinator: Coordinator, decided: Decision? = nil, _ engine: inout Engine,
         _ reaction: inout Reaction
     ) throws(NodeError) {
-        // Check the memory limit here, because the coordinator cannot tell whether the request is exempt from it.
+        // Check the memory limit for documents before forwarding. Some requests are exempt from it, and only the node
+        // that received the request knows which.
         try engine.checkCapacity()
         let attachment = coordinator.attachment?.encoded() ?? []
         guard attachment.count <= ForwardFrame.maximumBodyBytes else {
@@ -116,8 +117,9 @@ extension Dispatcher {
         guard let entry = forwarded[number], let (decision, head) = entry.answer else { return }
         let hasRead = head.map { engine.cluster.log.hasRead($0.log, $0.sequence) } ?? true
         guard decision.isProposal else {
-            // The decision stands even if this node has not read it in time. The response's `Hypha-Clock` names the
-            // entry.
+            // Wait until this node has applied the coordinator's writes, but at the deadline respond anyway, because
+            // the decision is final. The response's `Hypha-Clock` covers those writes, so the client can still wait for
+            // them.
             guard hasRead || entry.deadline <= reaction.now else { return }
             forwarded[number] = nil
             return finish(entry.job, decision, head: head, &engine, &reaction)
@@ -137,8 +139,9 @@ extension Dispatcher {
             }
             guard var outcome else { return nil }
             if case .wait(var wait) = outcome {
-                // The request was not parked while it was forwarded, so it may have missed a wake-up. Retry it after a
-                // pause that grows with its age.
+                // `confirm` wants to wait for a change, but that change may have happened while the request was
+                // forwarded and not yet registered as waiting. So also retry after a pause that grows with the
+                // request's age.
                 let pauseMs = min(max(reaction.now.milliseconds(since: job.call.startedAt) / 4, 20), 1_000)
                 wait.retryAt = reaction.now.advanced(milliseconds: pauseMs)
                 outcome = .wait(wait)
@@ -204,7 +207,8 @@ extension Dispatcher {
             }
         case .withdrawal(let number):
             if decisions.removeProposal(for: number, of: peer) { engine.note(.withdrawn(by: peer, number: number)) }
-        // The request is sent again after a pause, to whichever node is its coordinator then.
+        // Nothing to do: a request without a decision is sent again after a pause, to whichever node is its coordinator
+        // then.
         case .notNow, nil: break
         }
     }

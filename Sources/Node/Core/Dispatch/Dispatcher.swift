@@ -25,14 +25,15 @@ struct Dispatcher: Sendable {
     /// The decisions that this node has made for its peers.
     var decisions = RememberedDecisions()
     var counters = Counters()
-    /// When this node decided one of its own forwarded requests. A decision that writes nothing causes no other
-    /// wake-up.
+    /// When this node last decided a request from its own forwarding queue. It schedules an immediate wake-up to send
+    /// the response, because a decision that writes nothing would trigger none.
     var decidedAt: Instant?
     /// The last event loop iteration in which a parked request ran. Each iteration runs at least one, and defers the
     /// rest once the meter is exhausted, because one change can wake thousands of requests.
     private var lastTurn: Instant?
     private var resumeAt: Instant?
-    /// Set while client inputs are postponed. One of them may report that a waiting client has left.
+    /// Set while the core has queued client inputs that it has not handled yet. No waiting request is resumed
+    /// meanwhile, because one of those inputs may report that its client has disconnected.
     var isPaused = false
 
     /// The minimum cost of running a parked request again, in `Meter` steps.
@@ -50,8 +51,8 @@ struct Dispatcher: Sendable {
         Instant.earliest(parked.wake, decidedAt ?? forwarded.wake).map { max($0, resumeAt ?? $0) }
     }
 
-    /// The event kinds that waiting requests depend on. A decision may be waiting for its coordinator's entry, which
-    /// can be an event of any kind.
+    /// The kinds of event that can end the wait of a request. While a forwarded request has its decision and waits for
+    /// this node to apply the coordinator's last log entry, that is every kind, since the entry may be any event.
     var followedEvents: EventKinds { !forwarded.answered.isEmpty ? .all : parked.awaitsEvents ? .bus : [] }
 
     // MARK: - Running
@@ -80,8 +81,9 @@ struct Dispatcher: Sendable {
         }
         if let coordinator {
             try engine.checkWritable()
-            // Use the forwarding queue even if this node is the coordinator, when the request is strict or this node is
-            // stale. It then waits there until this node is ready.
+            // Run the handler at once only if this node is the coordinator, is up to date, and needs no majority.
+            // Otherwise put the request into the forwarding queue, where it waits until the coordinator, even if that
+            // is this node, is ready.
             guard coordinator.node == engine.replica, !engine.isStale, !coordinator.isStrict else {
                 try forward(job, body, to: coordinator, &engine, &reaction)
                 return nil
@@ -144,8 +146,9 @@ struct Dispatcher: Sendable {
         }
     }
 
-    /// Continues a request after the input in which it arrived, with its caller's current rights. `step` returns the
-    /// response if there is one. `head` is the entry that the response reports, unless `step` writes one.
+    /// Continues a waiting request, with its caller's current rights. `step` returns the response, or nil to keep
+    /// waiting. `head` is the log entry that the response's `Hypha-Clock` must cover; if `step` writes an entry, that
+    /// one is used instead.
     mutating func resume(
         _ job: Job, head: EntryName? = nil, _ engine: inout Engine, _ reaction: inout Reaction,
         _ step: (inout Dispatcher, inout Engine, inout Reaction) throws(NodeError) -> Decision?
@@ -218,7 +221,8 @@ struct Dispatcher: Sendable {
             for number in forwarded.numbers(where: { $0.request == id }) {
                 forwarded[number]?.job.call.isClosing = true
             }
-        // The coordinator may still carry out a request whose client is gone.
+        // Drop the request of a client that has gone. If it was already forwarded, its coordinator may still carry it
+        // out.
         case .abandoned(let id):
             parked.remove(id)
             for number in forwarded.numbers(where: { $0.request == id }) { withdraw(number, &engine, &reaction) }
@@ -239,7 +243,7 @@ struct Dispatcher: Sendable {
         }
     }
 
-    /// Collects the wait keys that services have announced.
+    /// Wakes the waiting requests whose keys (`WaitKey`) services have reported as changed.
     mutating func takeWakeups(_ engine: inout Engine) {
         guard !engine.notifications.wakeups.isEmpty else { return }
         for key in exchange(&engine.notifications.wakeups, with: []) { parked.wake(key) }
@@ -247,7 +251,8 @@ struct Dispatcher: Sendable {
 
     /// Continues the requests that are due. Call it after the services have updated their indexes.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        // The state is inconsistent during a merge, which takes a few seconds at most.
+        // Resume no request during a snapshot merge, because the state is inconsistent until it ends. Check again in 1
+        // ms.
         guard !isPaused, !engine.postponesClients else { return resumeAt = reaction.now.advanced(milliseconds: 1) }
         resumeAt = nil
         advanceForwarded(&engine, &reaction)
@@ -267,7 +272,8 @@ struct Dispatcher: Sendable {
                 }
                 return try dispatcher.settle(outcome, entry.job, body.span.bytes, &engine, &reaction)
             }
-            // Services have to follow these writes before the next handler reads their indexes.
+            // If the handler wrote something, stop here. Services must update their indexes before the next handler
+            // reads them.
             if !engine.notifications.isEmpty { return }
         }
     }

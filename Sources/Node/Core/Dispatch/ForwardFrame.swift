@@ -23,7 +23,7 @@ enum ForwardFrame: Sendable {
         let body: [UInt8]
         /// `Coordinator.attachment` as JSON; empty if there is none.
         let attachment: [UInt8]
-        /// The entries that the coordinator must have read.
+        /// The log entries that the coordinator must have applied before it decides the request.
         let read: VersionVector
     }
 

@@ -23,7 +23,8 @@ struct ForwardedRequests: Sendable {
         /// This node's version vector when the request arrived. The coordinator must have caught up with it.
         let read: VersionVector
         let deadline: Instant
-        /// The decision, and the last entry of its coordinator's log, which this node must read before it responds.
+        /// The coordinator's decision, and the last entry of its log at that time. This node waits until it has applied
+        /// that entry before it responds, so that the client can read its own write here.
         var answer: (decision: Decision, head: EntryName?)?
         var nextAttempt: Instant
         var pauseMs = ForwardedRequests.pausesMs.lowerBound

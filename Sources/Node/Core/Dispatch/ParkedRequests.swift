@@ -22,7 +22,8 @@ struct ParkedRequests: Sendable {
 
     private var entries: [UInt64: Entry] = [:]
     private var deadlines = Deadlines()
-    /// The requests that a change has made due, in that order. Some may have been removed since.
+    /// The numbers of the requests whose wait key has changed, in the order of the changes. Some may have been removed
+    /// since.
     private var woken: ArraySlice<UInt64> = []
     /// For each key, the requests that still wait for it.
     private var byKey: [WaitKey: Set<UInt64>] = [:]
@@ -30,7 +31,7 @@ struct ParkedRequests: Sendable {
     private var bySession: [SessionID: Set<UInt64>] = [:]
     private(set) var countByLabel: [String: Int] = [:]
     private var byteCount = 0
-    /// How many of all wait keys are correlation ids.
+    /// How many of the keys that requests wait for are correlation ids, which match a bus event to an earlier request.
     private var correlations = 0
     private var nextNumber: UInt64 = 0
 
@@ -91,7 +92,7 @@ struct ParkedRequests: Sendable {
     // MARK: - Removing
 
     mutating func popDue(_ now: Instant) -> Entry? {
-        // An empty slice would keep its buffer, which grows with each request.
+        // Release the buffer once the queue is empty. `popFirst` on a slice frees nothing, so it would grow forever.
         defer { if woken.isEmpty { woken = [] } }
         while let number = woken.popFirst() { if let entry = remove(number) { return entry } }
         return deadlines.first.flatMap { $0.at <= now ? remove($0.number) : nil }

@@ -4,8 +4,8 @@ import Gossip
 import JSON
 import Kit
 
-/// The decisions that this node has made for its peers' clients. If a response is lost with a link, the retry gets the
-/// same decision, so nothing is decided twice.
+/// A cache of the decisions that this node has made as the coordinator of forwarded requests. If a link fails before
+/// the response arrives, the peer's retry gets the cached decision, so the handler does not run twice.
 struct RememberedDecisions: Sendable {
     static let maximum = 4_096
     /// The limit on the total size of their bodies.

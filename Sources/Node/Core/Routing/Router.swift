@@ -24,7 +24,8 @@ package final class Router: Sendable {
     /// The values of the metrics label `route`. The first is for requests that reach no route.
     package let labels: [String]
     package static let preflightLabel: UInt8 = 1
-    /// All commands, in the order in which they are matched: those on the hot path first, then those with a selector.
+    /// All WebSocket commands, in the order in which they are matched: those on the hot path, then those that require a
+    /// certain field in the message (`selector`), then the rest.
     let commands: [CommandEntry]
     private let tree: PathTree
 

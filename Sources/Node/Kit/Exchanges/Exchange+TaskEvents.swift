@@ -1,7 +1,8 @@
 import JSON
 
 extension ExchangeStep {
-    /// The limit on the values and bytes collected from all pages, in `Meter` steps.
+    /// The limit on the events that `events(ofTask:)` collects from all pages, measured as the work of parsing them
+    /// (`Meter` steps).
     private static let maximumCollected = Meter.stepsPerUnit / 2
 
     /// Reads every page of `GET /api/tasks/{id}/events` and continues with one response that holds all matching events.

@@ -72,7 +72,7 @@ package indirect enum ExchangeStep: Sendable {
     package struct Publication: Sendable {
         package let subject: String
         package var reply = ""
-        /// The subject that receivers see, if it differs.
+        /// The subject that the client sees in place of `subject`; empty to show `subject` itself.
         package var shown = ""
         /// The header block of the protocol; empty for none.
         package var headers = ""
@@ -107,7 +107,8 @@ package indirect enum ExchangeStep: Sendable {
         }
     }
 
-    /// This step, but if it would respond without any API request, the client is authenticated first.
+    /// This step, made to require authentication. A step that ends the exchange at once makes no API request, so
+    /// nothing would check the client's credential. Such a step is preceded by `GET /api/access/me`.
     package var guarded: ExchangeStep {
         guard case .end = self else { return self }
         return .ask(.get("/api/access/me")) { _ in self }
@@ -149,8 +150,8 @@ package struct AdapterCall: Sendable {
 
     package init() {}
 
-    /// Begins an exchange as the agent that the credential identifies. If the request names an agent or has no
-    /// credential, the exchange runs as `name`.
+    /// Determines the acting agent, and begins an exchange with the step that `answer` returns for it. If the request
+    /// has a credential and names no agent, the agent is looked up with `GET /api/access/me`. Otherwise it is `name`.
     package func begin(
         as name: String, refuse: @escaping @Sendable (_ message: String) -> ExchangeStep,
         _ answer: @escaping @Sendable (_ agent: String) -> ExchangeStep
@@ -169,7 +170,8 @@ package struct AdapterCall: Sendable {
 package struct Exchange: Sendable {
     /// The agent on whose behalf requests are made. Nil means the credential's identity, or else an operator.
     package var agent: String?
-    /// If true, it starts only after the client's earlier in-order exchanges have ended or paused.
+    /// Whether this exchange starts only after the same client's earlier exchanges with this flag have ended or paused.
+    /// This keeps the client's requests in the order in which it sent them.
     package let isInOrder: Bool
     package let first: ExchangeStep
 

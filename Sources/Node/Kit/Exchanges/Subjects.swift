@@ -76,14 +76,15 @@ package struct SubjectCall: Sendable {
     /// The payload as JSON, or else as text.
     package var value: JSONValue { (try? JSONValue(payload)) ?? .string(String(decoding: payload, as: UTF8.self)) }
 
-    /// The agent that the client claims to be; nil if its credential decides.
+    /// The agent that the client claims to be: the header `Hypha-Agent`, or else the name of an unauthenticated client.
+    /// Nil means that the client's credential identifies the agent.
     package var agent: String? { header("hypha-agent") ?? (isAuthenticated ? nil : name) }
 }
 
 /// Routes the messages whose subjects have a given prefix to an adapter, which handles each with an exchange.
 package struct SubjectRoute: Sendable {
     package let prefix: [UInt8]
-    /// Whether subscribers receive the messages, too.
+    /// Whether these messages are also delivered to ordinary subscribers of their subject, besides the adapter.
     package let isPassedOn: Bool
     /// Whether only the first message of a connection on each subject begins an exchange.
     package let isOnce: Bool

@@ -7,7 +7,8 @@ package struct AddressPattern: Hashable, Sendable {
 
     package init(_ segments: [Segment]) { self.segments = segments }
 
-    /// Parses canonical JSON text; nil if a segment is empty or `>` is not the last one.
+    /// Parses a pattern, given as the contents of a JSON string with minimal escaping. Returns nil if a segment is
+    /// empty, or if `>` is not the last segment.
     package init?(_ pattern: [UInt8]) {
         var segments: [Segment] = []
         for part in pattern.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false) {

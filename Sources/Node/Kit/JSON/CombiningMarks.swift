@@ -19,19 +19,20 @@ package struct CombiningMarks {
         switch scalar {
         // Large blocks without marks are not looked up: Latin, Greek, Cyrillic, CJK, Hangul and emoji.
         case ..<0x300, 0x370..<0x483, 0x309b..<0xa66f, 0xac00..<0xfb1e, 0x1f000...: false
-        // These decompose into non-starters.
+        // These Tibetan vowel signs have combining class 0, but decompose into combining marks, so they count too.
         case 0xf73, 0xf75, 0xf81: true
         default: Unicode.Scalar(scalar).map { $0.properties.canonicalCombiningClass != .notReordered } ?? false
         }
     }
 
-    /// Whether no run in a UTF-8 text is too long. Combining marks begin with a byte of at least 0xCC.
+    /// Whether a UTF-8 text has at most `maximum` combining marks in a row. A text without a byte of 0xCC or above
+    /// passes without being decoded, because every mark begins with such a byte.
     package static func areFew(in bytes: RawSpan) -> Bool {
         guard bytes.byteCount > 2 * maximum else { return true }
         return bytes.withUnsafeBytes { !$0.contains { $0 >= 0xcc } || areFew(in: String(decoding: $0, as: UTF8.self)) }
     }
 
-    /// Whether no run in a text is too long.
+    /// Whether a text has at most `maximum` combining marks in a row.
     package static func areFew(in text: String) -> Bool {
         var marks = CombiningMarks()
         return text.unicodeScalars.allSatisfy { marks.admit($0.value) }

@@ -22,7 +22,8 @@ package struct JSONField<Record: Sendable>: Sendable {
         var validate: (@Sendable (inout Record) throws(NodeError) -> Void)?
     }
 
-    /// The field's own part, or for an inlined record the parts of all its fields.
+    /// The entries that this declaration adds to its record: one for a plain field, or one for each field of an inlined
+    /// record.
     var parts: [Part]
 
     /// A field that may be missing or null. Then the property keeps its initial value.
@@ -58,7 +59,8 @@ package struct JSONField<Record: Sendable>: Sendable {
         return Self(parts: [part])
     }
 
-    /// All fields that the record does not name. Without this, an unknown field in a request is an error.
+    /// Collects all fields of the JSON object that the record does not declare. Without this, an unknown field in a
+    /// request is an error.
     package static func rest(_ path: Path<[(key: Name, value: JSONValue)]>, atMost most: Int = .max) -> Self {
         field("", path, .entries(of: .json, atMost: most)).changed { part in
             part.role = .rest
@@ -146,17 +148,17 @@ package struct JSONField<Record: Sendable>: Sendable {
 
 enum FieldRole: Sendable {
     case field, query, header
-    /// The fields that no other part names.
+    /// All fields of the JSON object that the record does not declare.
     case rest
     /// The whole body of a request.
     case body
-    /// The validation of an inlined record.
+    /// Not a JSON field: it only runs the `validate` method of an inlined record.
     case rule
 
     var isNamed: Bool { self == .field || self == .query || self == .header }
 }
 
-/// The position of a part in a table of fields.
+/// The position of a `Part`: the index of its field in a record's `fields`, and its index in that field's `parts`.
 struct PartIndex: Equatable {
     let field: Int, part: Int
 

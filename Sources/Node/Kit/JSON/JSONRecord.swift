@@ -111,10 +111,10 @@ extension JSONRecord {
         return requestSchemaName.map { .named($0, object) } ?? object()
     }
 
-    /// Reads the fields of an object. `ignored` names fields that the caller has read itself.
+    /// Reads the fields of a JSON object into this record. `ignored` names fields that the caller has read itself.
     ///
-    /// It runs for every record, so it reads `fields` in place. A key path or a `Sequence` algorithm over them would
-    /// look up generic metadata each time.
+    /// This runs for every decoded record, so it indexes `fields` directly. Key paths and `Sequence` algorithms would
+    /// be slower, because they look up generic metadata on each call.
     mutating func read(
         _ json: JSONValue, into fields: [JSONField<Self>], _ strictness: Strictness, ignoring ignored: [String] = []
     ) throws(NodeError) {

@@ -20,7 +20,8 @@ extension JSONText {
             bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: start &+ offset, as: type)
                 == UnsafeRawPointer(word.utf8Start).loadUnaligned(fromByteOffset: offset, as: type)
         }
-        // The last comparison may overlap the previous one.
+        // Compare eight bytes at a time. The final comparison ends at the word's last byte, so it may overlap the
+        // previous one.
         var at = 0
         while at + 8 < count {
             guard isSame(UInt64.self, at: at) else { return false }
@@ -36,7 +37,7 @@ extension JSONText {
     @usableFromInline static func means(_ string: JSONScanner.Value, _ word: StaticString, _ bytes: RawSpan)
         -> Bool
     {
-        // An escape takes at most six bytes for each byte of text.
+        // Skip unescaping a string that is too long to match: each byte of `word` takes at most six bytes (`\u00XX`).
         string.inner.count <= 6 * word.utf8CodeUnitCount && text(string, bytes) == "\(word)"
     }
 

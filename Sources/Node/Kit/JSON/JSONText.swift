@@ -15,21 +15,23 @@ public enum JSONText {
         escape(text.span.bytes, into: &out)
     }
 
-    /// The canonical bytes of a scanned string, as a new array.
+    /// The canonical text of a scanned string (its contents without quotes, minimally escaped), as a new array.
     @usableFromInline package static func canonical(_ string: JSONScanner.Value, _ bytes: RawSpan) -> [UInt8] {
         var out: [UInt8] = []
         canonical(string, bytes, into: &out)
         return out
     }
 
-    /// Calls `body` with the canonical text of a scanned string. A string without escapes is not copied.
+    /// Calls `body` with the canonical text of a scanned string: its contents without quotes, minimally escaped. A
+    /// string without escapes is not copied.
     @inlinable public static func withCanonical<R>(
         _ string: JSONScanner.Value, _ bytes: RawSpan, _ body: (RawSpan) -> R
     ) -> R {
         string.isLoose ? body(canonical(string, bytes).span.bytes) : body(bytes.extracting(string.inner))
     }
 
-    /// The canonical bytes of a text from outside JSON (a path or a query).
+    /// Escapes a plain string, such as a path or query parameter, into canonical text: the contents of a JSON string,
+    /// without quotes and minimally escaped.
     package static func canonical(_ text: String) -> [UInt8] {
         var out: [UInt8] = []
         escape(Array(text.utf8).span.bytes, into: &out)
@@ -47,7 +49,8 @@ public enum JSONText {
         return String(decoding: out, as: UTF8.self)
     }
 
-    /// Decodes canonical bytes; nil if they are malformed.
+    /// Unescapes canonical text, which is the contents of a JSON string without its quotes. Returns nil if it is
+    /// malformed.
     package static func text(canonical bytes: RawSpan) -> String? {
         var quoted: [UInt8] = [UInt8(ascii: "\"")]
         quoted.append(copying: bytes)
@@ -137,7 +140,8 @@ public enum JSONText {
         while scanner.at < value.range.upperBound {
             switch scanner.byte(bytes) {
             case UInt8(ascii: "\""):
-                // It was scanned before, so this cannot fail.
+                // Skip the string, whose white space must be kept. The value has already been validated, so this cannot
+                // fail.
                 guard (try? scanner.string(bytes)) != nil else { return }
             case 0...0x20:
                 out.append(copying: bytes.extracting(start..<scanner.at))

@@ -141,7 +141,8 @@ extension JSONType<Name> {
     /// A name of 1 to 1,024 bytes.
     package static let name = name(bytes: 1...Name.maximumBytes)
 
-    /// A name that is only looked up or displayed. An overlong name is simply not found.
+    /// A name of any length, for values that are only looked up or displayed. Looking up an overlong name then finds
+    /// nothing, instead of failing validation.
     package static let anyName = name(bytes: 0...Int.max)
 
     package static func name(bytes: ClosedRange<Int>, pattern: String? = nil) -> Self {
@@ -332,8 +333,10 @@ extension JSONType {
             read: { Dictionary(uniqueKeysWithValues: $0) }, write: { $0.sorted { $0.key < $1.key } })
     }
 
-    /// Nil means that the field is missing or null, and is written as null. If the wrapped type has a null of its own
-    /// (`json`, `nullable`), nil means only that the field is missing, and it is left out.
+    /// An optional field. A missing or null field is read as nil, and nil is written as null.
+    ///
+    /// If the wrapped type accepts null itself (`json`, `nullable`), only a missing field is read as nil, and nil is
+    /// written by omitting the field.
     package static func optional<Wrapped>(_ type: JSONType<Wrapped>) -> Self where Value == Wrapped? {
         var optional = nullable(type)
         optional.acceptsNull = type.acceptsNull
@@ -370,7 +373,8 @@ extension JSONType {
                 do throws(NodeError) { return .second(try second.reader(json, strictness)) } catch {
                     errors.append(error)
                 }
-                // An error inside the value is more helpful than a list of the types.
+                // Neither type can read the value. Prefer an error from inside the value, such as one invalid field, to
+                // the less helpful message that it has neither type.
                 let mismatches = [first.expected, second.expected].map { NodeError.expected($0, found: json) }
                 throw errors.first { !mismatches.contains($0) } ?? .expected(expected, found: json)
             },

@@ -11,8 +11,8 @@ extension Meter {
         package static let empty = Slice(end: 0)
     }
 
-    /// The budget for one page of a list. It is half of a request's limit, because the last element may cost as much
-    /// again.
+    /// The work budget for one page of a list. It is half of a request's limit, because the element that crosses this
+    /// budget is still finished, and may need the other half.
     package static let stepsPerPage = stepsPerUnit / 2
 
     /// A slice that is exhausted after `steps` further steps.

@@ -16,8 +16,9 @@ package final class Meter: @unchecked Sendable {
     package static let stepsPerUnit = 2_000_000
     /// The number of steps after which background work yields until the next event loop iteration.
     package static let backgroundStepsPerTurn = 250_000
-    /// The step limit for one input. It allows for a request, the background work that follows it, and one more
-    /// decision that starts just before the background budget runs out. The simulator and the fuzzers check it.
+    /// The most work that one input to the core may cause, in steps. It allows for a request, the background work that
+    /// follows it, and one more document whose processing starts just before the background budget runs out. The
+    /// simulator and the fuzzers check this limit.
     package static let stepsPerInput = 2 * stepsPerUnit + 4 * backgroundStepsPerTurn
     package static let bytesPerStep = 32
 
@@ -49,7 +50,8 @@ package final class Meter: @unchecked Sendable {
         return total &- mark.total
     }
 
-    /// Begins another unit of work within the same allowance.
+    /// Begins another unit of work, such as the next document. This restarts the count that `require` checks, but does
+    /// not postpone `isExhausted`.
     package func beginUnit() { unitStart = total }
 
     /// Whether work that can continue later should stop now.

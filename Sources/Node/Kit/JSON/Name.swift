@@ -37,7 +37,8 @@ package struct Name: Hashable, Comparable, Sendable {
     package func hash(into hasher: inout Hasher) {
         var text = text
         text.withUTF8 { hasher.combine(bytes: UnsafeRawBufferPointer($0)) }
-        // No UTF-8 sequence contains this byte, so it separates names that are hashed together.
+        // Hash a terminator, so that the names ("ab", "c") and ("a", "bc") hash differently. 0xFF never occurs in
+        // UTF-8.
         hasher.combine(0xff as UInt8)
     }
 }

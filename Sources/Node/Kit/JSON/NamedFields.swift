@@ -10,8 +10,9 @@ public protocol FieldName: CaseIterable, RawRepresentable, Sendable where RawVal
     var word: StaticString { get }
     /// All keys, by raw value. Make it a stored property, because every event is compared with them.
     static var words: [StaticString] { get }
-    /// Whether other fields are collected in `extras`, and limited in number. A reader that knows only some fields of
-    /// a stored event skips the others, or it would count fields as unknown that the writer did not.
+    /// Whether unknown fields are collected in `extras`, up to a limit, instead of being skipped. Make it false for a
+    /// type that lists only some fields of a stored event. Its other regular fields would count as unknown, and could
+    /// push a valid event over the limit.
     static var keepsExtras: Bool { get }
 }
 
@@ -38,8 +39,8 @@ public struct NamedFields<Name: FieldName>: Sendable {
             keepsExtras: Name.keepsExtras)
     }
 
-    /// Deliberately independent of the type parameter: generic code that is called from another module is several times
-    /// slower.
+    /// Scans the object and records the position of each field. The properties of `Name` are passed as arguments for
+    /// speed: generic code that is called from another module is several times slower.
     private mutating func read(
         _ bytes: RawSpan, _ subject: StaticString, _ words: [StaticString], timestamp: Int, isStored: Bool,
         keepsExtras: Bool

@@ -100,7 +100,7 @@ package struct PayloadSchema: Sendable {
         guard case .object(let rules) = schema else {
             return schema == .bool(false) ? "\(named(place)) is not allowed" : nil
         }
-        // A schema may be infinitely recursive.
+        // A `$ref` cycle can recurse forever, so treat reaching the depth limit as running out of steps.
         if depth >= Self.maximumDepth { steps.left = 0 }
         guard steps.left > 0 else { return Self.unfinished }
         for (key, rule) in rules {
@@ -124,7 +124,7 @@ package struct PayloadSchema: Sendable {
         case "uniqueItems": own = 4 * value.weight
         case "$ref": own = rule.weight
         case "type": own = rule.size + (value.string == nil ? value.textSteps : 0)
-        // Limits are numbers, and are compared with a number or with the length of a string.
+        // Numeric keywords, such as `minimum` and `maxLength`, cost as much as reading the limit and the value.
         default: if case .number = rule { own = rule.textSteps + value.textSteps } else { own = 0 }
         }
         return 1 + own + schema.size / 8

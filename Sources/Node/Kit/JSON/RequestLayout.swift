@@ -35,7 +35,8 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
         var parameters: [(place: RequestParameters.Place, part: JSONField<Input>.Part)] = []
         var (body, unbound) = ([JSONField<Input>.Part](), pathNames)
         for var part in Input.parts where part.read != nil || part.role == .rule {
-            // A second field of the same name is not a path parameter.
+            // Bind each path parameter to the first field with its name. A later field with that name goes into the
+            // body or the query.
             if part.role == .field, let index = unbound.firstIndex(of: part.name) {
                 unbound.remove(at: index)
                 part.isRequired = true

@@ -86,14 +86,16 @@ extension Schema {
 
     private static func limits(_ range: ClosedRange<Int>?, _ least: String, _ most: String) -> Fields {
         guard let range else { return [] }
-        // `Int.max` means that a length is unlimited. For a number it is the largest that can be read.
+        // Omit an upper limit of `Int.max` for a length, where it means unlimited. Keep it for an integer's `maximum`,
+        // because larger integers really are refused.
         if range.upperBound == .max, most != "maximum" { return [(least, .number(range.lowerBound))] }
         return [(least, .number(range.lowerBound)), (most, .number(range.upperBound))]
     }
 }
 
 extension Schema.Property {
-    /// OpenAPI 3.1 allows a description beside a reference.
+    /// The property's schema as JSON, with its description added. OpenAPI 3.1 allows a description even next to a
+    /// `$ref`.
     fileprivate func json(reference: (String, () -> Schema) -> JSONValue) -> JSONValue {
         let json = schema.json(reference: reference)
         guard !about.isEmpty, case .object(let fields) = json else { return json }

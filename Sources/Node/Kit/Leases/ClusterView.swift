@@ -6,16 +6,18 @@ package struct ClusterView: Sendable {
     package let me: ReplicaID
     /// The log that this node writes.
     package private(set) var log: ReplicaID
-    /// Whether this node is the coordinator. Any other node only revokes its own decisions.
+    /// Whether this node is the document's coordinator, which makes all new decisions about it. Any other node may only
+    /// revoke decisions that it made earlier.
     package let decides: Bool
     /// This node and the members that are present.
     package let present: Set<ReplicaID>
-    /// The quorum for strict decisions. It is a failed check unless this node is the coordinator and the work is
-    /// strict.
+    /// Whether this node has the majority that it needs to grant strict work, which must never have two holders. It is
+    /// computed only if this node is the coordinator and the work is strict; otherwise it reports no majority.
     package let majority: Majority
     /// Milliseconds since the Unix epoch.
     package let nowMs: UInt64
-    /// See `ClusterState.mayBePartitioned`.
+    /// Whether a member that was declared dead may still be serving clients on the other side of a partition. It is set
+    /// only at the coordinator.
     package var mayBePartitioned = false
 
     package init(me: ReplicaID, decides: Bool, present: Set<ReplicaID>, majority: Majority, nowMs: UInt64) {

@@ -28,10 +28,11 @@ package struct GrantVersion: JSONRecord, Comparable {
 package struct Ending: Equatable, Sendable {
     /// The grant that is ended; nil if there was none.
     let grant: GrantVersion?
-    /// Whether the work is strict and the writer had no majority. Such an ending voids no proposal.
+    /// Whether this ending was written without a majority, for work that requires one (strict work). Such an ending
+    /// does not invalidate another node's proposed grant, because that node may have the majority.
     let lacksMajority: Bool
 
-    /// The ending that follows the winning decision.
+    /// Creates an ending for the grant of `decision`, which is the decision that currently wins.
     package init(after decision: (some FencedDecision)?, lacksMajority: Bool) {
         (grant, self.lacksMajority) = (decision?.grant, lacksMajority)
     }

@@ -19,15 +19,16 @@ package protocol FencedDecision: Sendable {
     var agent: Name { get }
     /// Rises with each renewal under the same token.
     var revision: Int { get }
-    /// Nil for a decision that ranks by its own token.
+    /// Set if this decision ends a grant, for example by expiry or release. It then ranks directly after that grant. If
+    /// nil, the decision ranks by its own token.
     var ending: Ending? { get }
-    /// For each other node, the token of its last decision that this one took into account. A node that granted a
-    /// higher token did so on the other side of a partition.
+    /// For each other node, the token of its latest decision that was known when this decision was made. If that node
+    /// has granted a higher token, it did so concurrently, on the other side of a partition.
     var seen: SeenTokens { get }
     /// Whether this grant still waits for its confirmation.
     var isProposal: Bool { get }
-    /// The last proposal that this node has confirmed, in this decision or an earlier one. A majority has stored that
-    /// proposal, so any decision that has not seen it must be older.
+    /// The last proposed grant that the deciding node has confirmed, in this decision or an earlier one. A grant is
+    /// confirmed only after a majority has stored it, so a decision that has not seen it is treated as older.
     var confirmed: GrantVersion? { get }
     /// Whether a client has permanently cancelled the work. That outranks every concurrent grant.
     var isCancellation: Bool { get }
@@ -54,8 +55,9 @@ extension FencedDecision {
         return (token, seen.revisions[other.node] ?? 0) < (confirmed.token, confirmed.revision)
     }
 
-    /// Whether this decision competes with a proposal: another node made it, in the same or a later term, and it is
-    /// neither a proposal itself nor an ending without a majority.
+    /// Whether this decision shows that another node has taken over from `proposer`, which proposed a grant in `term`.
+    /// That is so if another node made it in the same or a later term. Unconfirmed proposals, and endings that were
+    /// written without a majority, do not count.
     fileprivate func rivals(_ proposer: ReplicaID, term: Int) -> Bool {
         node != proposer && !isProposal && ending?.lacksMajority != true && token.term >= term
     }
@@ -161,11 +163,11 @@ extension Array where Element: FencedDecision {
         filter { !$0.isProposal || !hasRival($0) }.map { (token: $0.token, node: $0.node) }.max { $0 < $1 }
     }
 
-    /// Whether a decision is a void proposal.
+    /// Whether a decision is a proposed grant that must be ignored.
     ///
     /// A proposal is void if another node has proceeded without seeing it, because then no majority stored it and it
     /// was never confirmed. That node has either decided in the proposal's term or a later one, or confirmed a proposal
-    /// in an earlier term that this one has not seen.
+    /// of its own, in an earlier term, that this proposal has not seen.
     private func isVoid(_ decision: Element) -> Bool {
         decision.isProposal && (hasRival(decision) || contains { decision.predates(confirmationOf: $0) })
     }
@@ -194,8 +196,9 @@ extension Array where Element: FencedDecision {
         }
     }
 
-    /// The tokens that a new decision by `me` records as seen: those of all decisions except superseded ones that are
-    /// not yet revoked.
+    /// The tokens that a new decision by `me` records as seen, one for each other node. A grant that lost to a
+    /// concurrent decision but is still valid is not recorded, so that `superseded` keeps reporting it until it is
+    /// revoked.
     package func seen(by me: ReplicaID, at nowMs: UInt64) -> SeenTokens {
         let open = Set(superseded(at: nowMs).map(\.node))
         let before = highest?.seen

@@ -14,19 +14,21 @@ struct HeldDocuments: Sendable {
     private static let overheadBytes = 512
 
     private let maximumCount: Int
-    /// The documents by release time. `LeaseTimers` serves only as a priority queue here, and its instants are stamp
-    /// times.
+    /// The documents, ordered by the time at which they may be deleted. `LeaseTimers` serves only as a priority queue
+    /// here: its instants are times of the hybrid logical clock, not of the monotonic clock.
     private var queue = LeaseTimers()
     private var sizes: [Name: Int] = [:]
     private var bytes = 0
-    /// Documents with a time up to this one were released at the memory limit.
+    /// The latest `untilMs` of a document that was released early because the memory limit was reached. Documents with
+    /// an earlier or equal time are not kept again.
     private var evictedMs: UInt64 = 0
 
     init(maximumCount: Int) { self.maximumCount = maximumCount }
 
     var isEmpty: Bool { sizes.isEmpty }
 
-    /// Holds a document until the cluster has settled past `untilMs`. Returns false if it need not be held.
+    /// Keeps a finished document from being deleted until every member has applied all writes up to `untilMs`. Returns
+    /// false if the document may be deleted now.
     mutating func hold(_ key: Name, untilMs: UInt64, bytes size: Int, _ cluster: ClusterState.Stability) -> Bool {
         remove(key)
         if !cluster.awaitsAbsent { evictedMs = 0 }

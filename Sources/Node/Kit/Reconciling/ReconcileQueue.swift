@@ -24,11 +24,12 @@ package struct ReconcileQueue: Sendable {
     private static let retryMs: UInt64 = 1_000
     /// The last document whose timer fired.
     private var due: (key: Name, dueMs: UInt64)?
-    /// The delay before an overdue document is checked again, if another node coordinates it and it has not changed.
+    /// The delay before a document is checked again if its deadline has passed and reconciling it changed nothing, as
+    /// happens when another node coordinates it.
     private static let overdueMs: UInt64 = 60_000
     /// Quarantined documents that were skipped.
     private var skipped: Set<Name> = []
-    /// When to continue, after the meter has interrupted the work.
+    /// When to continue after the work budget of an event loop iteration ran out; nil if no work was interrupted.
     private var resumeAt: Instant?
     /// The last event loop iteration in which `next` returned a document. Every iteration gets at least one, so that no
     /// kind starves.
@@ -36,9 +37,10 @@ package struct ReconcileQueue: Sendable {
     /// How many times `queue` has been refilled.
     private var round = 0
     private var held: HeldDocuments
-    /// When to check again whether a held document can be released.
+    /// When to check again whether a finished document in `held`, which is kept for lagging members, may be deleted.
     private var releaseAt: Instant?
-    /// The sentinel that `keptUntilMs` returns for a document that is in `held`.
+    /// The deadline that `keptUntilMs` returns for a finished document that is kept until all members have seen it
+    /// finish. It means "never": `release` makes the document due when the wait is over.
     private static let heldMs = UInt64.max
 
     /// `maximumHeld` limits the number of finished documents that are kept for absent members.
@@ -79,8 +81,8 @@ package struct ReconcileQueue: Sendable {
 
     /// The next document to reconcile; nil if there is none for now. `dueMs` is its deadline, if that has fired.
     ///
-    /// A node that cannot decide (`ClusterState.canDecide`) still gets changed documents, to maintain its lists, and
-    /// gets them again once it can decide.
+    /// While this node may not make decisions (`ClusterState.canDecide`), changed documents are still returned, so that
+    /// the service can update its indexes. Those with work in progress are returned again once it may decide.
     mutating func next(
         _ tx: borrowing Transaction
     ) -> (key: Name, dueMs: UInt64?)? {
@@ -146,10 +148,12 @@ package struct ReconcileQueue: Sendable {
         let nowMs = tx.nowMs
         var pauseMs: UInt64 = 0
         if let due, due.key == key, due.dueMs == dueMs {
-            // After a correction the cluster's clock pauses for a while, so a timer may fire before its deadline.
+            // The timer fired, but the deadline is unchanged, so pause instead of firing again at once. Use the short
+            // pause if the timer was early, which happens when the cluster's clock stands still after a correction.
             pauseMs = due.dueMs <= nowMs ? Self.overdueMs : Self.retryMs
         }
-        // The pause applies once. This node may become the coordinator later, and must then act at once.
+        // Forget the fired timer, so that the pause applies only once. If this node becomes the coordinator later, it
+        // must handle the overdue deadline without delay.
         if due?.key == key { due = nil }
         timers.set(key, dueMs: dueMs, nowMs: nowMs, now: tx.now.advanced(milliseconds: pauseMs))
     }
@@ -170,21 +174,23 @@ package struct ReconcileQueue: Sendable {
         guard dueMs <= nowMs else { return dueMs }
         let fields = tx.documents.fields(of: kind.name(key))
         let lastMs = fields.lastStampMs
-        // Stamps jump ahead when a node's clock does, so the wall clock has to agree on the age.
+        // Take the smaller of two ages: by the hybrid logical clock, and by the wall clock. The former jumps ahead when
+        // any node's clock does, and would make the document look older than it is.
         let lastWallMs = fields.max { $0.stamp < $1.stamp }?.wallMs ?? 0
         let ageMs = min(stampMs - min(lastMs, stampMs), nowMs - min(lastWallMs, nowMs))
         guard ageMs >= keptMs else { return nowMs + keptMs - ageMs }
         if let doubtMs = tx.cluster.clockDoubtMs { return doubtMs }
-        // Wait until all members have passed the end of the retention period. Otherwise a partitioned node would delete
-        // the document later than its peers, and with it any new work under the same id. In an idle large cluster
-        // `settledMs` stops at the last write, so there the period is not added.
+        // Keep the document until all members have passed the end of its retention period. Otherwise a partitioned node
+        // would delete it later than its peers, and with it any new work under the same id. In a large cluster, wait
+        // only for the last write: there `settledMs` does not advance while nobody writes.
         let untilMs = lastMs + (tx.cluster.stability.isLargeCluster ? 0 : keptMs)
         guard held.hold(key, untilMs: untilMs, bytes: fields.byteCount, tx.cluster.stability) else { return nil }
         releaseAt = releaseAt ?? tx.now.advanced(milliseconds: Self.retryMs)
         return Self.heldMs
     }
 
-    /// Makes the next held document due, if it may be deleted.
+    /// Schedules the oldest document in `held` for immediate reconciling, if it no longer has to be kept for other
+    /// members.
     private mutating func release(_ tx: borrowing Transaction) {
         let now = tx.now
         if let key = held.release(tx.cluster.stability) { timers.set(key, dueMs: 0, nowMs: 0, now: now) }

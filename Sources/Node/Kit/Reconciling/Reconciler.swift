@@ -34,8 +34,9 @@ package struct Reconciler<Owner: Sendable>: Sendable {
 
     package func wake(_ owner: Owner) -> Instant? { owner[keyPath: queue].wake }
 
-    /// The number of the round in progress if list requests must wait for this reconciler; otherwise nil. All current
-    /// changes have been processed once the number has increased by two.
+    /// Nil if list requests may read this reconciler's index now. Otherwise the reconciler has a backlog, and this is
+    /// the number of times that its work queue has been refilled. A list request waits until the number has risen by
+    /// two: the next refill takes in all current changes, and the one after that shows that they were processed.
     package func backlog(_ owner: Owner) -> Int? { feedsLists ? owner[keyPath: queue].backlog : nil }
 
     package func run(_ owner: inout Owner, _ tx: inout Transaction) {

@@ -110,7 +110,8 @@ package enum Reference {
 }
 
 extension Operation {
-    /// The category of a route, which determines its common parameters, headers and errors.
+    /// The category of a route: it reads data, writes data, or reports the node's status. The category determines the
+    /// parameters, headers and errors that the API reference adds to the route.
     package enum Kind { case read, write, status }
 
     package var kind: Kind {

@@ -43,7 +43,8 @@ package struct Receipts {
         return (logs, receipts.map { .unset(field: $0.name) })
     }
 
-    /// This node's receipt for a log: the join of the fields that its own logs have written.
+    /// Which entries of `log` this node has finished delivering. The node writes a separate receipt field after each
+    /// restart, so this merges all of them.
     package func own(for log: ReplicaID, _ tx: borrowing Transaction) -> Settled {
         let fields = tx.documents.fields(of: document, prefix: "\(prefix)\(log)/\(tx.cluster.me)")
         return fields.reduce(into: Settled()) { joined, field in
@@ -51,12 +52,12 @@ package struct Receipts {
         }
     }
 
-    /// The changes that replace this node's receipt for a log, or remove it if `settled` is nil. `settled` must include
-    /// the current receipt.
+    /// The changes that replace this node's delivery receipt for `log`, or remove it if `settled` is nil. `settled`
+    /// must include the current receipt.
     ///
-    /// Each of a node's logs writes its own field, and expires only those writes of the node's other logs that it has
-    /// read. So a node started from a disk image, or a clone, cannot overwrite newer receipts although it has the same
-    /// id.
+    /// Each run of a node writes a field of its own, and removes only those versions of earlier runs' fields that it
+    /// has read. So a node that was started from a disk image, or a clone, cannot overwrite newer receipts although it
+    /// has the same node id.
     package func changes(
         storing settled: Settled?, for log: ReplicaID, _ tx: borrowing Transaction
     ) -> [DocumentMap.Change] {
@@ -73,7 +74,7 @@ package struct Receipts {
 package struct NodeFields {
     /// The maximum number of fields that one write removes.
     package static let maximumRemoved = 64
-    /// The maximum number of earlier fields that a new one replaces.
+    /// The maximum number of fields that `expiring(allBut:)` removes in one write.
     package static let maximumReplaced = 3
 
     private let document: String
@@ -81,15 +82,16 @@ package struct NodeFields {
 
     package init(in document: String, prefix: String) { (self.document, self.prefix) = (document, prefix) }
 
-    /// The changes that remove the fields that `own` replaces. They remove only the versions that this node has read,
-    /// so concurrent writes survive.
+    /// The changes that remove the fields with this prefix other than `own`, which replaces them. They remove only the
+    /// versions that this node has read, so concurrent writes survive.
     package func expiring(allBut own: String, _ tx: borrowing Transaction) -> [DocumentMap.Change] {
         tx.documents.fields(of: document, prefix: prefix).filter { $0.name != own }.prefix(Self.maximumReplaced).map {
             .expire(field: $0.name, written: $0.stamp)
         }
     }
 
-    /// The changes that remove some fields of permanently removed nodes whose logs have no retained entries.
+    /// The changes that remove the fields of absent nodes whose logs have all ended and have no stored entries left. At
+    /// most `maximumRemoved` fields are removed at a time.
     package func forgettable(_ tx: borrowing Transaction) -> [DocumentMap.Change] {
         named(tx) { tx.cluster.isAbsentWithoutEntries($0) }.map { .unset(field: $0.name) }
     }

@@ -76,12 +76,13 @@ package struct Reputation: Equatable, Sendable {
         return (sum(true) + 1) / (sum(true) + sum(false) + 2)
     }
 
-    /// The number in a slot; nil if it is malformed.
+    /// Parses the value of a counter field, which is decimal digits; nil if it is malformed or out of range.
     private static func count(_ value: [UInt8]) -> Int64? {
         Int64(String(decoding: value, as: UTF8.self)).flatMap { (0..<Int64.max / 16 ~= $0) ? $0 : nil }
     }
 
-    /// Increments a counter in this node's slots.
+    /// The changes that record one merit: they increment the counter field of this node's log, and store the reason in
+    /// a ring of `maximumReasons` fields that belongs to this node.
     fileprivate static func changes(
         _ merit: Merit, _ reason: Reason, of document: String, _ tx: borrowing Transaction
     ) -> [DocumentMap.Change] {

@@ -11,9 +11,10 @@ import JSON
 /// share immediately, and a clone of a node cannot overwrite the original's spending. The field `NAME/opening` holds
 /// the initial amount, and names its node in the key `node`.
 extension DocumentMap {
-    /// A counter of a document; nil if it has none of this name.
+    /// Reads the bounded counter `name` from a document; nil if there is none.
     ///
-    /// - Throws: `NodeError.unreadable` for a malformed slot. Leaving it out could allow its credits to be spent again.
+    /// - Throws: `NodeError.unreadable` if one of the counter's fields is malformed. Skipping the field would forget
+    ///   the spending that it records, so the same credits could be spent again.
     package func counter(
         _ name: String, of document: String, without skipped: String? = nil
     ) throws(NodeError) -> BoundedCounter? {
@@ -54,8 +55,9 @@ private struct StoredSlot: JSONRecord {
 
 extension BoundedCounter {
     fileprivate static let noTakeOverField = "strict"
-    /// Keeps a node's shares in a document's counters from being reassigned until an operator removes the node. A
-    /// replaced node may have spent its share in writes that were lost with it.
+    /// The change that marks a document's counters as strict: the share of a departed node passes to another node only
+    /// after an operator has removed it. The departed node may have spent its share in writes that no peer received, so
+    /// reassigning it automatically could overdraw the counter.
     package static var noTakeOver: DocumentMap.Change { .set(field: noTakeOverField, value: Array("true".utf8)) }
 
     /// The nodes that have a share, by id.
@@ -77,7 +79,8 @@ extension BoundedCounter {
         return .set(field: "\(name)/opening", value: stored.encoded())
     }
 
-    /// The change that stores this node's slot of a counter in a document.
+    /// The change that stores this node's totals (added, spent, given and inherited) of the counter in a document. It
+    /// writes the field of the node's current log, minus the amounts that the node's other fields already record.
     package func change(
         _ name: String, in document: String, _ tx: borrowing Transaction
     ) throws(NodeError) -> DocumentMap.Change {
@@ -189,8 +192,8 @@ private struct ShareSearch: Sendable {
     /// When to try the next peer; nil if none is left.
     private(set) var nextRequestAt: Instant?
 
-    /// Skips one peer for each timeout that has passed. A forwarded request needs this, because its search starts over
-    /// with each attempt.
+    /// Marks one peer as already tried for each timeout period in `ageMs`. A forwarded request starts a new search with
+    /// each attempt, and would otherwise ask the same unresponsive peer every time.
     mutating func skipPeers(timedOutAfterMs ageMs: Int, _ wanted: ShareRequest, _ tx: borrowing Transaction) throws {
         for _ in 0..<max(0, ageMs) / Int(Self.timeoutMs) {
             if let peer = try wanted.richest(besides: asked, tx) { asked.insert(peer) }
@@ -219,8 +222,9 @@ extension Coordination {
     /// Two copies of an event or a document merge into one, but two increments of a counter add up, so a single node
     /// has to recognize the retries. A request without an id runs where it arrives.
     ///
-    /// A coordinator cannot park a peer's request. If it has to fetch shares (`Response.spending`), it responds with a
-    /// proposal, and the receiving node repeats the request. The attachment is the request's age in milliseconds.
+    /// A coordinator cannot keep a forwarded request waiting. If it must first fetch shares of the counter from its
+    /// peers (`Response.spending`), it responds with `Response.proposed`, and the node that received the request sends
+    /// it again. Each attempt carries the request's age in milliseconds as its attachment.
     package static func once(id: @escaping @Sendable (Input) -> Name?) -> Self {
         Self { _, input, tx in
             guard let id = id(input) else { return nil }
@@ -238,7 +242,7 @@ extension Coordination {
 /// The result of one attempt to spend from shared counters.
 package enum Spent<Body: JSONRepresentable> {
     case done(Response<Body>)
-    /// This node's share is too small. `refusal` is the response if no peer gives enough in time.
+    /// This node's share of the counter is too small. If no peer transfers enough in time, the client gets `refusal`.
     case lacking(ShareRequest, refusal: NodeError)
 }
 

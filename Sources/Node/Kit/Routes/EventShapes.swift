@@ -51,7 +51,8 @@ package struct BusEvent: JSONView {
     ]
 }
 
-/// A SEMP event or a bus event.
+/// An event of either kind: a proposal or reward of SEMP, the protocol with which agents share and rate patterns, or a
+/// message on the event bus.
 package struct AnyEvent: JSONRepresentable {
     private let event: Either<SEMPEvent, BusEvent>
 
@@ -61,7 +62,7 @@ package struct AnyEvent: JSONRepresentable {
 
 // MARK: - In requests
 
-/// A SEMP event or a bus event as a client posts it.
+/// The body of a request that posts an event: a proposal of a pattern, a reward for one, or a message on the event bus.
 package struct NewEvent: JSONRepresentable {
     private typealias Shapes = Either<NewProposal, Either<NewReward, NewBusEvent>>
     private let event: Shapes
@@ -90,7 +91,7 @@ package struct NewBusEvent: JSONRecord {
 
 private typealias OtherFields = [(key: Name, value: JSONValue)]
 
-/// The fields that all new SEMP events have.
+/// The fields that a client sends in both proposals and rewards, the two kinds of SEMP event.
 private struct NewSEMPFields: JSONRecord {
     var scope: Name = "", trace: Name = "", agent: Name = "", id: UUID?, parents: [String] = []
     var others: OtherFields = []

@@ -113,8 +113,8 @@ package struct Operation: Sendable {
     package var attachment: (any Sendable.Type)?
     /// Whether the request's credential is meant for another system, so that the node neither reads nor checks it.
     package var skipsAuthentication = false
-    /// The service whose index provides the list, if it is not the route's own service. Requests wait for that
-    /// service's backlog.
+    /// The service whose index this list route reads, if that is not the route's own service. A request waits until
+    /// that service has indexed all earlier writes.
     package var listSource: (any Service.Type)?
     /// For a stream of an adapter: returns the exchange that runs for as long as the stream is open.
     package var companion: (@Sendable (RequestParameters) -> Exchange?)?

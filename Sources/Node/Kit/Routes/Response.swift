@@ -9,9 +9,10 @@ package enum Outcome {
     /// The handler has responded itself, for example by opening a stream.
     case sent
     indirect case wait(Wait)
-    /// See `Response.proposed`.
+    /// A coordinator's decision that is not final until the node that received the request confirms it
+    /// (`Response.proposed`).
     case proposed(JSONValue, stamp: HybridTimestamp?)
-    /// See `Response.restart`.
+    /// Handle the request again from the start (`Response.restart`).
     case restart
 
     package struct Wait {
@@ -23,7 +24,7 @@ package enum Outcome {
         /// Whether the wait ends early once the client has closed its side.
         package var isLongPoll = true
         package var timeout: () throws -> Outcome
-        /// If set, later runs call this instead of the handler.
+        /// If set, the waiting request is resumed by calling this instead of running the route's handler again.
         package var next: (@Sendable (inout Transaction) throws(NodeError) -> Outcome)?
         /// The body of the 503 if the node stops first; a plain error by default.
         package var stopped: (@Sendable (_ reason: String) -> [UInt8])?

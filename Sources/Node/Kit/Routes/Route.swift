@@ -163,11 +163,13 @@ package struct Coordinator: Sendable {
     package let node: ReplicaID
     /// The subject of the request, for error messages: `task t1`.
     package let subject: String
-    /// Whether the coordinator must hold the `MajorityLease` before it runs the handler.
+    /// Whether a majority of the members must have granted the coordinator a lease (`MajorityLease`) before it runs the
+    /// handler.
     package var isStrict: Bool
     /// Data that only the receiving node has. The handler gets it as `Call.attachment`.
     package var attachment: JSONValue?
-    /// The entries that the coordinator must have read; by default all that the receiving node has.
+    /// The log entries that the coordinator must have applied before it runs the handler. By default these are all
+    /// entries that the forwarding node has applied.
     package var after: VersionVector?
     /// A phrase for the error message that states the outcome if no decision arrives, such as `nothing was taken`. By
     /// default the message warns that the request may have taken effect.

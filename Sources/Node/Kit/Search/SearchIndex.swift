@@ -69,13 +69,13 @@ package struct SearchIndex: Sendable {
             return best.sorted
         }
         var near: [UInt32: Double] = [:]
-        /// A filter that rules out most entries without a lookup in `near`.
+        /// A one-hash Bloom filter for the keys of `near`. It saves a dictionary lookup for most text matches.
         var marks = ContiguousArray(repeating: false, count: 1 << 14)
         vectors.forEach(like: vector, where: isWanted) {
             near[$0] = $1
             marks[Int($0) % marks.count] = true
         }
-        // The best candidates that match only by words are also scored by their vectors.
+        // Collect the best text matches that the vector search did not return. Their vectors are scored below.
         var worded = BestHits(max(most, VectorIndex.candidates / 4), isBefore: isBefore)
         texts.forEachMatch(query.words) { number, score in
             if marks[Int(number) % marks.count], let cosine = near.removeValue(forKey: number) {

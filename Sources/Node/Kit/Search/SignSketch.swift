@@ -122,7 +122,8 @@ struct SignDistances {
     /// Calls `body` with the positions of the `most` nearest vectors not returned before, and of any that tie with the
     /// last.
     mutating func next(_ most: Int, _ body: (Int) -> Void) {
-        // Find the cutoff distance bit by bit, from the highest.
+        // Find the distance of the `most`-th nearest vector, one bit at a time from the highest (radix selection).
+        // `nearer` marks the vectors known to be closer than that, and `equal` those that match its bits so far.
         var (nearer, equal) = (ContiguousArray(repeating: Group(), count: left.count), left)
         var count = 0
         for plane in (0..<planes).reversed() {

@@ -58,7 +58,7 @@ package struct TextIndex: Sendable {
     package var termCount: Int { liveTerms }
     /// The approximate memory use, in bytes.
     package var byteCount: Int {
-        // A posting, and the number of its term in `texts`. Growing arrays have 50% spare capacity.
+        // Each posting also has a 4-byte term id in `texts`. The factor 3/2 allows for the arrays' spare capacity.
         totalPostings * (MemoryLayout<Posting>.stride + 4) * 3 / 2
             // A term's text and posting list are separate allocations, each with a 32-byte header.
             + termBytes + terms.count * 112 + texts.count * 64
@@ -151,7 +151,7 @@ package struct TextIndex: Sendable {
         }
         (terms, postings) = (kept, lists)
         for text in texts.indices {
-            // Renumbering preserves the order.
+            // The new ids have the same order as the old ones, so each text's list stays sorted.
             for at in texts[text].terms.indices { texts[text].terms[at] = numbers[Int(texts[text].terms[at])] }
         }
     }

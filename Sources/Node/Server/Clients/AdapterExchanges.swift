@@ -35,7 +35,8 @@ final class AdapterExchanges: LoopObserver {
 
     /// A client, with one exchange over HTTP or many over NATS.
     private final class Client {
-        /// The causal token that covers the client's own reads and those made on its behalf.
+        /// The causal token (`Hypha-Clock`) of the client: it covers the writes that the client has seen itself, and
+        /// those seen by requests that an adapter made for it.
         var clock: CompactVector?
         /// The queue of the client's in-order exchanges. The first one is running.
         var line: [Running] = []
@@ -105,7 +106,8 @@ final class AdapterExchanges: LoopObserver {
     func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential, answeringTo subject: String) {
         let asking = clients[client] ?? Client()
         clients[client] = asking
-        // In-order exchanges finish quickly, so they are queued instead of refused.
+        // Refuse the request if the client has too many open ones. Exchanges that run in order are exempt: they finish
+        // quickly, so they are queued instead.
         guard asking.exchanges - asking.line.count < Self.maximumExchanges || exchange.isInOrder else {
             let text =
                 "this client has \(asking.exchanges) open requests, which is the limit; retry when one has finished"
@@ -200,7 +202,7 @@ final class AdapterExchanges: LoopObserver {
         guard routed.traits.kind != .stream else {
             throw Refusal(.notImplemented, "\(request.url.text.prefix(64)) is available only over HTTP")
         }
-        // The server's parser applies these limits to the requests of clients.
+        // Apply the size limits of the HTTP parser here, because an adapter's request does not pass through it.
         guard request.url.text.utf8.count <= 16 << 10 else {
             throw Refusal(.headersTooLarge, "the URL is too long")
         }

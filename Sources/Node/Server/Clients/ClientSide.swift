@@ -83,8 +83,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         routeAgain()
     }
 
-    /// Clears the cached request heads. Later posts are routed and checked again, each after the responses to earlier
-    /// ones.
+    /// Clears the cache of routed and authenticated request heads, so that later `POST /api/events` requests are routed
+    /// and checked again. Responses to earlier requests still come first.
     private func routeAgain() {
         posts.clearHeadCache()
         server.clearHeadCache()
@@ -171,13 +171,15 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             posts.add(RequestID(connection.rawValue), head: head.serial, body)
             if posts.count == postsPerBurst { passPosts() }
         } else {
-            // Collected posts may be from the same connection, and their responses must come first.
+            // Pass on the batched `POST /api/events` requests first. Some may be from this connection, and HTTP
+            // responses must keep the order of their requests.
             passPosts()
             route(connection, head, bytes, body: body)
         }
     }
 
-    /// Passes the collected posts to the core. Call it after all ready sockets have been read.
+    /// Passes the batched `POST /api/events` requests to the core as one input. Call it after all ready sockets have
+    /// been read.
     func passPosts() {
         guard let (input, bodies) = posts.take() else { return }
         feed(input, bodies.span.bytes)
@@ -300,8 +302,8 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
         respond(connection, 200, document.contentType, document.headers, document.body)
     }
 
-    /// The error for a request on a spare connection. At the connection limit, only routes that the core itself
-    /// handles, such as `/health`, are served.
+    /// The error for a request on one of the few extra connections that are accepted beyond the connection limit. They
+    /// serve only the routes that the core itself handles, such as `/health`.
     private static let connectionLimit = Refusal(
         .unavailable, "this node has reached its connection limit; close some connections, or connect to another node")
 
@@ -420,7 +422,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
             let (connection, message) = (ConnectionID(session.rawValue), bytes.extracting(range))
             if !exchanges.receiveMessage(connection, message) { nats.give(connection, number, message) }
         case .stream(let request):
-            // A client that is gone, or sent HEAD, gets no stream.
+            // If the stream cannot be opened, because the client has gone or sent `HEAD`, report its session as closed.
             let connection = ConnectionID(request.rawValue)
             guard server.stream(connection) else {
                 return feed(.sessionClosed(SessionID(request.rawValue)), RawSpan())

@@ -106,7 +106,7 @@ final class ClientThreads: Clients, LoopObserver {
     }
 
     func finish(_ bytes: inout [UInt8]) {
-        // The threads now own the bytes, and free them.
+        // If any effects were queued, the I/O threads now own the buffer, so give the caller a new one.
         if queueCurrent(with: begun.removeLast()) { bytes = Array(likelySize: bytes.count) }
     }
 
@@ -147,7 +147,8 @@ final class ClientThreads: Clients, LoopObserver {
                 return state.taskBytes
             }
             thread.wake()
-            // A thread keeps running its tasks while it waits for the core, so this loop terminates.
+            // Apply backpressure: block until the I/O thread has caught up. This cannot deadlock, because a thread
+            // keeps running its tasks even while it waits for the core.
             while unsent > Self.maximumUnsentBytes {
                 usleep(200)
                 unsent = exchanges[index].state.withLock { $0.taskBytes }
@@ -244,8 +245,8 @@ private final class ClientThread: LoopObserver {
         }
         side.loop.onWake = { [unowned self] in doTasks() }
         side.loop.onTurnMeasured = { [unowned self] took in self.side.turnEnded(took: took) }
-        // Register after the server, so that connections that it closes in an iteration are among that iteration's
-        // inputs.
+        // Register after the server, so that this observer runs later in each iteration. The inputs for connections
+        // that the server closes then reach the core with that iteration's batch.
         side.loop.add(self)
     }
 

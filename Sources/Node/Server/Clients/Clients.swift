@@ -11,7 +11,8 @@ protocol Clients: AnyObject {
     func perform(_ effect: Effect, _ bytes: RawSpan)
     /// Ends the innermost `begin`. The implementation may take ownership of `bytes` and leave an empty buffer.
     func finish(_ bytes: inout [UInt8])
-    /// Marks the point at which the core learns of a session's overrun. Later effects come after that gap.
+    /// Resumes sending to a session that was cut off because its client read too slowly. Call it just before the core
+    /// learns of the overrun: messages from before that point are dropped, and later ones are sent.
     func acknowledgeOverrun(of session: SessionID)
     /// Runs `work` on each `ClientSide`, in order with the effects.
     func run(_ work: @escaping @Sendable (ClientSide) -> Void)

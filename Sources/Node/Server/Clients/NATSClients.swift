@@ -188,7 +188,8 @@ final class NATSClients {
                             refuse(connection, NATSParser.Failure.payloadTooLong.rawValue)
                             return bytes.byteCount
                         }
-                        // Events are delivered once they are stored, which must happen before later commands run.
+                        // Pass the batch to the core before a publish that is not stored. Stored events are delivered
+                        // only after their input has been handled, so it would otherwise overtake them.
                         if hasStored, !isStored { flush() }
                         hasStored = hasStored || isStored
                     }
@@ -233,7 +234,8 @@ final class NATSClients {
         case .connect, .pong: return nil
         case .ping: return .ping
         case .publish(let subject, let reply, let headers, let payload):
-            // Plain publishes are stored; requests, which have a reply subject, are not.
+            // Store a publish as an event, unless it has a reply subject, its subject starts with `_` or `$`, or its
+            // subject matches `--nats-pass`.
             let first = bytes.unsafeLoad(fromByteOffset: subject.lowerBound, as: UInt8.self)
             let isStored =
                 reply.isEmpty && first != UInt8(ascii: "_") && first != UInt8(ascii: "$")
@@ -251,7 +253,8 @@ final class NATSClients {
         case .unsubscribe(let id, let after):
             guard let number = number(of: bytes.extracting(id), connection) else { return nil }
             clients[connection]?.subjects[number] = nil
-            // With a message limit, the subscription stays active until it is reached.
+            // Forget the id only if the subscription ends now. With `after`, it still receives messages up to that
+            // count.
             if after == 0, let name = clients[connection]?.names.removeValue(forKey: number) {
                 clients[connection]?.numbers[name] = nil
             }

@@ -6,7 +6,7 @@ import NodeCore
 /// one reuses that request's route and caller. Such posts are collected during one event loop iteration, and reach the
 /// core as a single input, a *burst*.
 struct PlainPosts {
-    /// A new burst begins once the bodies exceed this size.
+    /// The size limit for the bodies of one batch of posts. A post that would exceed it starts a new batch.
     private static let maximumBytes = 64 << 10
 
     /// The cached routing result for a request head.

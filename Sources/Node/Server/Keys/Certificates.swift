@@ -9,8 +9,8 @@ final class Certificates {
     /// The cluster's keys, each of which yields a certificate authority. Nodes sign with the oldest, because clients
     /// have known it longest.
     var secrets: Cluster.Secrets?
-    /// The names and URLs of the cluster's nodes. The authority permits their single-label names, so that one login is
-    /// valid for all.
+    /// The names and URLs of the cluster's nodes. Their host names without dots are added to the name constraints of
+    /// the cluster's certificate authority, so that a client that trusts it can connect to every node.
     var members: [(name: String, url: String?)] = []
     var options: ServeCommand
     private let log: Log

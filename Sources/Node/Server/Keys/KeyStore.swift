@@ -58,8 +58,9 @@ struct KeyStore {
                 throw ServeCommand.usageError("the key \(key.id) was dropped; `hypha key show` prints the current one")
             }
             if ring[key.id] == nil {
-                // An operator supplies a new key by hand when the old ones were retired. Drop the stored keys, or this
-                // node would admit evicted members. Data that they encrypted on its disk stays readable.
+                // The given key is not among the stored ones, which means that the cluster has retired those. Mark them
+                // as dropped, or this node would admit evicted members that still have them. They can still decrypt
+                // this node's data.
                 if let old = ring.live.first {
                     let cipher = SystemCipher(library: try OpenSSL.shared.get())
                     ring = Cluster.Secrets(ring, sealing: old.id, cipher: cipher).ring

@@ -79,7 +79,8 @@ struct BrowserGate {
     private func cause(_ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal) -> Cause {
         func value(_ name: StaticString) -> String? { head.header(name, in: bytes).map { bytes.text($0) } }
         guard let site = value("sec-fetch-site") else {
-            // Browsers send `Origin` with all other methods.
+            // Without `Sec-Fetch-Site`, only a browser's `GET` or `HEAD` can be an undetected cross-site request,
+            // because browsers send `Origin` with all other methods.
             guard head.method == .get || head.method == .head, value("user-agent")?.hasPrefix("Mozilla/") == true,
                 !Self.isOwn((value("referer") ?? "").lowercased(), bytes.text(head.host.range))
             else { return .own }

@@ -15,7 +15,7 @@ extension HTTPRequestHead {
             throw Refusal(
                 .invalidRequest, "\(name): expected \(AckLevel.expected), found \"\(text.prefix(64))\"", field: name)
         }
-        // A malformed header is a mistake even where the query overrides it.
+        // Parse the header first, so that a malformed one is refused even if `?ack=` overrides it.
         let asked = try header("hypha-ack", in: bytes).map { (range) throws(Refusal) in try level(range, "Hypha-Ack") }
         switch method {
         case .post, .put, .patch, .delete: break

@@ -52,7 +52,7 @@ struct WebTokens: Sendable {
 
     private static func version(of file: String) -> String {
         var status = stat()
-        // Reading a pipe would block until it has a writer.
+        // Accept only a regular file. Reading a named pipe would block until it has a writer.
         guard stat(file, &status) == 0, status.st_mode & S_IFMT == S_IFREG else { return "" }
         return "\(status.st_ino) \(status.st_size) \(status.st_mtim.tv_sec) \(status.st_mtim.tv_nsec)"
     }
@@ -88,7 +88,8 @@ struct WebTokens: Sendable {
                 case ("OKP", "Ed25519"): SignatureKey(library, ed25519: bytes("x"))
                 default: nil
                 }
-            // The set may also hold keys for other purposes (RFC 7517, section 5).
+            // Skip keys with an unsupported type or algorithm: the set may hold keys for other purposes (RFC 7517,
+            // section 5).
             guard let key, value["alg"]?.string ?? key.algorithm.rawValue == key.algorithm.rawValue else { continue }
             let parts =
                 ["k", "n", "e", "x", "y"].map { value[$0]?.string ?? "" } + [settings.issuer, settings.audience]

@@ -122,7 +122,8 @@ final class DirectoryLock {
                 let what = text.isEmpty ? "is missing" : "is damaged"
                 let written = "\(path)/\(name) \(what) and was written again"
                 if !hasData { return (fresh, [written]) }
-                // Another node may write a log with the same id. A new id is safe in any case.
+                // Without a valid lock file, this directory may be a copy of one that another node still uses. Take a
+                // new node id, which is safe in either case.
                 let renewed = LockMark(state: .renew, inode: fresh.inode, born: fresh.born)
                 return (renewed, [written + "; as the directory may be a copy, the node continues under a new id"])
             }

@@ -163,7 +163,7 @@ final class DirectoryReader: DataDirectory {
         held = []
     }
 
-    /// Whether `name` is the same file, or has the same bytes.
+    /// Whether the file `name`, whose status is `there`, is the same file as `original` or has the same contents.
     private func isCopy(_ there: stat, _ name: String, of original: Held) -> Bool {
         var about = stat()
         guard fstat(original.descriptor, &about) == 0 else { return false }
