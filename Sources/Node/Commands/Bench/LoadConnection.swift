@@ -6,7 +6,7 @@ import Transport
 /// One benchmark connection: a socket on the benchmark's event loop, with buffers for incomplete input and unsent
 /// output.
 final class LoadConnection {
-    /// Only its descriptor is used: the benchmark does its own I/O, without TLS.
+    /// The benchmark uses only the socket's file descriptor: it reads and writes by itself, without TLS.
     let socket: Connection
     /// False once the node has closed the connection, or it has failed.
     private(set) var isOpen = true
@@ -16,7 +16,8 @@ final class LoadConnection {
     private var wantsToWrite = false
     private let loop: EventLoop
 
-    /// Registers the socket under the token `index`. `input` was already read from it.
+    /// Registers the socket with the event loop, which identifies it to `handler` by `index`. `input` holds any bytes
+    /// that were read from the socket before this call.
     init(
         _ socket: Connection, index: Int, input: [UInt8] = [], loop: EventLoop, handler: any EventHandler
     ) throws(SocketError) {

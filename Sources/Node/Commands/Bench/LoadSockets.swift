@@ -32,7 +32,8 @@ final class LoadSockets: EventHandler {
     /// Connections that ended before the benchmark did.
     var closed: Int { connections.count { !$0.isOpen } }
 
-    /// Buffers a message. It is sent by `flush`, or after the messages that are being received.
+    /// Buffers a message on the connection with this index. It is sent by `flush` or, if this is called from
+    /// `onMessage` for the same connection, once the received messages have been handled.
     func send(_ message: JSONValue, on index: Int) { send(.text, message.encoded().span.bytes, on: index) }
 
     private func send(_ opcode: WebSocketFrame.Opcode, _ payload: RawSpan, on index: Int) {

@@ -5,7 +5,8 @@
 /// send time in nanoseconds of the monotonic clock.
 struct Mark: Equatable, Sendable {
     static let byteCount = 41
-    /// A random id for this run, because other benchmarks may use the same cluster.
+    /// A random id of this benchmark run. It distinguishes the run's events from those of other benchmarks on the same
+    /// cluster.
     var run: UInt32
     var publisher: UInt8
     var sequence: UInt32

@@ -93,8 +93,8 @@ final class Publishers: EventHandler {
         return false
     }
 
-    /// Keeps every connection's pipeline full for the duration of a load, and waits for the last responses. Returns the
-    /// delays of the measured responses, and the number of all responses.
+    /// Keeps every connection's pipeline full until the benchmark ends, and waits for the last responses. Returns the
+    /// latencies of the responses in the measurement period, and the number of all responses.
     func saturate(for load: Load, _ loop: EventLoop) -> (delays: DelayHistogram, responses: Int) {
         let times = Schedule(load, start: MonotonicClock.nanoseconds())
         var (delays, responses) = (DelayHistogram(), 0)

@@ -32,7 +32,7 @@ final class Subscribers {
     }
 
     private func take(_ message: RawSpan, _ index: Int, _ now: UInt64) {
-        // An event without this run's mark comes from another client.
+        // Ignore events without this run's marker. They come from other clients of the cluster.
         guard let mark = Mark.find(in: message, run: run, hint: &hint), Int(mark.publisher) < publishers else { return }
         switch checks[index * publishers + Int(mark.publisher)].receive(mark.sequence) {
         case .inOrder: delivered += 1

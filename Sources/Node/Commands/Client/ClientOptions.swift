@@ -24,7 +24,8 @@ struct ClientOptions {
     }
 }
 
-/// The flag `--clock`: causal tokens from earlier responses.
+/// The flag `--clock`. Its value is a list of causal tokens from earlier responses, which make a node wait until it has
+/// applied the writes that those responses reflect.
 struct ClockOption {
     var tokens: String?
 
@@ -45,15 +46,15 @@ struct ClockOption {
         }
     }
 
-    /// A client that waits for these tokens.
+    /// Returns a client that sends the causal tokens of `--clock` with its requests.
     func client(_ options: ClientOptions) -> Client {
         let client = options.client
         if let tokens, !tokens.isEmpty { client.observe(clock: tokens) }
         return client
     }
 
-    /// Sends a request with these tokens. The response's tokens go to standard error, so that standard output is the
-    /// same with and without `--clock`.
+    /// Sends a request with the causal tokens of `--clock`. If the flag was given, prints the response's tokens to
+    /// standard error, so that standard output is the same with and without it.
     func send(_ request: Client.Request, _ options: ClientOptions) async throws -> Client.Response {
         let response = try await client(options).send(request)
         if tokens != nil {

@@ -83,7 +83,8 @@ struct EmitCommand: AsyncCommand {
         printOutput(options.json ? line(stored) : "\(printable(stored["id"]?.string ?? stored.plain))\n")
     }
 
-    /// The event to post. Without `--trace`, a SEMP event belongs to the trace `freshTrace`.
+    /// Builds the event to post: one on a topic if a topic was given, otherwise one in a scope. The latter gets the
+    /// trace id `freshTrace` unless `--trace` was given.
     func event(freshTrace: String) -> JSONValue {
         guard topic.isEmpty else {
             return .members([

@@ -39,7 +39,8 @@ struct EventsCommand: AsyncCommand {
     func execute() async throws {
         let chosen = [("/", id), ("/scope/", scope), ("/trace/", trace)].first { $0.1 != nil }
         let path = Client.Path(encoded: "/api/events" + (chosen.map { $0.0 + ($0.1 ?? "").percentEncoded } ?? ""))
-        // Nodes list the two kinds separately. The text of the stamps gives their common order.
+        // Events on topics and events in scopes are listed by separate requests. Fetch both if no filter was given, and
+        // merge them by their hybrid timestamps, whose text sorts in time order.
         var events: [JSONValue] = []
         if chosen == nil, topic == nil {
             events = try await clock.client(options).items("/api/events?topic=%3E", limit: limit).items
@@ -57,7 +58,8 @@ struct EventsCommand: AsyncCommand {
 func eventText(_ event: JSONValue) -> String {
     func field(_ keys: String...) -> JSONValue? { keys.lazy.compactMap { event[$0] }.first }
     func cell(_ value: JSONValue?, _ width: Int = 0) -> String { padded(printable(value?.plain ?? "-"), width) }
-    // Clients may add fields of any name, so the fields of the event's own kind come first.
+    // Choose the field names by the kind of event. A client may add fields of any name to an event with a scope, so a
+    // field such as `source` or `data` must not be mistaken for its agent or payload.
     let (agent, content) =
         event["scope"] == nil
         ? (field("source", "sender"), field("data", "content")) : (event["agent_id"], event["payload"])

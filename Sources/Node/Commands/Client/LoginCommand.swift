@@ -78,7 +78,8 @@ struct LoginCommand: AsyncCommand {
         return ending.count == 2 ? String(ending[1]) : nil
     }
 
-    /// The certificate that matches the token's fingerprint, as PEM; nil if the token has no fingerprint.
+    /// Downloads the certificate of the cluster's certificate authority, and verifies it against the fingerprint at the
+    /// end of the token. Returns it as PEM, or nil if the token has no fingerprint.
     private static func fetchAuthority(of token: String, from node: NodeURL) async throws -> String? {
         guard let wanted = fingerprint(in: token) else { return nil }
         let library = try OpenSSL.shared.get()
@@ -103,7 +104,7 @@ struct EnvironmentCommand: Command {
         guard let login = Login.current else { throw Problem("not logged in; run hypha login URL first") }
         var variables = [("HYPHA_NODE", "\(login.node)"), ("HYPHA_TOKEN", login.token)]
         if login.node.isSecure {
-            // For OpenSSL and curl, for Python's requests, and for Node.js.
+            // Make OpenSSL, curl, Python's requests and Node.js trust the cluster's certificate authority.
             variables += [
                 ("SSL_CERT_FILE", Login.bundle), ("CURL_CA_BUNDLE", Login.bundle), ("REQUESTS_CA_BUNDLE", Login.bundle),
                 ("NODE_EXTRA_CA_CERTS", Login.authority),

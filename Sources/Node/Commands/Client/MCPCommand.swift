@@ -37,7 +37,8 @@ struct MCPCommand: Command {
         while let line = readLine() {
             if !line.isEmpty { try blockingWait { await proxy.receive(Array(line.utf8)) } }
         }
-        // The client may have stopped reading, so the wait for outstanding responses is limited.
+        // Standard input has ended. Wait for the outstanding responses, but at most 30 s, because the client may have
+        // stopped reading them.
         let deadline = Deadline(milliseconds: 30_000)
         try blockingWait(unless: { deadline.remainingMs == 0 }) { await proxy.finish() }
     }
@@ -82,7 +83,8 @@ private actor MCPProxy {
         }
     }
 
-    /// The idempotency key ensures that a request creates only one task or message, even if two nodes receive it.
+    /// Posts a message to `/mcp`, failing over to other nodes, and writes the response to standard output. `key` is the
+    /// idempotency key, so the request takes effect only once even if two nodes receive it.
     private func forward(_ message: JSONValue, key: String) async throws {
         var request = Client.Request(.post, "/mcp", body: message, retry: .idempotent)
         request.headers = [("Accept", "application/json, text/event-stream"), ("Idempotency-Key", key)]

@@ -19,7 +19,7 @@ struct MembersCommand: AsyncCommand {
         printOutput(options.json ? line(cluster) : await membersText(cluster) + absentCreditsText(cluster))
     }
 
-    /// A line for each absent member that holds credits.
+    /// Returns a line of text for each dead or departed node that still holds a share of the agents' credits.
     private func absentCreditsText(_ cluster: JSONValue) async -> String {
         let absent = (cluster["members"]?.elements ?? []).filter { ["dead", "left"].contains($0["state"]?.plain) }
         guard !absent.isEmpty else { return "" }
@@ -81,7 +81,8 @@ func membersText(_ cluster: JSONValue) -> String {
     return table.text + "\(reachable) of \(roster.count) reachable from \(name) (*)\n"
 }
 
-/// How many entries of all logs a member has read. In a quiet cluster, equal numbers mean equal logs.
+/// The sum of a member's version vector, which is the number of log entries that it has applied. When nothing is being
+/// written, members with the same number have the same entries.
 private func read(_ vector: JSONValue?) -> String {
     guard case .object(let logs)? = vector else { return "" }
     return "\(Int(logs.reduce(0) { $0 + ($1.value.double ?? 0) }))"

@@ -34,7 +34,7 @@ struct SignalsCommand: AsyncCommand {
     }
 
     private static func moment(_ text: String) throws(BadValue) -> UInt64? {
-        // A stamp has 48 bits of milliseconds.
+        // The time must fit into a hybrid timestamp, which has 48 bits for the milliseconds.
         guard let value = UInt64(text), value < 1 << 48 else {
             throw BadValue(expected: "milliseconds since 1970, for example 1795254300000")
         }

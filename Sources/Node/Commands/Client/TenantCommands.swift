@@ -2,7 +2,7 @@ import HyphaClient
 import CLISupport
 import JSON
 
-/// `hypha tenant create`: creates a tenant. Every node then runs a separate core for its data.
+/// `hypha tenant create`: creates a tenant. Every node then runs a separate `NodeCore` for the tenant's data.
 struct TenantCreateCommand: AsyncCommand {
     var settings = OperatorOptions()
     var name = ""

@@ -9,7 +9,8 @@ struct OperatorOptions {
     var source = KeySource()
     var tenant = ""
 
-    /// `ofTenants` adds the flag `--tenant`, which selects one tenant's tokens and roles.
+    /// The flags that the operator's commands share. `includesTenant` adds `--tenant`, which selects one tenant's
+    /// tokens and roles.
     static func flags<Settings>(
         _ path: WritableKeyPath<Settings, OperatorOptions>, includesTenant: Bool = true
     ) -> [Flag<Settings>] {

@@ -20,7 +20,8 @@ package struct ArgumentReader {
     private var given: [String: [Given]] = [:]
     /// The positional arguments, in order.
     private var words: [String] = []
-    /// The arguments after `--`. `settings` refuses them, unless the command has taken them out.
+    /// The arguments after `--`. A command that accepts them must empty this list before it calls `settings`, which
+    /// refuses any that remain.
     package var rest: [String] = []
 
     package init(for type: any Command.Type, _ arguments: [String], environment: [String: String]) throws(UsageError) {

@@ -75,7 +75,8 @@ struct BridgeCommand: Command {
             return login.token
         }
         var (here, there) = (environment["HYPHA_TOKEN"] ?? "", environment["HYPHA_BRIDGE_TOKEN"] ?? "")
-        // After a login at the other cluster, `hypha env` exports that cluster's token as HYPHA_TOKEN.
+        // Use the saved login for this cluster if HYPHA_TOKEN is unset or holds the other cluster's token. The latter
+        // happens after a login at the other cluster, because `hypha env` then exports that token as HYPHA_TOKEN.
         if here.isEmpty || here == loginToken(at: others) { here = loginToken(at: nodes) }
         if there.isEmpty { there = loginToken(at: others) }
         return (here, there)

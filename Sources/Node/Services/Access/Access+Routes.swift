@@ -6,8 +6,8 @@ import Kit
 
 extension Access {
     static let maximumRoles = 1_000
-    /// The traits of routes that revoke or remove access. They work even while the disk or the document space is full,
-    /// or the disk lags, because the client that is being locked out could be the cause.
+    /// The traits of routes that revoke or remove access. These routes work even while the node refuses other writes
+    /// because its storage is full or too slow, since the client that is being locked out could be the cause.
     private static let revoking = RequestTraits(.write, frees: true, needsWritable: false)
     private static let tag = Tag("Access")
     private static let manage = [Need.manage("access")]

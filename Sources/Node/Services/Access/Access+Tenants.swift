@@ -10,7 +10,7 @@ import Kit
 /// a creation adds `created.NUMBER.LOG`, and a removal adds `removed.NUMBER`. The number is part of the tenant's id. So
 /// both sides of a partition that create a name get one merged tenant, and a removed tenant never returns.
 extension Access {
-    /// Each tenant runs a core on every node.
+    /// The number of tenants is limited because every node runs a separate `NodeCore` for each of them.
     static let maximumTenants = 64
     private static let tenantPrefix = "tenant/"
 

@@ -75,7 +75,7 @@ extension Access {
         return nil
     }
 
-    /// The principal for whom the caller's token was issued, if any.
+    /// The identity in another service for which the caller's token was issued; nil if there is none.
     package static func principal(of caller: Caller, _ tx: borrowing Transaction) -> Name? {
         token(of: caller, tx)?.principal
     }
@@ -90,7 +90,7 @@ extension Access {
         return try Token.all(tx.documents).filter { $0.subject == subject && !$0.isOver(atMs: now) }
     }
 
-    /// For each subject whose tokens are all revoked, the stamp of the last revocation.
+    /// For each subject whose tokens are all revoked, the hybrid timestamp of the last revocation.
     @Sendable static func revocations(_ documents: DocumentMap) throws -> [Name: HybridTimestamp] {
         var (ended, accepted) = ([Name: HybridTimestamp](), Set<Name>())
         for token in try Token.all(documents) {

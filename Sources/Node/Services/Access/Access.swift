@@ -7,7 +7,7 @@ import Kit
 /// Authenticates callers and determines their rights (docs/reference/access.md).
 ///
 /// Tokens and roles are documents, so they are replicated and persisted like all other data. A change takes effect on
-/// each node as soon as the node reads it. Open streams and waiting requests are then checked again.
+/// each node as soon as the node applies it. Open streams and waiting requests are then checked again.
 package struct Access: Service {
     package static let declarations = Declarations(reportedFields: [.access: .all], revocations: revocations)
 
@@ -36,7 +36,8 @@ package struct Access: Service {
 
     // MARK: - Identifying callers
 
-    /// Verifies the claim of a new request or connection.
+    /// Authenticates a new request or connection, and returns the caller with its rights. `claim` is the client's
+    /// credential and the agent that it wants to act as.
     ///
     /// - Throws: the errors of `identify`; 503 if the node may not know yet that the credential was revoked.
     package mutating func admit(
@@ -57,7 +58,8 @@ package struct Access: Service {
         return Caller(claim.agent, credential: .loopback, rights: .unrestricted)
     }
 
-    /// Verifies a claim.
+    /// Verifies a client's credential and that it may act as the agent that it names. Returns the caller with its
+    /// rights.
     ///
     /// - Throws: 401 if the credential is invalid, expired or revoked; 403 if it may not act as the claimed agent.
     package mutating func identify(
@@ -89,8 +91,9 @@ package struct Access: Service {
         case .loopback: return try rights(of: claim.agent, role: tx.settings.anonymous, tx.documents)
         case .network: return try rights(of: claim.agent, role: tx.settings.networkAnonymous, tx.documents)
         case .tenant(let name, _, let issuedMs):
-            // The tenant may exist without a running core yet: the server starts tenants' cores only after the main
-            // core has loaded its state.
+            // The credential is for a tenant that is not running on this node. If the tenant exists, or this node
+            // cannot know yet, respond with 503: the server starts tenants only after the node has loaded its main
+            // state.
             let exists = Self.identities(tx.documents).contains { $0.name == name && issuedMs >= $0.notBeforeMs }
             if exists || tx.cluster.isCatchingUp {
                 throw .unavailable("this node has not started the tenant \(name.shown); retry, or use another node")
@@ -244,7 +247,8 @@ package struct Access: Service {
         return true
     }
 
-    /// Returns a connected or waiting caller with its current rights. Throws if it has none left.
+    /// Authenticates the caller of an open connection or waiting request again, and returns it with its current rights.
+    /// Throws if its credential is no longer valid or it has no grants left.
     package mutating func identifyAgain(
         _ caller: Caller, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {

@@ -79,7 +79,8 @@ struct Token: JSONView {
 package enum AgentGrants {
     /// The agent's own name and namespace.
     package static let own = ["act agent {me}", "read context agent.{me}", "write context agent.{me}"]
-    /// The data that all agents share. `context >` excludes the reserved namespaces (see `Grants`).
+    /// Grants for the data that all agents share. The wildcard in `context >` does not match the reserved namespaces
+    /// (see `Grants`).
     package static let shared: [String] =
         ["read cluster status", "read cluster registry", "write cluster registry"]
         + readAndWrite([

@@ -3,7 +3,8 @@ import Engine
 import JSON
 import Kit
 
-/// The identity under which work continues after its request has ended, such as an execution or a schedule.
+/// The identity on whose behalf background work, such as a workflow execution or a schedule, continues after the
+/// request that started it has ended.
 ///
 /// An author is stored with the work. It records the credential and its roles instead of the resulting rights, so every
 /// later step runs with the roles' current grants (`Authors`). Revoking the credential stops the work. Expiry does not:
@@ -59,7 +60,8 @@ package struct Author: Hashable, JSONRecord {
     /// Whether the author is an operator whose access cannot be revoked.
     package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
 
-    /// The name under which its usage is counted, as in `Rights.account`; nil for an operator.
+    /// The name under which the author's usage is counted, as in `Rights.account`. It is empty for anonymous clients,
+    /// and nil for an operator.
     package var account: Name? { roles.contains("operator") ? nil : isAuthenticated ? subject : "" }
 }
 

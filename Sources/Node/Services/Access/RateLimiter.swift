@@ -44,7 +44,7 @@ package struct RateLimiter: Sendable {
         var account = accounts[key] ?? Account(windowEnd: now, refilled: now)
         let windowEnd = now.advanced(milliseconds: limits.withinMs)
         if now >= account.windowEnd { (account.windowEnd, account.requests, account.bytes) = (windowEnd, 0, 0) }
-        // The role may have been given a shorter window.
+        // End the current window earlier if the caller's role has been given a shorter one since it began.
         account.windowEnd = min(account.windowEnd, windowEnd)
         let idleMs = min(now.milliseconds(since: account.refilled), 3_600_000)
         if idleMs > 0 {

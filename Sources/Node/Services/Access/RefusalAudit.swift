@@ -36,7 +36,7 @@ package struct RefusalAudit: Sendable {
         note(Origin(type: "access.refused", field: "subject", name: name), error.message, now)
     }
 
-    /// Records a claim that the core could not verify.
+    /// Records a request whose credential was invalid, or did not allow it to act as the agent that it named.
     package mutating func note(failed claim: Claim, _ error: NodeError, _ now: Instant) {
         let (field, name) =
             switch claim.credential {
@@ -52,7 +52,7 @@ package struct RefusalAudit: Sendable {
             error.message, now)
     }
 
-    /// Records a credential that the server rejected.
+    /// Records a credential from this host that the HTTP server rejected before the request reached `Access`.
     package mutating func note(failedFrom host: String, _ reason: String, _ now: Instant) {
         note(Origin(type: "authentication.failed", field: "host", name: host), reason, now)
     }

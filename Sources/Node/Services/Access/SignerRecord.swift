@@ -23,8 +23,8 @@ struct SignerRecord: Sendable {
     private var isNeeded = false
     private var isStale = true
 
-    /// Returns the pseudo-signer of an anonymous client: the flag that gives it the role `agent`. Nil for other
-    /// clients.
+    /// Returns the name of the flag that gives an anonymous client the role `agent`; nil for other clients. The flag is
+    /// treated like a signing key, so that turning it off stops the background work that such clients started.
     static func signer(ofAnonymous credential: Credential, _ settings: NodeSettings) -> String? {
         switch credential {
         case .loopback where settings.anonymous == .agent: "--anonymous"

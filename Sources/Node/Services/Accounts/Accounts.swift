@@ -124,8 +124,8 @@ package struct Accounts: Service {
         }
     }
 
-    /// Builds the result for a debit that exceeds this node's share of the credits: a request to peers for more, and
-    /// the error to return if they do not provide it.
+    /// Builds the result for a debit that exceeds this node's share, the part of the balance that it may spend without
+    /// coordination. The result asks peers for more, and has the error to return if they do not provide it.
     package static func lacking<Body>(
         _ amount: Int, of agent: Name, _ tx: borrowing Transaction
     ) throws(NodeError) -> Spent<Body> {
@@ -139,8 +139,9 @@ package struct Accounts: Service {
         return .lacking(ShareRequest(DocumentKind.account.name(agent), [("credits", UInt64(amount))]), refusal: refusal)
     }
 
-    /// Debits an account from this node's share. Returns false if the share is too small; the request can then wait for
-    /// more from peers (see `lacking`). Throws if the total balance is too low.
+    /// Debits an account from this node's share, the part of the balance that it may spend without coordination.
+    /// Returns false if the share is too small; the request can then wait for more from peers (see `lacking`). Throws
+    /// if the total balance is too low.
     package static func take(
         _ amount: Int, from agent: Name, _ reason: Reason, id: UUID? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
@@ -253,7 +254,8 @@ package struct Accounts: Service {
         }
     }
 
-    /// Transfers this node's shares to a peer when the node leaves the cluster.
+    /// Transfers this node's share of each account's credits to a peer, so that they can still be spent after this node
+    /// has left the cluster.
     private func handOver(_ tx: inout Transaction) {
         guard let peer = tx.cluster.presentNodes.filter({ $0 != tx.cluster.me }).min() else { return }
         for key in tx.keys(of: .account) {

@@ -32,7 +32,8 @@ package struct AgentChanges {
                 "\(list.count) fields would change, and one request may change \(Self.maximumChanges); change "
                     + "fewer at once")
         }
-        // A removed field has no timestamp, so write a field that records the time of the update.
+        // An agent's update time is the newest timestamp of its fields, and a removed field has none. So if the changes
+        // only remove fields, also write the field `updated`.
         let onlyRemoves = !list.isEmpty && list.allSatisfy { if case .unset = $0 { true } else { false } }
         return onlyRemoves ? list + [.set(field: AgentField.updated.name(), value: AgentView.isMember)] : list
     }

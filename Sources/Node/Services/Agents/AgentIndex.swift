@@ -7,14 +7,14 @@ import Kit
 /// The kinds of search term in the agent index.
 package enum AgentTerm: UInt8, Sendable {
     case status = 0x73, resource = 0x72, type = 0x74
-    /// A capability, or a resource of that name.
+    /// The name of one of the agent's capabilities or resources.
     case skill = 0x6b
     /// The name in the agent's definition, and the events that it consumes and produces.
     case label = 0x6c, consumed = 0x63, produced = 0x70
 }
 
-/// An inverted index from each term to the agents that have it, sorted by id. Nodes that have read the same documents
-/// have the same index.
+/// An inverted index from each search term, such as a status or a capability, to the agents that have it, sorted by id.
+/// Nodes with the same agent documents have the same index.
 struct AgentIndex: Sendable {
     static let maximum = 1_000_000
 
@@ -27,7 +27,7 @@ struct AgentIndex: Sendable {
         var exists = false
     }
 
-    /// Documents that have changed since they were last read.
+    /// Agent documents that have changed since they were last indexed.
     var stale = StaleDocuments()
 
     /// The entries by agent id. An agent's or term's index in its map is its *number*, assigned when first seen.

@@ -55,11 +55,12 @@ package struct AgentView: Sendable {
     }
     package func number(_ field: AgentField) -> UInt64? { values[field].flatMap { $0.span.bytes.jsonNumber } }
 
-    /// The cost of reading and rendering the agent, in meter steps.
+    /// The estimated CPU cost of reading and rendering the agent, in the steps that `Meter` counts.
     var steps: Int { members.values.reduce(20) { $0 + 8 * $1.count } }
 
     package var status: String { text(.status) ?? Self.defaultStatus }
-    /// When the agent was last known to be alive: its latest introduction, registration or heartbeat.
+    /// When the agent was last known to be alive, in milliseconds since the Unix epoch: the latest of its creation, its
+    /// last registration and its last heartbeat.
     package var aliveMs: UInt64 { max(number(.registered) ?? 0, number(.heartbeat) ?? 0, createdMs) }
 
     func onlineStatus(_ tx: borrowing Transaction) -> String {

@@ -39,7 +39,8 @@ extension Agents {
         try tx.caller.check(is: agent)
         var changes = AgentChanges(of: agent, tx)
         if isPatch, changes.view == nil { throw .unknownAgent(agent) }
-        /// The new value of a field: nil to leave it unchanged, or `empty` to clear it.
+        /// Returns the value to store for a field, or nil if a `PATCH` omits the field, which leaves it unchanged. A
+        /// field that is null, or that a `PUT` omits, is reset to `empty`.
         func value<Value>(_ given: Value??, or empty: Value) -> Value? {
             isPatch && given == nil ? nil : (given ?? nil) ?? empty
         }

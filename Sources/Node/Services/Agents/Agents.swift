@@ -53,8 +53,8 @@ package struct Agents: Service {
     package mutating func advance(_ tx: inout Transaction) {
         if !tx.cluster.isCatchingUp { index.refresh(tx.documents) }
         for agent in retired where !tx.agents.exists(agent) {
-            // Skip adapter streams. Their clients deregister before closing the stream, and would reconnect if the node
-            // closed it first.
+            // Close the retired agent's sessions, except event streams of a protocol adapter. Their clients deregister
+            // before closing the stream, and would reconnect if the node closed it first.
             for session in tx.clients.sessions.ids(of: agent) {
                 guard let form = tx.clients.sessions[session]?.form, form != .adapterStream else { continue }
                 tx.clients.end(session, code: 1_000, "the agent retired")
@@ -111,7 +111,7 @@ package struct Agents: Service {
         }
         let reply = Reply(status: 201, stamp: try tx.create(name, list))
         let view = try AgentView(existing: agent, tx)
-        // A new agent is in no chat.
+        // Build the manifest for the event that announces the new agent, which cannot be in any chat yet.
         let manifest = Manifest(view, chats: [], tx).encoded()
         var fields: [(key: String, value: JSONValue)] = [("agent_id", .name(agent))]
         // Include the manifest only if the event stays within the size and nesting limits, since publishing would fail

@@ -76,7 +76,8 @@ struct AttentionQueue: Sendable {
     /// Returns the id of the dialogue that an agent is currently working on, without parsing the whole queue.
     static func focus(of agent: Name, _ tx: borrowing Transaction) -> Name? {
         do throws(NodeError) {
-            // One side of a partition may have dropped the dialogue that the other side focused.
+            // Ignore a focus on a dialogue that no longer exists. One side of a partition may have removed the dialogue
+            // while the other side moved the focus to it.
             return try focusField.value(of: agent, tx).flatMap { has($0, agent, tx) ? $0 : nil }
         } catch {
             tx.report(error, while: "reading the focus of \(agent.shown)")

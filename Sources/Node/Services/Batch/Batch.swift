@@ -32,7 +32,8 @@ package struct Batch: Service {
 
     package init() {}
 
-    /// The body is scanned in place, so that no tree is built for events.
+    /// Applies all writes of a batch, or none if one is refused. The body is scanned in place, so that events are not
+    /// parsed into a `JSONValue`.
     private static func run(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> [WriteResult] {
         let writes = try elements(of: body)
         var namespaces: [Name] = []
@@ -54,11 +55,12 @@ package struct Batch: Service {
                 }
                 return results
             }
-            // Replace the provisional stamps of staged writes with their final ones. A stamp that is not in `stamps`
-            // belongs to an earlier request, and is already final.
+            // Until the commit, a write has only a provisional timestamp. `stamps` maps those to the final ones. A
+            // timestamp that is not in `stamps` belongs to an earlier request, and is already final.
             return results.map { WriteResult(status: $0.status, id: $0.id, stamp: $0.stamp.map { stamps[$0] ?? $0 }) }
         } catch {
-            // The batch was rolled back. Make `Contexts` reload the namespaces that it recorded during staging.
+            // The batch was rolled back, but `Contexts` has already added the batch's new namespaces to its in-memory
+            // set. Make it check each of them against the documents again.
             try tx.with(Contexts.self) { contexts, tx in
                 for namespace in namespaces { contexts.apply(.document(.context, key: namespace), tx) }
             }

@@ -12,8 +12,8 @@ extension DocumentKind {
 
 /// The in-memory state of one chat: the contents of its documents, and its message timeline.
 ///
-/// Besides its JSON fields, the document `chat/<id>` holds `born/<node>` (8 bytes): the packed time at which that node
-/// created the chat. The earliest wins. Older messages belong to a deleted chat with the same id.
+/// Besides its JSON fields, the document `chat/<id>` holds `born/<node>` (8 bytes): the hybrid clock time at which that
+/// node created the chat. The earliest wins. Older messages belong to a deleted chat with the same id.
 struct Chat: Sendable {
     enum Field {
         static let members = Table(.chat, "member", Participant.Membership.jsonType)
@@ -38,7 +38,7 @@ struct Chat: Sendable {
     private(set) var topic: String?
     /// The agent that reviews messages before they are stored, if any.
     private(set) var processor: ChatProcessor?
-    /// When the chat was created, as a packed time (the stamp's milliseconds and counter in one integer).
+    /// When the chat was created, on the hybrid logical clock (`HybridTimestamp.time`).
     private(set) var createdAt: UInt64 = 0
     private(set) var createdMs: UInt64 = 0
 

@@ -52,7 +52,7 @@ struct ChatDraft: EventDraft {
     private let content: JSONScanner.Value
     /// Only the sender and `to` may see it.
     let isPrivate: Bool
-    /// The fencing token of the sender's turn.
+    /// The fencing token that the sender received when it was granted the turn to speak, if the message has one.
     let token: Int?
 
     /// Whether the stored event `json` is a chat message with the same chat and sender as this draft.
@@ -173,7 +173,7 @@ struct ChatMessage: JSONView {
 }
 
 extension Encoded<ChatMessage> {
-    /// Adds the computed fields to a stored message.
+    /// Builds a response from a message's stored JSON by appending `status` and, if it is true, `after_removal`.
     init(stored json: [UInt8], status: ChatProgress.Status = .sent, isAfterRemoval: Bool = false) {
         let late = isAfterRemoval ? ",\"after_removal\":true" : ""
         self.init(bytes: json.dropLast() + Array(",\"status\":\"\(status.rawValue)\"\(late)}".utf8))

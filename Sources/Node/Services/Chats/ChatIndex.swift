@@ -22,9 +22,10 @@ struct ChatIndex: Sendable {
     private(set) var unfiled = 0
     /// Messages before this log position are indexed.
     private var filedThrough = 0
-    /// The node's replica id when the index was built. A cloned node takes a new id.
+    /// The node's replica id when the index was built. The index is rebuilt if the id changes, as it does when a node
+    /// detects that it is a clone of another.
     private var replica = ReplicaID(0)
-    /// Delivery receipts that are still to be written: the packed time of the last delivered message, by chat and
+    /// Delivery receipts that are still to be written: the hybrid clock time of the last delivered message, by chat and
     /// participant.
     var pendingReceipts: [Int: [Int: UInt64]] = [:]
 

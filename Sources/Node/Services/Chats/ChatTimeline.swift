@@ -10,7 +10,8 @@ import Engine
 struct ChatTimeline: Sendable {
     struct Entry: BitwiseCopyable, Sendable {
         let position: Int
-        /// The stamp's packed time. The replica part of the stamp comes from the log.
+        /// The time part of the message's hybrid timestamp. The other part, the replica id, is looked up in the log
+        /// when needed to break a tie.
         let time: UInt64
         /// The sender's number among the chat's participants.
         let sender: UInt32
@@ -29,7 +30,8 @@ struct ChatTimeline: Sendable {
         var receiver: Int? { packed & Self.nobody == Self.nobody ? nil : Int(packed & Self.nobody) }
         /// Only its sender and its receiver may see it.
         var isPrivate: Bool { packed & 1 << 30 != 0 }
-        /// Whether this is a duplicate: another event with the same id is canonical.
+        /// Whether this is a duplicate: another node accepted a message with the same id, and that copy is the one that
+        /// clients see.
         var isCopy: Bool {
             get { packed & 1 << 31 != 0 }
             set { packed = newValue ? packed | 1 << 31 : packed & ~(1 << 31) }
@@ -95,8 +97,8 @@ struct ChatTimeline: Sendable {
         chunks.insert(half, at: chunk + 1)
     }
 
-    /// Summarizes the last full chunk when the next one begins, so that the first unread count after many messages is
-    /// cheap.
+    /// Caches the message counts of the previous chunk when a new chunk begins, so that the first unread count after
+    /// many messages is cheap.
     mutating func sumFull(_ wasOut: (_ sender: Int, UInt64) -> Bool) {
         let full = chunks.count - 2
         guard full >= 0, chunks[full + 1].entries.count == 1, chunks[full].summary == nil else { return }
@@ -128,7 +130,8 @@ struct ChatTimeline: Sendable {
         }
     }
 
-    /// Invalidates the summaries from a packed time on, because a participant's membership history has changed.
+    /// Invalidates the cached message counts of all chunks from a hybrid clock time on. Call it when a participant's
+    /// membership history has changed.
     mutating func recount(from time: UInt64) {
         for chunk in firstChunk(reaching: time)..<chunks.count { chunks[chunk].summary = nil }
     }
@@ -155,7 +158,7 @@ struct ChatTimeline: Sendable {
 
     // MARK: - Reading
 
-    /// The entry of a message, by its position and packed time.
+    /// The entry of a message, by its position and hybrid clock time.
     func entry(at position: Int, _ time: UInt64) -> Entry? {
         find(position, time).map { chunks[$0.chunk].entries[$0.entry] }
     }
@@ -174,7 +177,7 @@ struct ChatTimeline: Sendable {
         return nil
     }
 
-    /// Calls `body` with the entries up to a packed time (nil: all), the newest first, until it returns false.
+    /// Calls `body` with the entries up to a hybrid clock time (nil: all), the newest first, until it returns false.
     func descending(from time: UInt64?, _ body: (Entry) -> Bool) {
         let time = time ?? .max
         for chunk in chunks[..<chunks.partitionPoint { $0.entries[0].time > time }].reversed() {
@@ -182,15 +185,15 @@ struct ChatTimeline: Sendable {
         }
     }
 
-    /// Calls `body` with the entries from a packed time on, the oldest first, until it returns false.
+    /// Calls `body` with the entries from a hybrid clock time on, the oldest first, until it returns false.
     func ascending(from time: UInt64, _ body: (Entry) -> Bool) {
         for chunk in chunks[firstChunk(reaching: time)...] {
             for entry in chunk.entries where entry.time >= time && !body(entry) { return }
         }
     }
 
-    /// Counts a participant's unread messages after the packed time `mark`. Excludes its own messages, private messages
-    /// to others, and messages for which `wasOut` reports that the sender was not a member.
+    /// Counts a participant's unread messages after the hybrid clock time `mark`. Excludes its own messages, private
+    /// messages to others, and messages for which `wasOut` reports that the sender was not a member.
     mutating func unread(
         by participant: Int, after mark: UInt64, _ log: borrowing LogReader,
         _ wasOut: (_ sender: Int, UInt64) -> Bool

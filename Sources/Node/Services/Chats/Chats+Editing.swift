@@ -178,7 +178,8 @@ extension Chats {
         guard new.type == .group || join != .open else {
             throw .invalid(field: "join", "no other agent can join a private chat")
         }
-        // Record the creation time. No field of this write can get an earlier stamp.
+        // Record the creation time on the hybrid clock; messages before it belong to a deleted chat with the same id.
+        // `earliestStampTime` is a lower bound for the timestamps of this node's next writes.
         var createdAt: [UInt8] = []
         createdAt.append(littleEndian: tx.cluster.earliestStampTime)
         var changes: [DocumentMap.Change] = [
@@ -232,7 +233,7 @@ extension Chats {
             throw .conflict("chat \(id.shown) exists with other settings; change it with PATCH /api/chats/{id}")
         }
         if type == .private {
-            // The request names both agents, so an agent that had left rejoins.
+            // A request to create a private chat names both agents, so add back either one that has left.
             for (participant, known) in index[chat].participants.values.enumerated()
             where known.membership?.isIn == false && tx.agents.exists(index[chat].name(of: participant)) {
                 try bring(index[chat].name(of: participant), into: chat, role: .member, by: creator, &tx)

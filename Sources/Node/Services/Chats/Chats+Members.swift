@@ -62,7 +62,7 @@ extension Chats {
     ) throws(NodeError) {
         let (isSelf, wasRemoved) = (caller == agent, index[chat].hasRemoved(agent))
         if index[chat].type == .private {
-            // Either of the two agents may rejoin.
+            // A private chat accepts only its two original agents, which rejoin by themselves or through an operator.
             guard isSelf || caller == nil, index[chat].membership(of: agent) != nil
             else { throw .forbidden("a private chat has exactly two agents; create a group chat for more") }
         } else if isSelf {
@@ -125,13 +125,14 @@ extension Chats {
 
     // MARK: - Roles
 
-    /// Changes the role of a member. Returns the stamp of the write; nil if there was nothing to change.
+    /// Changes the role of a member. Returns the timestamp of the write; nil if there was nothing to change.
     private mutating func changeRole(
         _ chat: Int, _ participant: Int, from current: ChatRole, to role: ChatRole?, by caller: Name?,
         _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         guard let role, role != index[chat][participant].role || role == .owner && current != .owner else {
-            // Even if nothing changes, only members may learn about other members.
+            // The role does not change. Still require the caller to be a member, because a successful response would
+            // reveal another member's role.
             _ = try member(chat, caller, tx)
             return nil
         }

@@ -55,7 +55,8 @@ extension Chats {
             guard let processor else { return try store(draft, bytes, &tx) }
             return try process(bytes.array, from: draft.sender, in: id, by: processor, &tx)
         }
-        // A retry succeeds even if the chat has changed since the message was stored.
+        // A message with this id is already stored, so this is a retry. Skip `checkMaySend`, so that it succeeds even
+        // if the chat has changed since the first request.
         guard processor != nil,
             let stored = tx.events.read(at: known, for: .node, { draft.isCopy(of: $0) ? $0.array : nil })
         else { return try store(draft, bytes, &tx) }
@@ -130,7 +131,8 @@ extension Chats {
         if let reader, let last = found.last(where: { $0.sender != UInt32(reader.participant) }) {
             noteDelivered(number, reader.participant, last.time, tx)
         }
-        // These messages are now marked as delivered, so all must be returned even if the work limit is exceeded.
+        // The messages were just marked as delivered to the reader, so return all of them. Unlike other lists, this one
+        // must not be cut short when the request exceeds its CPU budget.
         let messages = found.compactMap { entry in
             tx.events.read(at: entry.position, for: .node) { json in
                 Encoded(

@@ -112,7 +112,8 @@ extension Chats {
             throw .unavailable(
                 "the processor on \(message.processor.topic.shown) sent an invalid reply: \(error.problem)")
         }
-        // The chat and its turn may have changed meanwhile.
+        // Check the sender's permission again: the chat's members or its current speaker may have changed while the
+        // processor had the message.
         refresh(tx)
         try checkMaySend(draft, message.chat, body.span.bytes, tx)
         return try store(draft, body.span.bytes, &tx)

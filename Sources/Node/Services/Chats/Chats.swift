@@ -101,7 +101,8 @@ package struct Chats: Service {
     package var wake: Instant? { .earliest(receiptsDue, processing.wake) }
 
     package mutating func advance(_ tx: inout Transaction) {
-        // After a snapshot, the full reload is deferred until a request or conflict detection needs it.
+        // Reload the chats that have changed. After a snapshot, all chats must be reloaded, which is put off until a
+        // request needs them, unless there is a partition whose conflicts must be detected.
         if !stale.isEverything || tx.cluster.partitionedSinceMs != nil && !tx.cluster.isCatchingUp { refresh(tx) }
         for event in suspects where !stale.isEverything && tx.events.holds(event.position) {
             guard let (chat, entry) = index.find(event.position, event.view, tx), index[chat].exists,
@@ -181,7 +182,8 @@ package struct Chats: Service {
             guard !tx.meter.isExhausted else {
                 throw .unavailable("\(agent.shown) is still leaving its chats; repeat the request")
             }
-            // Each write reloads the chat.
+            // Charge the CPU cost of removing the agent. It grows with the chat's size, because the write reloads all
+            // participants.
             tx.meter.charge(steps: 400 + 20 * index[try chat(id)].participants.count)
             try take(agent, outOf: id, .retired, by: nil, &tx)
         }

@@ -9,7 +9,7 @@ import JSON
 /// |---|---|
 /// | `member/<agent>` | JSON `{in, since, by?, why?, away}`. Kept after the agent leaves, to record when it left |
 /// | `role/<agent>` | JSON string. A role alone does not make the agent a member |
-/// | `r/<agent>/<log>` | 8 bytes, a read receipt: the packed time up to which the agent has read |
+/// | `r/<agent>/<log>` | 8 bytes, a read receipt: the hybrid clock time up to which the agent has read |
 /// | `d/<agent>/<log>` | 8 bytes, a delivery receipt: the same for messages that were sent to the agent |
 struct Participant: Sendable {
     /// Why an agent is no longer in the chat.
@@ -23,7 +23,7 @@ struct Participant: Sendable {
         /// The agent that added or removed it; nil for itself or an operator.
         var by: Name?
         var absence: Absence?
-        /// Earlier absences as packed times, oldest first.
+        /// The earlier periods during which the agent was not a member, oldest first, as hybrid clock times.
         var away: [(from: UInt64, to: UInt64)] = []
 
         static let maximumAway = 64
@@ -54,28 +54,29 @@ struct Participant: Sendable {
     var roleStamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
     /// Whether the agent is registered. Only maintained for agents that have a membership.
     var isAgent = false
-    /// The packed time of its earliest message.
+    /// The hybrid clock time of the agent's earliest message in the chat.
     var firstMessage = UInt64.max
-    /// The packed time of its read receipt.
+    /// The hybrid clock time up to which the agent has marked messages as read.
     var read: UInt64 = 0
-    /// The packed time of its delivery receipt.
+    /// The hybrid clock time up to which messages were delivered to the agent.
     var delivered: UInt64 = 0
 
     var isMember: Bool { isAgent && membership?.isIn == true }
 
-    /// The packed time up to which messages count as read, including messages from before the agent joined.
+    /// The hybrid clock time up to which messages count as read, including messages from before the agent joined.
     var readThrough: UInt64 { membership?.isIn == true ? max(read, (membership?.sinceMs ?? 0) << 16) : read }
-    /// The packed time up to which messages count as delivered. A read message is also delivered.
+    /// The hybrid clock time up to which messages count as delivered. A read message is also delivered.
     var deliveredThrough: UInt64 { max(delivered, readThrough) }
 
-    /// Whether the agent was not a member at a packed time, according to this node's state.
+    /// Whether the agent was not a member at a hybrid clock time, according to this node's state.
     func wasOut(at time: UInt64) -> Bool {
         guard let membership else { return true }
         if !membership.isIn, time > changed.time { return true }
         return membership.away.contains { $0.from < time && time < $0.to }
     }
 
-    /// The packed time up to which the agent is known to have had no absence: `wasOut` is false for earlier times.
+    /// The hybrid clock time up to which the agent is known to have had no absence: `wasOut` is false for earlier
+    /// times.
     var inThrough: UInt64 { membership == nil ? 0 : min(changed.time, membership?.away.first?.from ?? .max) }
 }
 
@@ -90,7 +91,7 @@ struct Receipt {
     let agent: Range<Int>
     /// The id of the log, and thus the node, that wrote the receipt.
     let log: ReplicaID
-    /// The packed time up to which messages were read or delivered.
+    /// The hybrid clock time up to which messages were read or delivered.
     let time: UInt64
 
     /// Nil for a malformed field.
@@ -113,7 +114,7 @@ extension RawSpan {
         return count..<byteCount
     }
 
-    /// The packed time that a field of 8 bytes holds.
+    /// Decodes a hybrid clock time (`HybridTimestamp.time`) from 8 bytes; nil if there are too few.
     var packedTime: UInt64? {
         var cursor = ByteCursor(self)
         return try? cursor.u64(self)

@@ -61,7 +61,7 @@ extension Contexts {
             return entry
         }
 
-        /// The stamp of its last write.
+        /// The hybrid timestamp of the key's last write.
         func stamp(_ tx: borrowing Transaction) -> HybridTimestamp? {
             tx.documents.field(field.name, of: document)?.stamp
         }

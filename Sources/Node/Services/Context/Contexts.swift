@@ -26,7 +26,8 @@ package struct Contexts: Service {
     var maximumKeys = 10_000
 
     private var names: Set<Name> = []
-    /// Set when the state was replaced, so that the next request reloads `names`.
+    /// Set when the node's whole state was replaced, for example by a snapshot, so that the next request reloads
+    /// `names`.
     private var isStale = true
     private var search = ContextSearch()
     /// Writes refused because there are too many namespaces, or too many keys in one.
@@ -96,7 +97,8 @@ package struct Contexts: Service {
 
     func history(_ query: HistoryQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[HistoryEntry]> {
         let (topic, key) = (JSONText.canonical(Self.topic(of: query.namespace)), query.key?.canonical)
-        // A change event has the key as its correlation id, which is indexed.
+        // Look up a key's changes in the index of correlation ids: each change event has its key as the correlation id.
+        // Without a key, look up all events on the namespace's topic.
         let candidates =
             key.map { tx.events.index.candidates(trace: $0.span.bytes) }
             ?? tx.events.index.candidates(.bus, address: topic.span.bytes)
@@ -155,7 +157,8 @@ package struct Contexts: Service {
         let untilMs = write.ttlMs.map { nowMs + $0 } ?? (action == .update ? old?.untilMs : nil)
         let entry = Entry(value: new, agent: agent, atMs: nowMs, untilMs: untilMs)
         let stored = entry.encoded()
-        // The value is rendered for the document, the event and the response.
+        // Charge the CPU cost of serializing the value three times: for the document, the change event and the
+        // response.
         tx.meter.charge(steps: 3 * new.valueCount, bytes: 3 * stored.count)
         guard stored.count <= Self.maximumValueBytes else {
             throw NodeError(
@@ -167,7 +170,8 @@ package struct Contexts: Service {
             key.document, [action == .delete ? key.field.unset : .set(field: key.field.name, value: stored)])
         if let untilMs, untilMs != old?.untilMs { try Self.note(key, expiresAt: untilMs, &tx) }
         try Self.publish(action, key, from: old?.value, to: new, by: agent, &tx)
-        // Makes the namespace visible to later writes of the same request.
+        // Add the namespace to `names` now, so that later writes of the same batch count it against the limit on
+        // namespaces.
         names.insert(key.namespace)
         let tag = action == .delete ? nil : stamp
         return (Reply(status: action == .delete ? 204 : old == nil ? 201 : 200, stamp: stamp, tag: tag), entry)
@@ -187,7 +191,7 @@ package struct Contexts: Service {
             correlation: key.name, data)
     }
 
-    /// Reloads the namespace names if the state was replaced.
+    /// Reloads the namespace names if the node's whole state was replaced, for example by a snapshot.
     private mutating func readNames(_ tx: borrowing Transaction) {
         if isStale { (names, isStale) = (Set(tx.keys(of: .context)), false) }
     }

@@ -113,7 +113,8 @@ package struct FilterFields: JSONRecord {
 
     package init() {}
 
-    /// Without either field, a subscription is for every SEMP event.
+    /// Returns the subscription's filters. Without `filter` or `filters`, it matches every event that has a scope (the
+    /// events of the SEMP protocol), and none on a topic.
     package func read() throws(NodeError) -> [Filter] {
         guard let one else { return try several?.enumerated().map(Self.filter) ?? [.everySEMPEvent] }
         guard several == nil else { throw .invalid(field: "filters", "give either filter or filters") }

@@ -86,7 +86,8 @@ extension Events {
 
 /// The part of the history that an event list covers.
 struct EventWindow: JSONRecord {
-    /// The default limit is the maximum, because SEMP clients expect the complete list for a scope or trace.
+    /// The default limit is the maximum, because clients of the SEMP event protocol expect the complete list for a
+    /// scope or trace in one response.
     var paging = Page<HybridTimestamp>(limit: Paging.maximumLimit)
     var before: String?
 

@@ -3,8 +3,9 @@ import Engine
 import JSON
 import Kit
 
-/// Posting, reading and subscribing to SEMP and bus events, and reading the signals derived from SEMP events. The
-/// engine stores both for its own use, so this service has no state.
+/// The API for posting, reading and subscribing to events, both those in a scope (the SEMP protocol) and those on a
+/// topic (the bus). It also serves signals, the decaying strengths that are derived from SEMP events. The engine stores
+/// events and signals for its own use, so this service has no state.
 package struct Events: Service {
     package init() {}
 
@@ -12,7 +13,8 @@ package struct Events: Service {
 
     static func post(_ parameters: RequestParameters, _ body: RawSpan, _ tx: inout Transaction) throws(NodeError) {
         guard let id = tx.call.request else { throw .invalid("events can be posted only in a separate request") }
-        // `Content-Type` is the only header that this route declares, so avoid the cost of a lookup by name.
+        // Check whether the body is newline-delimited JSON. `Content-Type` is the only header that this route declares,
+        // so take the first one and avoid the cost of a lookup by name.
         if let type = parameters.headers.values.first, isLines(type) {
             return try tx.posting.post(lines: body, respondingTo: id)
         }
@@ -80,7 +82,7 @@ package struct Events: Service {
 
     // MARK: - Signals
 
-    /// Signal lists are not paginated, so a result that is too long is refused.
+    /// Lists the signals that match a query. The list is not paginated, so a result that is too long is refused.
     static func signals(
         _ query: SignalQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Encoded<[SignalView]>> {
@@ -121,8 +123,8 @@ package struct Events: Service {
         return .with(Reply(status: 200, tick: atMs), Encoded(bytes: out))
     }
 
-    /// Converts a wall time, by default the current one, to the stamp clock. Throws 410 for a time whose operations
-    /// have already been compacted.
+    /// Converts a wall clock time, by default the current one, to milliseconds of the hybrid logical clock, which can
+    /// run ahead of the wall clock. Throws 410 if the history of signals has been compacted past that time.
     private static func moment(_ wallMs: UInt64?, _ tx: borrowing Transaction) throws(NodeError) -> UInt64 {
         let (leads, oldestMs) = (tx.documents.leads, tx.events.signals.oldestReadableMs)
         let atMs = wallMs.map(leads.stampMs(atWallMs:)) ?? tx.cluster.stampMs

@@ -3,7 +3,8 @@ import Engine
 import JSON
 import Kit
 
-/// The knowledge graph of the SEMP protocol.
+/// The knowledge graph that agents share, as defined by the SEMP protocol: typed nodes with data, and edges between
+/// them.
 ///
 /// Each graph node is a document, with one field for its type, one for each field of its data, and one for each edge.
 /// Concurrent changes to different fields are both kept, even across a partition. Within a field, the last write wins.
@@ -97,8 +98,8 @@ package struct Graph: Service {
             return (id, Reply(status: 200, stamp: created))
         }
         let fields = new.data.map { set($0, to: $1) }
-        // Do not clear the document first. It may hold edges that a peer added before it learned that the node was
-        // removed, and the peer has acknowledged those writes.
+        // Do not clear the document first. If a graph node with this id was deleted earlier, the document may hold
+        // edges that a peer added before it learned of the deletion, and the peer has acknowledged those writes.
         let stamp = try tx.put(name, [.create, .set(field: typeField, value: new.type.canonical)] + fields)
         return (id, Reply(status: 201, stamp: stamp))
     }

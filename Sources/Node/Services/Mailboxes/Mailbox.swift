@@ -16,16 +16,16 @@ extension DocumentKind {
 /// | field | value |
 /// |---|---|
 /// | `owner` | 8 bytes: the coordinator, which assigns messages to clients as long as it is present |
-/// | `o/<log>` | 8 bytes: the packed time at which that log's node opened the mailbox; the earliest counts |
+/// | `o/<log>` | 8 bytes: the hybrid clock time at which that log's node opened the mailbox; the earliest counts |
 /// | `p/<log>/<node>`, plus `/<its log>` after a restart | `Settled`: taken or dropped messages; the union counts |
 /// | `d/<node>` | varint: how many messages that node has dropped because the mailbox was full; the sum counts |
 struct Mailbox: Sendable {
     /// One message, by its position in the log of this node.
     struct Entry: BitwiseCopyable, Sendable {
         let position: Int
-        /// The stamp's packed time.
+        /// The time part of the message's hybrid timestamp.
         let time: UInt64
-        /// XXH64 of the canonical names.
+        /// The XXH64 hashes of the sender's and the receiver's names, as the message's JSON spells them.
         let sender: UInt64
         let receiver: UInt64
         let type: MessageType
@@ -37,14 +37,15 @@ struct Mailbox: Sendable {
         static func hash(_ agent: Name) -> UInt64 { XXH64.hash(agent.bytes.span.bytes) }
     }
 
-    /// When the mailbox was opened, as a packed time; nil if it is not open. Earlier messages do not belong to it.
+    /// When the mailbox was opened, as a hybrid clock time; nil if it is not open. Earlier messages do not belong to
+    /// it.
     private(set) var opened: UInt64?
     /// The node that the document names as coordinator.
     private(set) var coordinator: ReplicaID?
     /// The messages that were taken or dropped, by log.
     private var settled: [ReplicaID: Settled] = [:]
     private(set) var dropped = 0
-    /// Messages addressed only to this agent, in stamp order.
+    /// Messages addressed only to this agent, in timestamp order.
     var direct: [Entry] = []
     var sent = 0
     var received = 0
@@ -119,7 +120,8 @@ extension Mailbox.Entry {
             hasCopies: hasCopies)
     }
 
-    /// Compares by stamp, or by position if the log no longer has one of the stamps.
+    /// Orders messages by hybrid timestamp. If the times are equal and the log no longer has the replica ids that break
+    /// the tie, orders them by log position.
     func isBefore(_ other: Self, _ tx: borrowing Transaction) -> Bool {
         guard time == other.time, min(position, other.position) >= tx.events.firstRemembered else {
             return (time, position) < (other.time, other.position)
@@ -129,7 +131,7 @@ extension Mailbox.Entry {
 }
 
 extension [Mailbox.Entry] {
-    /// Inserts a message in stamp order, which is nearly always at the end.
+    /// Inserts a message in timestamp order, which is nearly always at the end.
     mutating func insert(_ entry: Mailbox.Entry, _ tx: borrowing Transaction) {
         var at = count
         while at > 0, entry.isBefore(self[at - 1], tx) { at -= 1 }

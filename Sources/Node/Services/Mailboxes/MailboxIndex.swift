@@ -17,9 +17,9 @@ struct MailboxIndex: Sendable {
     private static let broadcastReceiverBytes = broadcastName.bytes
 
     private var boxes = ByteMap<Mailbox>()
-    /// The newest broadcasts, in stamp order.
+    /// The newest broadcasts, in timestamp order.
     private var broadcasts: [Mailbox.Entry] = []
-    /// The newest messages of all agents, including copies, in stamp order.
+    /// The newest messages of all agents, including copies, in timestamp order.
     private var past: [Mailbox.Entry] = []
     /// Messages before this log position have been indexed.
     private var end = 0
@@ -35,14 +35,15 @@ struct MailboxIndex: Sendable {
     private(set) var byType = Array(repeating: 0, count: MessageType.allCases.count)
     /// Messages that were not indexed because `maximumAgents` was reached.
     private(set) var unfiled = 0
-    /// Messages evicted to save memory before the coordinator dropped them.
+    /// The number of messages that this node evicted from an overfull mailbox's index to save memory, before the
+    /// mailbox's coordinator had dropped them.
     private(set) var forgotten = 0
 
     /// An upper bound on the waiting messages. It includes copies, and counts each broadcast once.
     var waitingCount: Int { directCount + broadcasts.count }
     var agentCount: Int { boxes.count }
     var droppedCount: Int { boxes.values.reduce(0) { $0 + $1.dropped } }
-    /// The newest messages, including copies, in stamp order.
+    /// The newest messages, including copies, in timestamp order.
     func history(_ tx: borrowing Transaction) -> ArraySlice<Mailbox.Entry> {
         past.suffix(tx.settings.mailboxHistory)
     }
@@ -61,10 +62,11 @@ struct MailboxIndex: Sendable {
         }
     }
 
-    /// Marks a mailbox as stale after a local write, so that the next decision in the same input sees the write.
+    /// Marks a mailbox for reloading after this node has written to its document, so that the next operation sees that
+    /// write without waiting for the change notification.
     mutating func note(_ agent: Name) { stale.note(agent) }
 
-    /// Rebuilds the index if the state was replaced.
+    /// Rebuilds the index if the node's whole state was replaced, for example by a snapshot.
     mutating func rebuild(_ tx: borrowing Transaction) {
         guard stale.isEverything else { return }
         stale = StaleDocuments()
@@ -156,7 +158,8 @@ struct MailboxIndex: Sendable {
         openCount += (mailbox.opened == nil ? 0 : 1) - (earlier.opened == nil ? 0 : 1)
         remove(at: place) { !tx.events.holds($0.position) || mailbox.isSettled($0, tx) }
         if boxes.values[place].direct.count <= tx.settings.mailboxSize { overfull.remove(agent) }
-        // During a rebuild, `end` is zero and all messages are indexed afterwards.
+        // Index the mailbox's messages again if some may be waiting again. Skip this during a rebuild (`end` is zero),
+        // which indexes all messages afterwards.
         if end > 0, mailbox.mayRestoreMessages(since: earlier) { fileAgain(for: key, at: place, tx) }
     }
 
@@ -199,7 +202,7 @@ struct MailboxIndex: Sendable {
         return boxes.index(of: key.span.bytes).map { boxes.values[$0] }
     }
 
-    /// An agent's waiting messages, including copies, in stamp order.
+    /// An agent's waiting messages, including copies, in timestamp order.
     mutating func waiting(for agent: Name, _ tx: borrowing Transaction) -> [Mailbox.Entry] {
         guard let mailbox = mailbox(of: agent, tx) else { return [] }
         let name = Mailbox.Entry.hash(agent)

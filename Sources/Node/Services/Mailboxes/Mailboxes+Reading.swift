@@ -27,7 +27,7 @@ extension Mailboxes {
         }
     }
 
-    /// The newest messages, or the first ones after `after`, in the order of their stamps.
+    /// The newest messages, or the first ones after `after`, in the order of their timestamps.
     func history(_ query: HistoryQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<Messages> {
         let run = query.run?.canonical
         let name = try query.agent.map(Self.key).map(Mailbox.Entry.hash)
@@ -69,7 +69,7 @@ extension Mailboxes {
         return stamp
     }
 
-    /// The messages with a correlation id, in the order of their stamps.
+    /// The messages with a correlation id, in the order of their timestamps.
     static func conversation(
         _ correlation: Name, _ page: Page<HybridTimestamp>, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Messages> {
@@ -99,8 +99,8 @@ extension Mailboxes {
 
     /// Reads the messages at the given positions that the caller may see, up to the size limit of a response.
     ///
-    /// Unlike a `Page`, the result is not cut short by the work limit: the messages are marked as taken, so any that
-    /// were omitted would be lost.
+    /// Unlike a `Page`, the result is not cut short when the request exceeds its CPU budget: the messages are marked as
+    /// taken, so any that were omitted would be lost.
     static func messages(_ positions: some Sequence<Int>, _ tx: borrowing Transaction) -> Response<Messages> {
         var (messages, bytes) = (Messages(), 0)
         for position in positions where bytes < Self.maximumTakenBytes {

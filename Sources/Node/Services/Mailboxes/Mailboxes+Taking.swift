@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// The input of a take, over HTTP or on `/ws`.
+/// The input of a request to take messages from a mailbox, over HTTP or on `/ws`.
 protocol TakeInput: JSONRecord {
     var type: MessageType? { get }
     var most: Int { get }
@@ -101,8 +101,9 @@ extension Mailboxes {
         if case .peer(let peer, let number) = tx.call.client {
             return reserve(input, context, for: Reservations.Request(peer: peer, number: number), &tx)
         }
-        // On a retry, the core runs the request locally if `locate` returned nil. The handler cannot wait in that case,
-        // so return an empty proposal and let `confirm` wait.
+        // This node is not the coordinator, or the long poll has nothing to take. That happens when a forwarded request
+        // is retried and `locate` returns nil. The handler cannot start waiting at that point, so return an empty
+        // reservation, for which `confirm` waits.
         guard coordinator(of: agent, tx) == tx.cluster.me, !mustWait(input, for: agent, tx) else {
             return .proposed([:])
         }
@@ -120,7 +121,8 @@ extension Mailboxes {
             for entry in context.dropped { dropped.advance(entry.log, to: entry.sequence) }
             let found = select(input.most, of: input.type, for: agent, except: dropped, tx)
             entries = Self.names(of: found.chosen, tx)
-            // This write also announces the coordinator to all nodes.
+            // Drop the oldest messages if the mailbox is overfull. `settle` also names this node as the coordinator in
+            // the mailbox's document, so that all nodes learn of it.
             settle(agent, found.waiting, taken: [], dropped: found.excess, &tx)
         }
         if !entries.isEmpty {
@@ -141,11 +143,12 @@ extension Mailboxes {
         guard let agent = try Context.of(tx)?.agent, tx.cluster.canDecide,
             reserved.allSatisfy({ tx.events.hasRead($0) })
         else { return nil }
-        // Nothing was reserved, or the long poll's client is closing. Going back to waiting releases any reservation,
-        // and ends immediately if the client has closed its side or timed out.
+        // Go back to waiting if nothing was reserved, or if the client of a long poll is disconnecting and would lose
+        // the messages. That releases any reservation, and the wait ends at once if the client has closed or timed out.
         guard !reserved.isEmpty, !(input.waitMs > 0 && tx.call.isClosing) else { return Self.wait(input, for: agent) }
         let waiting = index.waiting(for: agent, tx)
-        // This leaves out messages that another client has taken meanwhile, or that the log has dropped.
+        // Keep the reserved messages that are still waiting. Another client may have taken some in the meantime, or
+        // retention may have dropped them from the log.
         let chosen = Self.inOrder(waiting, nil, tx).filter { reserved.contains(tx.events.name(ofEntryAt: $0.position)) }
         guard chosen.isEmpty else {
             return try hand(Selection(waiting: waiting, chosen: chosen, excess: []), of: agent, &tx)
@@ -169,7 +172,8 @@ extension Mailboxes {
         guard tx.caller.may(.act, .agent, key.span.bytes) else {
             throw .forbidden("the grant `act agent \(agent.shown)` is needed to take these messages; nothing was taken")
         }
-        // Copy the messages first, because the write may make the log drop its oldest entries.
+        // Copy the messages before marking them as taken. That appends to the log, which may then drop its oldest
+        // entries, including these messages.
         let messages = Self.messages(found.chosen.map(\.position), tx)
         settle(agent, found.waiting, taken: found.chosen, dropped: found.excess, &tx)
         return messages
@@ -211,8 +215,8 @@ extension Mailboxes {
             .sorted { $0.priority > $1.priority }
     }
 
-    /// Selects messages that are not reserved for another client. Skips entries up to `dropped`, which the client's
-    /// node no longer holds.
+    /// Selects up to `most` waiting messages that are not reserved for another client. Skips the log entries up to
+    /// `dropped`, which retention has already removed at the client's node.
     private mutating func select(
         _ most: Int, of type: MessageType?, for agent: Name, except dropped: VersionVector = VersionVector(),
         _ tx: borrowing Transaction
@@ -222,7 +226,8 @@ extension Mailboxes {
         let reserved = reservations.entries(of: agent)
         func isFree(_ entry: Mailbox.Entry) -> Bool {
             guard !reserved.isEmpty else { return true }
-            // Check the message's duplicates too. One with a lower stamp may have replaced the copy that was reserved.
+            // A message is also reserved if one of its duplicates is. A duplicate with an earlier timestamp may have
+            // arrived and replaced the copy that was reserved.
             let copies = entry.hasCopies ? tx.events.copies(of: entry.position) : []
             return !([entry.position] + copies).contains { reserved.contains(tx.events.name(ofEntryAt: $0)) }
         }
@@ -261,8 +266,8 @@ extension Mailboxes {
             for (log, entries) in finished.sorted(by: { $0.key < $1.key }) {
                 let sequences = entries.map(\.sequence)
                 var settled = receipts.own(for: log, tx)
-                // Settle everything from the mailbox's opening through `end`, except the messages that still wait.
-                // Entries before the opening stay unsettled, because another node may have opened the mailbox earlier.
+                // Mark this log's entries as done from the mailbox's opening through `end`, except the messages that
+                // still wait. Earlier entries stay unmarked, because another node may have opened the mailbox earlier.
                 let opened = tx.events.firstSequence(of: log, from: index.mailbox(of: agent, tx)?.opened ?? 0)
                 let first = settled.through == 0 ? opened : min(opened, settled.through + 1)
                 var known = Settled()
@@ -271,8 +276,8 @@ extension Mailboxes {
                     known.tried(sequence, attempt: 0, from: first)
                 }
                 known.pass(end, from: first)
-                // Settle each message explicitly, because it can precede `first`: a merge can advance a log's floor
-                // past entries that are still held.
+                // Also mark each taken or dropped message individually, because it can precede `first`: merging a
+                // peer's state can move the recorded start of a log past entries that this node still stores.
                 for sequence in sequences { known.pass(sequence, from: sequence) }
                 settled.merge(known)
                 changes += receipts.changes(storing: settled, for: log, tx)

@@ -110,7 +110,8 @@ package struct Mailboxes: Service {
         var changes: [DocumentMap.Change] = [
             .create, .set(field: Mailbox.openedPrefix + "\(tx.cluster.myLog)") { $0.append(littleEndian: time) },
         ]
-        // A node that is catching up may not know that there is a coordinator.
+        // Name a coordinator, unless this node is still catching up: it might then overwrite a coordinator that it has
+        // not learned of yet.
         if !tx.cluster.isCatchingUp {
             changes.append(Self.setCoordinator(tx.cluster.coordinator(of: agent.text, preferred: nil)))
         }
@@ -145,7 +146,8 @@ package struct Mailboxes: Service {
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .opened(let session, let name?):
-            // The stream of an adapter carries no direct messages.
+            // Open an agent's mailbox when it connects. Skip the event streams of protocol adapters, which carry no
+            // direct messages.
             guard let form = tx.clients.sessions[session]?.form, form != .adapterStream, !tx.cluster.isCatchingUp,
                 let agent = try? Self.key(of: name)
             else { return }
@@ -181,7 +183,7 @@ package struct Mailboxes: Service {
         if receiver == MailboxIndex.broadcastName {
             agents = tx.clients.sessions.agentNames.filter { !json[view.agent].elementsEqual($0.canonical) }
         }
-        // One frame for all clients on `/ws`, and one for all event streams.
+        // Encode the message once for all WebSocket clients, and once for all clients of server-sent events.
         var frames: [Sessions.Form: Connections.Frame] = [:]
         for session in agents.flatMap({ tx.clients.sessions.ids(of: $0) }) {
             guard let form = tx.clients.sessions[session]?.form, form != .adapterStream,

@@ -25,7 +25,8 @@ extension GroupDecider {
 
     mutating func ack(_ key: EntryKey, by node: ReplicaID, into effects: inout [Effect]) {
         guard let item = items[key] else {
-            // Remember the acknowledgement, so that this node does not retry the entry after a takeover.
+            // This node does not coordinate the entry. Remember the acknowledgement anyway, so that it does not deliver
+            // the entry again if it later becomes the coordinator.
             guard !isSettled(key), acked.insert(key).inserted else { return }
             ackedOrder.append(key)
             while ackedOrder.count > Self.maximumAcked {
@@ -36,8 +37,8 @@ extension GroupDecider {
         }
         counters.acked += 1
         guard item.wasTried else {
-            // The entry has not been handed out yet. Settling it now would also settle earlier entries, so remember the
-            // acknowledgement and skip the entry when it comes up.
+            // The entry has not been handed out yet. Progress is a high-water mark, so recording it as done now would
+            // also skip earlier entries. Remember the acknowledgement, and skip the entry when its turn comes.
             if acked.insert(key).inserted { ackedOrder.append(key) }
             return
         }
@@ -46,7 +47,7 @@ extension GroupDecider {
         if mine[key.log]?.settle(key.sequence) == true { dirty.insert(key.log) }
     }
 
-    /// Settles an entry that will not be delivered again.
+    /// Records an entry as done, so that it is not delivered again.
     mutating func finish(_ key: EntryKey, into effects: inout [Effect]) {
         guard let item = items[key] else {
             if mine[key.log]?.settle(key.sequence) == true { dirty.insert(key.log) }
@@ -105,7 +106,8 @@ extension GroupDecider {
             guard let item = items[deadline.key], item.due == deadline.due, case .assigned(let consumer) = item.state
             else { continue }
             counters.missedDeadlines += 1
-            // Revoke explicitly, because the clock of the consumer's node may differ.
+            // Tell the consumer's node to give up the event. It has its own timer for the deadline, but its clock may
+            // differ from this node's.
             effects.append(.send(consumer.node, .revoke(deadline.key, attempt: item.attempt)))
             takeBack(deadline.key, from: consumer.node, delayMs: 0, now: now, into: &effects)
         }

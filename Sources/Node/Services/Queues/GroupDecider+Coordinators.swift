@@ -8,8 +8,8 @@ extension GroupDecider {
             .union(view.orphans).union(view.writers.keys).sorted()
     }
 
-    /// Whether any node has settled an entry. An entry is *settled* once it needs no further delivery, for example
-    /// because it was acknowledged.
+    /// Whether any node has recorded an entry as *settled*: it needs no further delivery, for example because it was
+    /// acknowledged.
     func isSettled(_ key: EntryKey) -> Bool {
         mine[key.log]?.isSettled(key.sequence) == true || others[key.log]?.isSettled(key.sequence) == true
     }
@@ -28,7 +28,8 @@ extension GroupDecider {
         return joined
     }
 
-    /// The node that coordinates the entries of a log that have never been delivered; nil if there is currently none.
+    /// The node that is responsible for the first delivery of a log's entries: the log's writer, or the node that took
+    /// over from it. Nil if there is currently none.
     mutating func coordinator(ofLog log: ReplicaID) -> ReplicaID? {
         if let known = coordinators[log] { return known }
         let found = findCoordinator(of: log)
@@ -48,7 +49,8 @@ extension GroupDecider {
         return view.present.max { (weight($0), $0) < (weight($1), $1) }
     }
 
-    /// Rendezvous hashing: when a member joins or leaves, no log moves between two other members.
+    /// Returns a function that gives each node a weight for this group and log. The node with the highest weight takes
+    /// over the log. This is rendezvous hashing: when a member joins or leaves, no log moves between two other members.
     private func weights(for log: ReplicaID) -> (ReplicaID) -> UInt64 {
         let name = XXH64.hash(Array(group.utf8).span.bytes)
         return { XXH64.avalanche(name ^ XXH64.avalanche(log.rawValue ^ XXH64.avalanche($0.rawValue))) }
@@ -88,7 +90,7 @@ extension GroupDecider {
 
     // MARK: - Progress
 
-    /// Records an attempt by this node.
+    /// Records in this node's progress that it has made this delivery attempt for an entry.
     mutating func note(_ key: EntryKey, _ attempt: UInt32) {
         adopt(key.log)
         mine[key.log, default: Settled()].tried(key.sequence, attempt: attempt, from: first(of: key.log))
@@ -168,9 +170,9 @@ extension GroupDecider {
         }
     }
 
-    /// Whether this node's record of a log is redundant: it coordinates none of the entries, and another node's record
-    /// includes its own. Of two equal records, the writer's is kept, or else the one with the higher node id. Otherwise
-    /// both nodes could remove theirs at the same time.
+    /// Whether this node's progress record for a log is redundant: it coordinates none of the entries, and another
+    /// node's record includes its own. Of two equal records, the one of the log's writer is kept, or else the one with
+    /// the higher node id. Without that rule, both nodes could remove theirs at the same time.
     private mutating func isObsolete(_ log: ReplicaID) -> Bool {
         guard view.writer(of: log) != view.me, coordinator(ofLog: log) != view.me, let own = mine[log]?.untried,
             mine[log]?.open.contains(where: { $0.attempt > 0 }) == false

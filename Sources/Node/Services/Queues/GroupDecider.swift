@@ -11,7 +11,8 @@ struct ClusterView: Equatable, Sendable {
     var orphans: Set<ReplicaID> = []
     /// Whether this side of a partition sees more than half of the cluster.
     var hasMajority = false
-    /// The log that this node currently writes. Entries in its earlier logs may have been delivered before the restart.
+    /// The log that this node currently writes. A node can start a new log when it restarts, and entries of its earlier
+    /// logs may already have been delivered.
     var log = ReplicaID(0)
     /// Maps each log to the node that wrote it, if their ids differ.
     var writers: [ReplicaID: ReplicaID] = [:]
@@ -51,8 +52,8 @@ struct GroupDecider: Sendable {
     static let window = 512
     /// The maximum number of entries that are handed out and unacknowledged.
     static let maximumOpen = 4_096
-    /// A takeover raises the attempt number to a multiple of this, so the remainder is the count of attempts since the
-    /// takeover.
+    /// When a node takes over an entry from another coordinator, it raises the entry's attempt number to a multiple of
+    /// this. The remainder is thus the number of attempts since the last takeover.
     static let takeoverStep: UInt32 = 1_000
     /// The maximum number of remembered acknowledgements for entries that this node does not coordinate.
     static let maximumAcked = 4_096
@@ -60,7 +61,8 @@ struct GroupDecider: Sendable {
     enum Input {
         /// An entry that belongs to the group is at this log position.
         case found(EntryKey, position: Int, affinity: Affinity = .none)
-        /// Settle this entry without delivering it: it does not belong to the group, or has become a dead letter.
+        /// Record this entry as done without delivering it: it does not belong to the group, or has become a dead
+        /// letter.
         case void(EntryKey)
         /// Retention has dropped the entries of this log before the given sequence number.
         case dropped(ReplicaID, before: UInt64)
@@ -73,7 +75,7 @@ struct GroupDecider: Sendable {
         case received(GroupMessage, from: ReplicaID)
         /// The members or the logs have changed.
         case clusterChanged(ClusterView)
-        /// The stored progress in one log, by node.
+        /// The progress records that the group's document has for one log, keyed by the node that wrote each.
         case progress(ReplicaID, [ReplicaID: Settled])
         case tick
     }
@@ -94,14 +96,15 @@ struct GroupDecider: Sendable {
         case exhausted
     }
 
-    /// An unsettled entry that this node coordinates.
+    /// A log entry that this node coordinates and that still has to be delivered or acknowledged.
     struct Item: Sendable {
         let position: Int
         let affinity: Affinity
         var attempt: UInt32
         var state = State.waiting
         var due: Instant?
-        /// Whether the entry is recorded as open in this node's progress. False until its first delivery or a takeover.
+        /// Whether this node's progress record lists the entry as unacknowledged. False until its first delivery, or
+        /// until this node takes it over from another coordinator.
         var wasTried: Bool
         /// Whether this attempt was sent again over a new link.
         var wasResent = false
@@ -115,7 +118,8 @@ struct GroupDecider: Sendable {
         let id: ConsumerID
         var limit: Int
         var inFlight = 0
-        /// The consumer's estimated free capacity. Other coordinators assign events to it, too.
+        /// An estimate of how many more events the consumer accepts. It is not exact, because other coordinators assign
+        /// events to the same consumer.
         var credit: Int
     }
 
@@ -147,7 +151,8 @@ struct GroupDecider: Sendable {
     var options: GroupOptions
     var view: ClusterView
     var items: [EntryKey: Item] = [:]
-    /// The number of items that were never assigned. `fresh` has them in log order, and may also have removed items.
+    /// The number of items that were never assigned to a consumer. The queue `fresh` lists them in log order, but may
+    /// also contain keys that have since been removed from `items`.
     var freshCount = 0
     var fresh = ChunkedQueue<EntryKey>()
     /// Items to retry, sorted by descending log position so that the oldest can be popped from the end.
@@ -305,8 +310,8 @@ struct GroupDecider: Sendable {
 
     // MARK: - Handing out
 
-    /// Hands out waiting entries while consumers have capacity. `isWanted` returns whether the entry at a position is
-    /// still held, and is still the canonical copy of its event.
+    /// Assigns waiting entries to consumers while they have capacity. `isWanted` returns whether the entry at a log
+    /// position should still be delivered: it is still stored, and is not a duplicate of another event.
     mutating func handOut(now: Instant, isWanted: (Int) -> Bool, into effects: inout [Effect]) {
         guard !consumers.isEmpty else { return }
         while let key = nextWaiting(isWanted, into: &effects), var item = items[key],
@@ -324,7 +329,8 @@ struct GroupDecider: Sendable {
             (item.state, item.due, item.wasTried, item.wasResent) = (.assigned(consumer), due, true, false)
             items[key] = item
             note(key, item.attempt)
-            // Write a takeover immediately, so that other nodes learn of it before they also take over.
+            // This node has taken over the entry from another coordinator. Write the progress without the usual delay,
+            // so that other nodes learn of this before they also take it over.
             if item.attempt >= Self.takeoverStep { isUrgent = true }
             counters.delivered += 1
             if item.attempt > 1 { counters.redelivered += 1 }

@@ -45,14 +45,14 @@ struct LocalConsumers: Sendable {
         /// The client's connection is applying backpressure.
         var isFull = false
         var inFlight = 0
-        /// For `onceSent`: `leaving` has the events that the pending `notify` covers, and `following` those sent after
-        /// it.
+        /// For consumers whose events are acknowledged once they are written to the socket (`AckMode.onceSent`).
+        /// `leaving` has the events of the socket write that is being awaited, and `following` those sent after it.
         var leaving: [EntryKey] = []
         var following: [EntryKey] = []
         /// Coordinators whose events were rejected and that wait for capacity, in order.
         var waiting: [ReplicaID] = []
-        /// Coordinators that set this consumer's credit to zero after a rejection, and need an update once it has
-        /// capacity.
+        /// Coordinators that assume this consumer is full because it rejected one of their events. They must be told
+        /// when it has capacity again.
         var underestimating: Set<ReplicaID> = []
     }
 
@@ -100,7 +100,8 @@ struct LocalConsumers: Sendable {
     ) {
         // The event was already acknowledged, but the acknowledgement is in transit or was lost. Send it again.
         if recentKeys.contains(key) { return effects.append(.send(coordinator, .ack(key))) }
-        // The assignment is a duplicate, or its coordinator is unaware of another coordinator's attempts.
+        // A local consumer has already failed this attempt or a later one: the assignment is a duplicate, or its
+        // coordinator is unaware of another coordinator's attempts. Return it with the last attempt number.
         if deliveries[key] == nil, let last = failed[key], attempt <= last {
             return effects.append(.send(coordinator, .nack(key, attempt: last, delayMs: 0)))
         }
@@ -111,7 +112,8 @@ struct LocalConsumers: Sendable {
         if let known = deliveries[key] {
             guard known.attempt < attempt else { return }
             if known.session == session {
-                // Only the coordinator has changed. The consumer already has the event.
+                // The same consumer already has the event, so do not send it again. Only update its coordinator,
+                // attempt number and deadline.
                 deliveries[key]?.coordinator = coordinator
                 deliveries[key]?.attempt = attempt
                 deliveries[key]?.until = until
@@ -185,7 +187,8 @@ struct LocalConsumers: Sendable {
         return true
     }
 
-    /// Acknowledges the events sent to this session before the last `notify`, which have now left this process.
+    /// Called when a session's pending output has been written to its socket. Acknowledges the events in that output,
+    /// and waits for the next write if more events were sent in the meantime.
     mutating func emptied(_ session: SessionID, into effects: inout [Effect]) {
         guard let consumer = consumers[session], !consumer.leaving.isEmpty else { return }
         consumers[session]?.leaving = consumer.following

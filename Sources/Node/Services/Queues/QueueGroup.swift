@@ -7,7 +7,8 @@ struct QueueGroup: Sendable {
     /// The allowance for clock skew: an entry stamped up to this long before the group's creation can still belong to
     /// it.
     private static let clockDifferenceMs: UInt64 = 60_000
-    /// The minimum interval between progress writes, and their maximum rate.
+    /// Limits on writing the group's progress to its document: the minimum interval in milliseconds, and the maximum
+    /// average bytes per millisecond.
     static let writeMs: UInt64 = 100
     static let writeBytesPerMs = 32
 

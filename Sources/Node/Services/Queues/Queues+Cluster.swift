@@ -36,8 +36,9 @@ extension Queues {
             guard node != new.me, !new.present.contains(node) else { continue }
             let since = absentSince[log] ?? now
             absent[log] = since
-            // A known member has already timed out, so wait only for its last acknowledgements to reach the other
-            // nodes. Wait longer for an unknown writer, because gossip about it may still be in transit.
+            // Choose how long to wait before another node takes over this log. A known member has already been declared
+            // gone, so wait only for its last acknowledgements to reach the other nodes. Wait longer for an unknown
+            // writer, because gossip about it may still be in transit.
             let isKnown = tx.cluster.member(node) != nil
             let waitMs = isKnown ? profile.gossipIntervalMs * 2 : profile.suspicionMinMs
             let due = max(since.advanced(milliseconds: waitMs), settledAt)

@@ -84,7 +84,8 @@ extension Queues {
         if !stale.isEmpty { readGroups(&tx) }
         guard let group = groups[name] else { return try make(name, filter, overrides, &tx) }
         if group.filter == filter, overrides.conflict(with: group.options) == nil { return }
-        // The errors below reveal the group's filter or options.
+        // The request conflicts with the existing group. The error message reveals the group's filter or options, so
+        // first check that the caller may see them.
         try checkMayChange(name, tx)
         try tx.check(.read, .group, Name(name))
         guard group.filter == filter else {
@@ -118,7 +119,8 @@ extension Queues {
             throw .conflict(
                 "the limit of \(groups.count) groups is reached; delete an unused one")
         }
-        // Include logs that have ended, which the ordinary version vector omits. Their entries also predate the group.
+        // Store the current version vector as the group's starting point. Include the logs that are no longer written,
+        // which the ordinary vector omits, because their entries also predate the group.
         var since: [UInt8] = []
         tx.events.vectorWithEndedLogs.encode(into: &since)
         try tx.put(
@@ -179,7 +181,8 @@ extension Queues {
     private mutating func ackCopies(
         of key: EntryKey, id: UUID, in name: String, _ tx: inout Transaction
     ) {
-        // Retention may have dropped this copy and not the others.
+        // Find the acknowledged copy by the event's id. A lookup by `key` would fail if retention has dropped that
+        // copy, while its duplicates may still be stored.
         let positions = tx.events.index.positions(of: id)
         guard positions.count > 1,
             let position = positions.first(where: {

@@ -20,7 +20,8 @@ extension Queues {
         var letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
         var isDone = Self.isDeadLetter(at: position, on: nil, tx)
         if !isDone, let known = tx.events.position(of: letterID) {
-            // Either another node published it first, or a client computed the id and used it for its own event.
+            // An event with the dead letter's id exists. Either another node published the letter first, or a client
+            // used that id for its own event, in which case the letter needs a new id.
             isDone = Self.isDeadLetter(at: known, on: topic, tx)
             if !isDone { letterID = tx.newID() }
         }
@@ -43,7 +44,8 @@ extension Queues {
                 return nil
             }
             var failure = post(with: Self.event(at: position, tx), &tx)
-            // The event may be too large or too deep to be wrapped.
+            // If the letter was refused, the embedded event may have made it too large or too deeply nested. Try again
+            // without the event.
             if let status = failure?.status, status < 500 { failure = post(with: .null, &tx) }
             if let failure {
                 tx.log(.warning, "group \(name): cannot write a dead letter (\(failure.message))")

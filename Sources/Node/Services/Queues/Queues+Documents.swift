@@ -67,7 +67,8 @@ extension Queues {
         let logs = Set(progress.keys).union(groups[name]?.decider.written.keys.map { $0 } ?? [])
         for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &tx) }
         guard isNewer else { return }
-        // More log entries may now belong to the group.
+        // The group's starting point has changed, so earlier entries may now belong to it. Discard the buffered entries
+        // and scan the log again.
         groups[name]?.decider.startOver()
         decide(name, .clusterChanged(view), &tx)
     }
@@ -114,7 +115,8 @@ extension Queues {
         dropCount += 1
         for (session, consumer) in group.consumers.consumers.sorted(by: { $0.key < $1.key }) {
             tx.clients.presence.leave(session, name)
-            // An adapter rejoins by itself.
+            // Tell the client that the group was deleted, unless it consumes through a protocol adapter, which rejoins
+            // the group by itself.
             guard consumer.acks != .byAdapter else { continue }
             tx.clients.send("left", to: session) { out in
                 out.append(member: "group", canonical: JSONText.canonical(name))

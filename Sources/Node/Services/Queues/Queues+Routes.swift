@@ -257,7 +257,8 @@ private struct GroupView: JSONView {
         }
         logs = known.map { log in
             let settled = decider.joined(log)
-            // If both sides of a partition created the group, earlier entries can join it when the partition heals.
+            // Report progress only up to the first entry that the group has not reached. There can be such a gap below
+            // the high-water mark if both sides of a partition created the group, with different starting points.
             let through = min(settled.through, settled.next(from: decider.first(of: log)) - 1)
             return Progress(
                 log: log, coordinator: decider.coordinator(ofLog: log), through: through, open: settled.open.count)

@@ -8,7 +8,8 @@ import Kit
 extension Queues {
     /// Limits the log positions scanned per loop iteration, to keep iterations short.
     private static let scannedPerTurn = 1_024
-    /// The step budget per loop iteration for offering new events to groups. All other work gets the same budget again.
+    /// The CPU budget per loop iteration for matching new events to groups, in `Meter` steps. Deliveries, scans and
+    /// dead letters share a second budget of the same size.
     private static let stepsPerTurn = Meter.stepsPerUnit / 2
 
     package mutating func advance(_ tx: inout Transaction) {
@@ -17,8 +18,8 @@ extension Queues {
         advance(&adapter, &tx)
     }
 
-    /// Performs all work that is due. The first call with an adapter disables the core's own call, so the adapter must
-    /// then call this in each of its own `advance` calls.
+    /// Performs all work that is due. Once a protocol adapter has called this, the overload without an adapter does
+    /// nothing, so the adapter must call this from each of its own `advance` calls.
     package mutating func advance(_ adapter: inout some ConsumerAdapter, _ tx: inout Transaction) {
         if !hasAdapter { hasAdapter = type(of: adapter) != NoAdapter.self }
         followNodeID(tx)
@@ -133,7 +134,8 @@ extension Queues {
                     send(.reject(key, attempt: attempt, session, isGone: true), of: name, to: node)
                     continue
                 }
-                // A coordinator that has just started may not have read the progress of others yet.
+                // If the group is already done with this event, acknowledge it instead of delivering it again. A
+                // coordinator that has just started may not have replicated the other nodes' progress yet.
                 guard groups[name]?.decider.isSettled(key) == false else {
                     send(.ack(key), of: name, to: node)
                     continue
@@ -164,7 +166,8 @@ extension Queues {
         var effects: [GroupDecider.Effect] = []
         func isWanted(_ position: Int) -> Bool {
             guard tx.events.holds(position), tx.events.index.isCanonical(position) else { return false }
-            // A node that was restored from an old backup can find events before it learns that their log has expired.
+            // Skip the events of logs that were declared expired. A node that was restored from an old backup may have
+            // queued such events before it learned of the expiry.
             let entry = tx.events.name(ofEntryAt: position)
             return !Receipts.isExpired(entry.log, entry.sequence, tx)
         }
@@ -219,7 +222,7 @@ extension Queues {
 
     // MARK: - Delivering
 
-    /// Sends assigned events to their local consumers. Events that this node has not read yet stay queued.
+    /// Sends assigned events to their local consumers. Events that this node has not replicated yet stay queued.
     private mutating func deliver(
         _ name: String, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
@@ -246,8 +249,9 @@ extension Queues {
                 update(name, &tx) { _ = $0.nack(key, delayMs: 0, into: &$1) }
                 continue
             }
-            // The consumer's grants were checked against the group's filter when it joined. They may not cover a dead
-            // letter, or a different filter that the group got when a partition healed.
+            // Return the event if the consumer may not read it. Its grants were checked against the group's filter when
+            // it joined, but they may not cover a dead letter, or a different filter that the group got when a
+            // partition healed.
             guard tx.events.isReadable(position, for: tx.clients.caller(of: delivery.session)) else {
                 update(name, &tx) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
                 continue
@@ -288,7 +292,7 @@ extension Queues {
 
     // MARK: - Scanning the log
 
-    /// Offers newly read events to the groups whose filters match them.
+    /// Offers newly applied events to the groups whose filters match them.
     private mutating func offerArrived(
         _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
@@ -390,7 +394,7 @@ extension Queues {
 }
 
 extension LogReader {
-    /// The position of an event; nil if it has not been read yet, or is no longer held.
+    /// The log position of an event; nil if this node has not applied it yet, or no longer stores it.
     package func position(of key: EntryKey) -> Int? { eventPosition(log: key.log, sequence: key.sequence) }
 
     func entryKey(at position: Int) -> EntryKey {

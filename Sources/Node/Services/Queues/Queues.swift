@@ -42,15 +42,17 @@ package struct Queues: Service {
 
     /// Groups whose documents have changed.
     var stale = StaleDocuments()
-    /// Events read since the last `advance`.
+    /// Events applied since the last `advance`.
     var arrived: [AppliedEvent] = []
-    /// Messages to this node, and frames for other nodes.
+    /// `inbox` has the group messages that this node has yet to process, and `outbox` the encoded frames that it has
+    /// yet to send to each peer.
     var inbox: [(from: ReplicaID, group: String, message: GroupMessage)] = []
     var outbox: [ReplicaID: [[UInt8]]] = [:]
 
     /// Groups with activity since the last `advance`.
     var touched: Set<String> = []
-    /// Groups with undelivered events, and the end of the log at the last delivery attempt.
+    /// The groups with events that are assigned to local consumers but not sent yet. `undeliveredEnd` is where the log
+    /// ended at the last attempt to send them.
     var undelivered: Set<String> = []
     var undeliveredEnd = 0
     /// The work budget of this loop iteration for deliveries, scans and dead letters.
@@ -61,7 +63,8 @@ package struct Queues: Service {
     var groupsDue: Instant?
     /// State has changed outside of `advance`.
     var isDue = true
-    /// This node is catching up or stale. It may not know which events are settled, so it hands none out.
+    /// This node is catching up with its peers, for example after an absence. It may not know which events were
+    /// acknowledged, so it delivers none.
     var isPaused = false
 
     private static let noNode = ReplicaID(0)
@@ -73,7 +76,7 @@ package struct Queues: Service {
     /// The change counts of members and logs at the time `view` was computed.
     var seenMembers = -1
     var seenLogs = -1
-    /// `past` has the totals of deleted groups.
+    /// Counters for metrics. `past` has the totals of deleted groups.
     var counters = (
         frames: 0, malformed: 0, scanned: 0, progressWrites: 0, progressBytes: 0, ignored: 0,
         past: GroupDecider.Counters()
@@ -87,7 +90,7 @@ package struct Queues: Service {
         let earlier = exchange(&self, with: Queues())
         (view.me, temporaryPrefix, hasAdapter) = (tx.cluster.me, earlier.temporaryPrefix, earlier.hasAdapter)
         (counters, expiredCount, dropCount) = (earlier.counters, earlier.expiredCount, earlier.dropCount + 1)
-        // Messages that arrived before the first id remain valid.
+        // If this is the node's first id, keep the messages that arrived before it was assigned.
         if earlier.view.me == Self.noNode { (inbox, dropCount) = (earlier.inbox, 0) }
     }
 
@@ -110,7 +113,8 @@ package struct Queues: Service {
     func checkOwner(of name: String, _ tx: borrowing Transaction) throws(NodeError) {
         guard let rest = temporaryPrefix.flatMap(name.dropping(prefix:)) else { return }
         let agent = String(rest[..<(rest.lastIndex(of: "/") ?? rest.endIndex)])
-        // A name that starts with `~` is a hash, which could belong to any agent. Require the grant for all agents.
+        // An agent part that starts with `~` is a hash of the agent's name, so the owner is unknown. In that case,
+        // require the grant to act as any agent.
         try tx.check([agent.hasPrefix("~") ? Need.all(.act, .agent, ">") : Need.act(as: Name(agent))])
     }
 

@@ -14,7 +14,8 @@ package struct Replies: Service {
     private static let timeouts = JSONType<Int>.integer(1...600_000)
     private static let sweepMs: UInt64 = 1_000
 
-    /// Shared by the requests that wait for the same reply. Deallocated when the last of them ends for any reason.
+    /// Holds a reply once it has arrived. All requests that wait for the same reply share one instance, which is
+    /// deallocated when the last of them ends for any reason.
     private final class Arrival: @unchecked Sendable {
         var event: AppliedEvent?
     }
@@ -25,7 +26,7 @@ package struct Replies: Service {
 
     /// The replies that requests are waiting for, by `Pending.key`.
     private var expected: [Name: Expected] = [:]
-    /// The time of the next sweep of deallocated arrivals.
+    /// When to next remove the entries of `expected` for which no request is waiting any more.
     package private(set) var wake: Instant?
 
     private struct Options: JSONRecord {
@@ -115,7 +116,8 @@ package struct Replies: Service {
                 request.hasOwnTopic = true
             }
         }
-        // If the client repeats a request with the same id, the reply may have arrived already.
+        // Publish the request. Status 200 means that an event with this id already existed, so the client is retrying
+        // and the reply may have arrived already. Look for it before waiting.
         if try tx.posting.post(event.encoded().span.bytes).status == 200 {
             let candidates = tx.events.index.candidates(trace: request.correlation.canonical.span.bytes)
             let replies = try Self.replies(to: request, among: candidates, tx)
@@ -144,7 +146,8 @@ package struct Replies: Service {
     private static func isTopicUsed(_ request: Pending, _ tx: borrowing Transaction) -> Bool {
         var since: HybridTimestamp?
         if let position = tx.events.position(of: request.id) {
-            // Without the stored request, a retry cannot be distinguished from another client's request.
+            // Retention has dropped the earlier request with this id, so a retry cannot be distinguished from another
+            // client's request. Assume that the topic is in use.
             guard tx.events.holds(position) else { return true }
             since = tx.events.stamp(at: position)
         }

@@ -123,7 +123,8 @@ struct VoteState: JSONView {
     private var counted: [Ballot] {
         guard let result else { return ballots }
         guard result.atMs >= terms.deadlineMs else { return result.ballots }
-        // A damaged disk may have lost a ballot that the result still has.
+        // Count all ballots, plus any that only the stored result lists, since a damaged disk may have lost a ballot's
+        // own field.
         let known = Set(ballots.map(\.key))
         return ballots + result.ballots.filter { !known.contains($0.key) }
     }

@@ -17,7 +17,8 @@ struct TurnDecider: Sendable {
         case due(UInt64)
         /// The holder of the turn has sent this many messages.
         case spoke(Int)
-        /// A majority has stored the proposal, or the chat is no longer strict.
+        /// Confirms a proposed turn. In a chat with the rule `strict`, a turn starts as a proposal and takes effect
+        /// once a majority of the nodes has stored it, or the rule is turned off.
         case confirm
         case ask(Name, priority: Int)
         /// Grants the turn to an agent; nil means the next agent in the queue.
@@ -53,7 +54,8 @@ struct TurnDecider: Sendable {
         (self.chat, self.state, self.cluster) = (chat, state, cluster)
     }
 
-    /// Whether the chat is strict and this node cannot reach a majority. In that case, it does not expire turns.
+    /// Whether the chat's rules require a majority of the nodes (`strict`) and this node cannot reach one. In that
+    /// case, it does not expire turns.
     var lacksMajority: Bool { state.rules.strict && !cluster.majority.isHere }
 
     mutating func handle(_ input: Input, into effects: inout [Effect]) throws(NodeError) {
@@ -92,7 +94,8 @@ struct TurnDecider: Sendable {
     // MARK: - Commands
 
     private mutating func ask(_ agent: Name, _ priority: Int, into effects: inout [Effect]) throws(NodeError) {
-        // A minority must not even confirm a turn, because the majority may have moved on.
+        // If the chat requires a majority, check for one before recognizing a retry. A node in a minority must not tell
+        // an agent that it still has the turn, because the majority may have given it to another agent.
         if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
         // The agent already has the turn, so treat this as a retry.
         if let granted = state.granted, granted.agent == agent { return }
@@ -237,7 +240,8 @@ struct TurnDecider: Sendable {
 
     private mutating func confirm(into effects: inout [Effect]) {
         guard let proposal = state.proposal else { return }
-        // Another node made the proposal. Propose it again with this node's token, which a majority must also store.
+        // The proposed turn came from another node. Propose it again under this node's own fencing token, which a
+        // majority must also store before the turn takes effect.
         if proposal.node != cluster.me, state.rules.strict {
             return give(proposal.agent, by: proposal.proposer, into: &effects)
         }
@@ -253,7 +257,8 @@ struct TurnDecider: Sendable {
         _ how: TurnGrant.State, by: Name?, _ reason: String? = nil, into effects: inout [Effect]
     ) {
         guard let granted = state.granted else { return }
-        // Ending another node's grant needs a higher token, so that this decision outranks it.
+        // To end a turn that another node granted, use a higher fencing token, so that this decision wins over the
+        // grant.
         let token = granted.node == cluster.me ? granted.token : nextToken
         var ended = TurnGrant(
             node: cluster.me, agent: granted.agent, token: token, lease: granted.lease, state: how, seen: seen)

@@ -90,7 +90,7 @@ struct TurnState: Equatable, Sendable {
 
     static let rulesField = Stored(.turn, "rules", TurnRules.jsonType)
     static let queueTable = Table(.turn, "queue", Waiting.jsonType)
-    /// The last decision of each node, by `<node>[/<log>]`.
+    /// The last decision of each node about who has the turn. The key is `<node>` or `<node>/<log>`.
     static let grantTable = Table(.turn, "grant", TurnGrant.jsonType)
     /// The field that names the preferred coordinator, as a replica id of 16 hexadecimal digits (not JSON).
     static let coordinatorField = "owner"
@@ -130,7 +130,7 @@ struct TurnState: Equatable, Sendable {
         sortQueue()
     }
 
-    /// The winning decision.
+    /// The decision in force among those of all nodes: normally the one with the highest fencing token.
     var highest: TurnGrant? { grants.highest }
     /// The current grant, even if its lease has run out: only the coordinator expires it.
     var granted: TurnGrant? { highest.flatMap { $0.state == .granted ? $0 : nil } }

@@ -135,8 +135,8 @@ package struct Turns: Service {
         let state = try TurnState(of: request.chat, tx)
         var speaker = speaker(state, in: request.chat, state.proposal == nil ? state.granted : nil, tx)
         switch try input(of: request, state.rules, tx) {
-        // Never wait here: a request that makes a chat strict was not dispatched as strict, and only strict requests
-        // can wait.
+        // Respond to a change of the rules at once, even if a proposed turn awaits a majority. Only requests that were
+        // dispatched under the rule `strict` can wait, and this request may be the one that turns it on.
         case .setRules: return speaker
         case .ask(let agent, _): speaker.asker = agent
         default: break
@@ -179,7 +179,7 @@ package struct Turns: Service {
         }
     }
 
-    /// Applies the decider's effects. Returns the stamp of the write.
+    /// Applies the decider's effects. Returns the timestamp of the write.
     private mutating func carryOut(
         _ effects: [TurnDecider.Effect], of decider: TurnDecider, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
@@ -217,8 +217,8 @@ package struct Turns: Service {
             try Chats.publishUpdate(
                 of: decider.chat, event.change, event.agent, by: event.by ?? Name(tx.settings.name), more, &tx)
             published[event.change, default: 0] += 1
-            // Penalize an expired turn only if the expiry is certain. The agent may have released the turn in time on
-            // the other side of a partition, and a penalty cannot be undone.
+            // Update the agent's reputation. Penalize an expired turn only if the expiry is certain: the agent may have
+            // released the turn in time on the other side of a partition, and a penalty cannot be undone.
             let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
             let hasYielded = event.change == "speaker_released" && event.grant != nil
             guard hasYielded || event.change == "speaker_expired" && isCertain, let agent = event.agent else {
@@ -291,7 +291,8 @@ package struct Turns: Service {
             _ = try tx.atomically { try carryOut(effects, of: decider, &$0) }
         }
         note(chat, decider.state)
-        // A timer that fired without a majority is set again when the majority returns.
+        // Schedule a check for the turn's expiry, unless that timer has just fired and the turn could not be expired
+        // for lack of a majority. In that case, it is set again when the majority returns.
         let isTimed = decides && (dueMs == nil || !decider.lacksMajority)
         return NextCheck(
             atMs: isTimed ? decider.state.dueMs : nil, isLive: !decider.state.agents.isEmpty || decider.awaitsRevocation
