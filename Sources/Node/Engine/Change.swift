@@ -7,7 +7,8 @@ import JSON
 package enum Change: Sendable {
     /// A document was written. `key` identifies it within its kind.
     case document(DocumentKind, key: Name)
-    /// An event or a duplicate of it was applied. `EventIndex.isCanonical` may have changed since it was last listed.
+    /// An event or a duplicate of it was applied. The same event is reported again if the choice of the canonical copy
+    /// among its duplicates (`EventIndex.isCanonical`) may have changed.
     case event(AppliedEvent)
     /// A snapshot has changed the state. This is reported for each part of a snapshot, so a service should only set a
     /// flag and reload when the next request needs the data.

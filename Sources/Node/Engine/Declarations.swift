@@ -13,7 +13,8 @@ package struct Declarations: Sendable {
     ]
     /// For each document kind, a function that refines the description of a conflict.
     package var interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:]
-    /// Finds the callers whose access was revoked, with the times. Their later writes are reported after a partition.
+    /// Returns the callers whose access was revoked, each with the time of revocation. When a partition heals, writes
+    /// that they made after that time are reported as conflicts.
     package var revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])?
     /// Document kinds whose service enforces its own per-caller limit. They do not count towards a caller's memory
     /// quota.
@@ -41,12 +42,13 @@ package struct Declarations: Sendable {
         selfLimitedKinds += other.selfLimitedKinds
     }
 
-    /// Whether clients may not publish on a topic, given as canonical text.
+    /// Whether clients may not publish on a topic, given as canonical JSON text.
     func isReserved(_ topic: RawSpan) -> Bool {
         report(on: topic).map { !$0.isOpen } ?? SystemTopic.isReserved(topic)
     }
 
-    /// The report that covers a topic, given as canonical text; nil for an ordinary topic.
+    /// The `Report` that declares a topic as one on which nodes publish notifications; nil for an ordinary topic.
+    /// `topic` is JSON string content with minimal escaping.
     func report(on topic: RawSpan) -> Report? {
         guard !topic.isEmpty else { return nil }
         let initial = topic.unsafeLoad(as: UInt8.self)

@@ -90,7 +90,7 @@ package struct Effects: Sendable {
     /// Clears the buffers and keeps their capacity.
     package mutating func removeAll() {
         list.removeAll(keepingCapacity: true)
-        // One huge list response must not pin its memory forever.
+        // Free the buffer if it has grown beyond 4 MiB, so that one huge response does not pin that memory forever.
         bytes.removeAll(keepingCapacity: bytes.capacity <= 4 << 20)
     }
 }

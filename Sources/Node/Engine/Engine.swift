@@ -43,7 +43,7 @@ package struct Engine: ~Copyable, Sendable {
     var presence: Presence
     package var counters = Counters()
     var departure = Departure.staying
-    /// The optional schemas of bus events, by topic and type as canonical text.
+    /// The optional schemas of bus events, by topic and type as canonical JSON text.
     var payloadRules: [PayloadRule: PayloadSchema] = [:]
     package var notifications = Notifications()
 
@@ -86,7 +86,7 @@ package struct Engine: ~Copyable, Sendable {
     var hasNewRemovals = false
     /// `isCatchingUp` as it was at the end of the last input.
     private var wasCatchingUp = false
-    /// Tombstones stamped up to this time may be collected.
+    /// Tombstones whose hybrid timestamp is at most this value may be garbage-collected.
     var tombstonesThrough: UInt64 = 0
 
     /// The disk journal of a durable node; nil for an in-memory node.
@@ -310,8 +310,9 @@ package struct Engine: ~Copyable, Sendable {
                     beginLog(&reaction)
                     awakeSince = reaction.now
                     staleness = Staleness(until: reaction.now.advanced(milliseconds: settlingMs), isStale: true)
-                    // A clone of this process would share its links, and a new log is announced only in a handshake. So
-                    // close all links and reconnect.
+                    // The process was suspended, and may have been cloned meanwhile, so it has started a new log above.
+                    // Peers learn of a new log only in a handshake, and a clone would share the open links, so close
+                    // all links and reconnect.
                     for link in cluster.mesh.linkIDs { close(link, &reaction) }
                 case .cloned(let other): return takeNewID(besides: other, &reaction)
                 }
@@ -340,7 +341,8 @@ package struct Engine: ~Copyable, Sendable {
         reaction.effects.append(.hangUp(link, flush: false))
     }
 
-    /// The fixed cost in `Meter` steps of writing, applying and sending an entry. Its bytes are charged separately.
+    /// The fixed cost in work units (`Meter` steps) of writing, applying and sending an entry. Its bytes are charged
+    /// separately.
     private static let stepsPerEntry = 16
 
     /// Appends a local entry whose body is `scratch`, with a stamp that was just issued. Returns its position.
@@ -360,7 +362,8 @@ package struct Engine: ~Copyable, Sendable {
         return position
     }
 
-    /// The log may have evicted its oldest entries. The index must drop them before the next read.
+    /// Removes from the event index the entries that retention has evicted from the log. Call it before reading the
+    /// index after a write.
     private mutating func trimIndex() { index.drop(held: cluster.log.start, remembered: cluster.log.remembered) }
 
     /// Applies the new entries of the log, in order. The journal gets them first, because the next write may drop
@@ -441,7 +444,8 @@ package struct Engine: ~Copyable, Sendable {
         let end = cluster.log.end
         let stamp = cluster.nextStamp(now: now)
         guard cluster.log.end > end else { return stamp }
-        // Issuing a stamp can append entries. They hold only log metadata, so the index skips them.
+        // The cluster layer has appended entries of its own while issuing the timestamp. They contain only log metadata
+        // and no events, so the event index skips them.
         for position in end..<cluster.log.end where index.end == position { index.skip() }
         documents.leads = cluster.log.leads
         return stamp

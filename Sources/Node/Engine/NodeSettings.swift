@@ -21,7 +21,8 @@ package struct NodeSettings: Sendable {
     package var tenant: String?
     /// The node's id. It lasts as long as the data directory; a node without one generates a new id at each start.
     package var replica: ReplicaID
-    /// The number of times this node has started; part of the incarnation.
+    /// The number of times this node has started. It is part of the node's incarnation number in the membership
+    /// protocol.
     package var epoch: UInt64
     /// Whether the log is on disk. Set by `Engine.open`.
     package var isDurable = false
@@ -79,7 +80,8 @@ package struct NodeSettings: Sendable {
 
     /// The maximum number of pending messages per agent. Above it, the coordinator drops the oldest.
     package var mailboxSize = 1_000
-    /// The mailbox limit on other nodes. It is higher because entries that they have not applied yet may free space.
+    /// The mailbox limit on nodes other than the mailbox's coordinator. It is higher because they may not have learned
+    /// yet that some messages were removed.
     package var mailboxSlack: Int { 2 * mailboxSize }
     /// The number of recent direct messages that the history shows.
     package var mailboxHistory = 10_000

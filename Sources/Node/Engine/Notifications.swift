@@ -25,11 +25,13 @@ package struct Notifications: Sendable {
 
     mutating func add(_ change: Change) {
         guard hasReplacedState else { return changes.append(change) }
-        // Services read everything again, but still have to deliver new private events.
+        // After `.everything`, the services reload their whole state, so individual changes can be dropped. New private
+        // events are kept, because their service must still deliver them.
         if case .event(let event) = change, event.isLive, event.kind.isPrivate { changes.append(change) }
     }
 
-    /// Replaces all changes but live events by `.everything`.
+    /// Tells the services to reload their state: replaces the pending changes by `.everything`. New events are kept,
+    /// because they may still have to be delivered.
     mutating func addEverything() {
         guard !hasReplacedState else { return }
         hasReplacedState = true

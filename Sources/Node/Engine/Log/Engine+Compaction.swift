@@ -1,8 +1,8 @@
 import CRDT
 import Gossip
 
-/// Garbage collection: folds signal operations into their totals and drops tombstones, once every member of the roster
-/// has received them.
+/// Garbage collection: adds old signal operations to their signals' totals and discards them, and drops tombstones,
+/// once every member of the cluster has received them.
 ///
 /// An absent member cannot block this forever. Above a memory limit the data is compacted anyway, which
 /// `Counters.compactedEarly` records. Operations that arrive late from that member can then only be approximated, and a

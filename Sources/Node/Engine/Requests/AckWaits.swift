@@ -9,7 +9,7 @@ import Gossip
 /// only known after the write.
 package struct AckWaits: Sendable {
     static let maximumWaiters = 4_096
-    /// The limit on the total size of the held responses.
+    /// The limit on the total size of the responses that wait for acknowledgements.
     package static let maximumBytes = 32 << 20
 
     /// An ack level, resolved against the membership at the time of the write.
@@ -29,7 +29,7 @@ package struct AckWaits: Sendable {
 
     /// The recipient of the response.
     package enum Client: Sendable {
-        /// An HTTP request and its held reply.
+        /// An HTTP request, and the reply to send once enough nodes have its write.
         case request(RequestID, Reply)
         /// A `publish` on `/ws`: its `ref` as JSON, if it had one, and the event's id.
         case session(SessionID, ref: [UInt8]?, event: UUID)
@@ -54,7 +54,8 @@ package struct AckWaits: Sendable {
     /// Waiters that reach their goal in arrival order, because they share a goal and wait for ascending entries of one
     /// log. Checking a peer's report can therefore stop at the first waiter that is not satisfied.
     private struct Lane: Sendable {
-        /// Nil for a lane of unordered waiters, which must all be checked.
+        /// The log whose entries these waiters wait for. Nil if the waiters are in no particular order, so that all of
+        /// them must be checked.
         let log: ReplicaID?
         let goal: Goal
         var waiters: [Waiter] = []
@@ -63,7 +64,8 @@ package struct AckWaits: Sendable {
 
         var first: Waiter? { taken < waiters.count ? waiters[taken] : nil }
 
-        /// Whether appending this waiter preserves the lane's order.
+        /// Whether a waiter can be appended to this queue without breaking its order: it has the same goal, and waits
+        /// for one entry of the same log that is not before the last waiter's.
         func isNext(_ waiter: Waiter) -> Bool {
             guard goal == waiter.goal, waiter.entries.entries.count == 1, let entry = waiter.entries.entries.first,
                 entry.replica == log, let last = waiters.last?.entries.entries.first
@@ -94,7 +96,7 @@ package struct AckWaits: Sendable {
     private var lanes: [Lane] = []
     package private(set) var count = 0
     private(set) var heldBytes = 0
-    /// The argument of the last call of `hasChanged`, which is derived from `Replication.reportCount`.
+    /// The count of replication reports and membership changes at the last call of `hasChanged`.
     private var looked: UInt64?
 
     package var isEmpty: Bool { count == 0 }
@@ -195,7 +197,7 @@ package struct AckWaits: Sendable {
         return gone
     }
 
-    /// Updates the totals for waiters that were removed from their lanes.
+    /// Subtracts removed waiters from the count and the total size.
     private mutating func forget(_ waiters: [Waiter]) {
         guard !waiters.isEmpty else { return }
         count -= waiters.count

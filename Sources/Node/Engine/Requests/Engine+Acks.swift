@@ -108,7 +108,8 @@ extension Engine {
             AckWaits.Waiter(
                 client: client, body: body, tokens: tokens, entries: entries, goal: goal, since: reaction.now,
                 deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs)))
-        // Members that are not admitted yet may not count towards a majority, so request that many extra confirmations.
+        // Without a full mesh, only some peers are asked to confirm. A new member that does not vote yet may not count
+        // towards a majority, so request one extra confirmation for each such member.
         let spare =
             goal.level == .majority && !cluster.mesh.isFull ? cluster.roster.electorate.count(where: \.isPending) : 0
         cluster.requestConfirmation(
@@ -119,7 +120,8 @@ extension Engine {
 
     /// Responds to the writes that have reached their level or timed out.
     mutating func advanceAcks(_ reaction: inout Reaction) {
-        // Admitting a pending member can make its copy count.
+        // Count the copies again after a peer's report, and also after a membership change: the copy on a new member
+        // may start to count once that member becomes a voter.
         if acks.hasChanged(cluster.replication.reportCount + UInt64(cluster.memberChanges)) {
             let cluster = cluster
             var tally = Tally(cluster)
@@ -147,7 +149,8 @@ extension Engine {
         for waiter in acks.takeSessions() { release(waiter, .leaving, &reaction) }
     }
 
-    /// Counts the nodes that have given entries. Only roster members count. Their positions in each log are cached.
+    /// Counts how many nodes have received a write. Only members on the roster count. The sequence numbers that they
+    /// have confirmed are cached per log.
     private struct Tally {
         private let expected: Set<ReplicaID>
         /// The roster, if a durable member is still waiting to be admitted; otherwise nil.

@@ -40,8 +40,8 @@ extension Engine {
         }
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
-            // An unknown log may be a new log of a member that has no link to this node, so all members must have
-            // reported.
+            // If this node does not know the entry's log, it may be a new log of a member that has no link to this
+            // node. The entry then counts as lost only once all members have reported their version vectors.
             let isSure = entry.isNamed(in: known) ? haveReported : haveAllReported
             return isSure && !isBehind && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
         }
@@ -96,7 +96,8 @@ extension Engine {
             id: id, traits: traits, bodyBytes: bodyBytes, token: missing, since: reaction.now,
             deadline: reaction.now.advanced(milliseconds: settings.clockWaitMs))
         guard !waits.add(waiter) else {
-            // Starts a poll of the peers if needed, so that the results arrive before the timeout.
+            // Called only for its side effect: if entries seem lost, it asks the peers for their version vectors now,
+            // so that the responses arrive before the request times out.
             _ = splitLost(missing, since: reaction.now, &reaction)
             return .wait
         }
@@ -137,8 +138,9 @@ extension Engine {
         _ id: RequestID, _ traits: RequestTraits, _ missing: CompactVector, since: Instant, _ reaction: inout Reaction
     ) -> UnmetToken? {
         counters.clockTimeouts += 1
-        // The wait may be too short for a poll to complete. Accepting a poll from the last second lets a retry use the
-        // one that the previous attempt started.
+        // Entries count as lost only after the peers were polled for their version vectors, and one request's wait may
+        // be too short for that. Accept a poll from the last second, so that a retry can use the poll that the previous
+        // attempt started.
         let recently = Instant(microseconds: reaction.now.microseconds - min(reaction.now.microseconds, 1_000_000))
         var (lost, behind) = splitLost(missing, since: min(since, recently), &reaction)
         if !lost.isEmpty { counters.clockLost += 1 }
@@ -174,7 +176,7 @@ extension Engine {
         )
     }
 
-    /// The time that a new member's entries need to reach all nodes, in multiples of the profile's repair delay.
+    /// The time that a new member's entries need to reach all nodes, in multiples of `Profile.repairDelayMs`.
     private static let settlingDelays: UInt64 = 10
 
     /// Summarizes the latest reports of the present peers.
@@ -183,7 +185,8 @@ extension Engine {
         let present = cluster.membership.members.filter(\.isPresent)
         var logs = cluster.replication.logs(of: present)
         var (others, unheard) = (0, [ReplicaID]())
-        // In a large cluster, neighbours know the progress of all members only some time after the last join.
+        // Find how long ago the last member joined. In a cluster without a full mesh, the neighbours' reports cover a
+        // new member only after some time.
         var youngestMs = now.milliseconds(since: awakeSince)
         var isSettled = true
         let settlingMs = settings.profile.repairDelayMs * Self.settlingDelays
@@ -191,7 +194,8 @@ extension Engine {
             others += 1
             if now.milliseconds(since: member.since) < settlingMs { isSettled = false }
             youngestMs = min(youngestMs, now.milliseconds(since: member.since))
-            // An impaired member may lack entries, but those that it has read are not lost.
+            // Merge the version vectors of all members, even unhealthy (impaired) ones: an entry that such a member has
+            // is not lost. But it may be behind, so it does not count as having reported.
             let vector = cluster.replication.vector(of: member.replica)
             if let vector { read.merge(vector) }
             if member.isImpaired || vector == nil { unheard.append(member.replica) }
@@ -201,8 +205,8 @@ extension Engine {
         let knowsAllMembers =
             isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
             && cluster.replication.isSurveyed(throughMs: cluster.stampMs(now) - min(youngestMs, cluster.stampMs(now)))
-        // Treat all logs of members without a report as still growing, even retired ones. A returning member may write
-        // to a log that was retired here, until its handshake or a survey of all members shows otherwise.
+        // Assume that a member that has not reported may still append to any of its logs, even one that this node
+        // considers ended (retired). Only its handshake or a survey of all members can rule that out.
         if cluster.mesh.isFull || !knowsAllMembers { logs += unheard.flatMap(cluster.log.allLogs) }
         let linked = others - unheard.count
         return PeerKnowledge(
@@ -236,14 +240,16 @@ extension Engine {
             return reaction.effects.append(.reply(id, reply, body: body))
         }
         let head = ownHead
-        // The new entry or, for a repeated post, the original one.
+        // The log entry that the response's causal token names: the one that this request wrote or, if the client has
+        // repeated an event, the entry of the original.
         var written = head > before ? (log: cluster.log.me, sequence: head) : nil
         if written == nil, traits.kind == .write, reply.status == 200 {
             written = EventView(reaction.bytes.span.bytes.extracting(body)).flatMap { entry(of: $0.id) }
         }
         if written == nil { refreshReading() }
         let start = reaction.bytes.count
-        // A refused write has observed no state and gets no clock. A read that returns 404 has observed an absence.
+        // Add a causal token (`Hypha-Clock`) only if the client has observed state: after a success, or after a read
+        // that returns 404, which shows that something does not exist.
         if reply.status < 300 || (traits.kind == .read && reply.status == 404) {
             if let written {
                 CompactVector.encode(written.log, sequence: written.sequence, into: &reaction.bytes)
@@ -301,7 +307,8 @@ extension Engine {
         reading.vector = cluster.log.vector
         var compact = CompactVector(reading.vector)
         if compact.isTooLong {
-            // Prefer the logs of present members, because they can still grow.
+            // The token is too long, so some logs must be omitted. Keep those of live members first, because they can
+            // still grow.
             let present = reading.vector.entries.map(\.replica).filter { isPresent(cluster.log.node(of: $0)) }
             counters.clockShortened += compact.shorten { entry in present.contains { entry.matches($0) } }
         }

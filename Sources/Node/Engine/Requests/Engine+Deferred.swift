@@ -94,7 +94,8 @@ extension Engine {
         holdReply(goal, written, &reaction)
     }
 
-    /// Completes a deferred refusal. It has written nothing, so it carries no clock.
+    /// Completes the error response to a deferred request. The request has written nothing, so the response carries no
+    /// causal token (`Hypha-Clock`).
     package mutating func completeRefusal(_ id: RequestID, _ reaction: inout Reaction) {
         guard let deferral = deferrals.removeValue(forKey: id) else { return }
         Self.update(id, &reaction) { deferral.unmet.finish(&$0, from: $1.count, &$1) }

@@ -39,7 +39,7 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
     package let isDenial: Bool
     package let verb: Verb
     package let kind: Kind
-    /// Matches resource names as canonical text.
+    /// Matches resource names as canonical JSON text.
     package let pattern: AddressPattern
 
     package init(_ verb: Verb, _ kind: Kind, _ pattern: AddressPattern, isDenial: Bool = false) {
@@ -120,7 +120,7 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
 package struct Grants: Sendable {
     /// The namespaces that belong to one agent each.
     private static let agentNamespaces = AddressPattern([.text(Array("agent".utf8)), .tail])
-    /// The topics on which their changes are published.
+    /// The topics on which changes to the agents' private context namespaces are published.
     static let agentNamespaceTopics = AddressPattern(
         SystemTopic.contextPrefix.utf8.split(separator: UInt8(ascii: ".")).map { .text(Array($0)) }
             + agentNamespaces.segments)
@@ -183,8 +183,8 @@ package struct Grants: Sendable {
         self.rules = rules
     }
 
-    /// The grants that decide which events the caller sees; nil if it sees all. Callers with equal results share
-    /// channels. No event reports on memory, so those grants are left out.
+    /// The grants that decide which events the caller sees; nil if it sees all. Subscribers with equal results can
+    /// share a delivery channel. Grants of the kind `memory` affect no event, so they are left out.
     package var reading: Grants? {
         let isOpen = Grant.Kind.allCases.allSatisfy { $0 == .memory || rules[Self.place(.read, $0)].isOpen }
         return isOpen ? nil : Grants(all.filter { $0.verb == .read && $0.kind != .memory })
@@ -199,7 +199,7 @@ package struct Grants: Sendable {
         verb.index * Grant.Kind.allCases.count + kind.index
     }
 
-    /// Whether a name, given as canonical text, is granted.
+    /// Whether a name, given as canonical JSON text, is granted.
     package func allows(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: RawSpan) -> Bool {
         rules[Self.place(verb, kind)].allows(name)
     }

@@ -38,7 +38,8 @@ package struct Report: Equatable, Sendable {
         (initial, prefixBytes) = (topic.utf8.first, topic.utf8.count)
     }
 
-    /// The resource that all events on a topic are about, as canonical text; nil if the topic does not determine it.
+    /// The resource that all events on a topic are about, as canonical JSON text; nil if the topic does not determine
+    /// it.
     func name(on topic: RawSpan) -> [UInt8]? {
         switch subject {
         case .all, .correlationID, .field: nil

@@ -28,13 +28,13 @@ struct TokenWaits: Sendable {
     private var waiting: [Waiter] = []
     /// The waiters whose entries have arrived or that have timed out, in order.
     private var due: [Waiter] = []
-    /// How many of `due` were taken.
+    /// How many waiters at the front of `due` have already been returned by `next`.
     private var taken = 0
     private(set) var heldBytes = 0
     /// The lowest awaited entry of each log, considering only the first entry of each token. No waiter can be ready
     /// until one of these arrives.
     private var marks: [CompactVector.Entry] = []
-    /// The hash of the vector that `marks` were last compared with.
+    /// The hash of this node's version vector at the last call of `look`, to skip the check while it is unchanged.
     private var checked: UInt64?
 
     /// The number of requests that are waiting or due.

@@ -10,14 +10,15 @@ extension Engine {
         var malformedEvents = 0
         var malformedPuts = 0
         var unreadableValues = 0
-        /// Requests that had to wait for their clock, and those of them that timed out.
+        /// Requests that waited for the entries in their causal token (`Hypha-Clock`), and those of them that timed
+        /// out.
         var clockWaits = 0
         var clockTimeouts = 0
         /// Requests refused because too many were waiting.
         var clockRefused = 0
-        /// Requests served although their clock names entries that were lost with a dead node's log.
+        /// Requests served although their causal token names entries that were lost with a dead node's log.
         var clockLost = 0
-        /// Logs omitted from clocks because of the size limit.
+        /// Logs omitted from causal tokens because of the size limit.
         var clockShortened = 0
         /// Writes whose response waited for other nodes, and those of them that timed out.
         var ackWaits = 0
@@ -37,16 +38,17 @@ extension Engine {
         package var gaps = 0
         var replayed = 0
         package var overrun = 0
-        /// Inputs in which delivery reached its limit (`FanOut`).
+        /// Inputs in which live delivery to subscribers used up its work budget and was continued later (`FanOut`).
         var deferredDeliveries = 0
         /// Fields and documents that merges dropped, because a peer had deleted them.
         var droppedByMerges = 0
         var foldedOperations = 0
         var collectedTombstones = 0
-        /// Operations, tombstones and finished work dropped at the memory limit, although a member had not read them.
+        /// Signal operations, tombstones and finished work that were discarded at the memory limit, although a member
+        /// had not received them yet.
         var compactedEarly = 0
-        /// Duplicates whose canonical status changed too late to correct the signals: the entry had been dropped, or
-        /// its operation had already been folded into the total.
+        /// Duplicate events that were detected too late to correct the signals: retention had dropped the entry, or
+        /// compaction had already added its operation to the signal's total.
         var unresolvedCopies = 0
     }
 }

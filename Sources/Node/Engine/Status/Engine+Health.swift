@@ -38,13 +38,14 @@ package enum HealthProblem: String, Sendable {
         }
     }
 
-    /// Whether other nodes should take over this node's coordination. A merge or a leave ends too soon to justify that.
+    /// Whether this problem should make other nodes take over as coordinators from this node. Brief conditions, such as
+    /// leaving or catching up, do not.
     fileprivate var impairs: Bool { ![.leaving, .catchingUp, .returning, .notReplicating].contains(self) }
 }
 
 /// Measures how long replication has been behind, in both directions.
 struct ReplicationLag: Sendable {
-    /// How long replication may lag before the node reports a problem, in multiples of the profile's repair delay.
+    /// How long replication may lag before the node reports a problem, in multiples of `Profile.repairDelayMs`.
     private static let patience: UInt64 = 30
 
     /// A linked peer that is ahead of this node: the version vector to catch up with, and when it was first seen.
@@ -75,7 +76,8 @@ struct ReplicationLag: Sendable {
         func isLong(_ since: Instant?, times: UInt64) -> Bool {
             since.map { now.milliseconds(since: $0) >= profile.repairDelayMs * Self.patience * times } ?? false
         }
-        // The outbound limit is longer, so that a lagging peer reports its own problem first.
+        // Wait twice as long before reporting that no peer applies this node's writes. If the cause is a lagging peer,
+        // that peer then reports its own problem first.
         problem =
             isLong(inbound?.since, times: 1) ? .farBehind : isLong(outbound?.since, times: 2) ? .notReplicating : nil
     }
@@ -126,7 +128,8 @@ extension Engine {
         if journal?.hasCapacity == false { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
         if isCatchingUp, !postponesClients { return .catchingUp }
-        // Missing revocations matter only if clients use tokens, which is typical of a cluster with a key.
+        // After a long absence, this node may not know yet that a token was revoked. Report that only if the cluster
+        // has a key, because clients of other clusters rarely use tokens.
         return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)
     }
 
@@ -177,8 +180,9 @@ extension Engine {
         diskWatch.check(writingSince: journal?.hasCapacity == true ? journal?.flight?.since : nil, now: reaction.now)
         let (me, problem) = (cluster.membership.me, problem)
         let isPending = me.isPending && !cluster.isAdmitted(mayFound: reaction.now >= settledAt)
-        // A clock that is ahead would end leases and deadlines early. A recovering node stays impaired until it has
-        // read the decisions that others made in its place.
+        // An impaired node is avoided as a coordinator. That includes a node whose clock is far ahead, because it would
+        // end leases and deadlines early. It stays impaired until it has applied the decisions that others made in its
+        // place.
         let isImpaired =
             problem?.impairs ?? false || cluster.clock.isFarAhead == true
             || me.isImpaired && cluster.replication.isBehindPeer

@@ -131,7 +131,8 @@ extension Effect {
     var passesBarrier: Bool {
         switch self {
         case .datagram, .dial, .resolveSeeds, .wake, .log, .disk: true
-        // A malformed or refused request has read no state. A 504 must wait, because it names the write.
+        // These error responses reveal no state, so they need not wait for the disk. A 504 (too few acknowledgements)
+        // must wait, because it tells the client that its write was made.
         case .reply(_, let reply, _): [400, 413, 422, 503, 507].contains(reply.status)
         case .stream, .send, .message, .notify, .close, .setChannel, .broadcast, .closeChannel, .write, .hangUp, .keys,
             .tenants, .removed, .leaving, .left:

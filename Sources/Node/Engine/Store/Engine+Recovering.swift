@@ -19,7 +19,7 @@ struct Recovering: Sendable {
 }
 
 extension Engine {
-    /// A recovering node waits this many repair delays for absent members.
+    /// How long a recovering node waits for absent members, in multiples of `Profile.repairDelayMs`.
     static let recoveryRepairDelays: UInt64 = 30
 
     /// Whether a recovering node can stop waiting for peers that it is not linked to.
@@ -38,7 +38,7 @@ extension Engine {
             !cluster.replication.isBehindPeer,
             journal?.takesMore == true, let waiting = recovering
         else { return }
-        // Neighbours may lack entries that a more distant member has.
+        // While still waiting, connect to all members, because a distant one may have entries that the neighbours lack.
         guard canStopWaitingForPeers(waiting, now: reaction.now) else { return cluster.linkToAll(now: reaction.now) }
         recovering = nil
         cluster.beginMerge()

@@ -15,8 +15,9 @@ extension Engine {
     package mutating func endTurn(_ reaction: inout Reaction) {
         launch(&reaction)
         guard let journal, journal.isOpened, !journal.isDirty, !journal.isOpening else { return }
-        // All records have been submitted, so a new segment can begin here. No snapshot is saved while a peer's
-        // snapshot is being received or merged: recovery would not replay the parts that precede the saved one.
+        // All records have been submitted, so a new segment can begin here. Do not save a snapshot while one from a
+        // peer is being received or merged. Recovery replays only the records after the saved snapshot, so it would
+        // miss the peer's parts that were journaled before it.
         let isComplete = !isCatchingUp && transfers.incoming == nil
         let isSnapshotDue =
             journal.isSnapshotDue && store.saving == nil && journal.hasCapacity && isComplete && !isLeaving

@@ -27,7 +27,7 @@ struct Journal: Sendable {
     /// A snapshot on the disk.
     struct Saved: Sendable {
         let number: UInt64
-        /// The position of the oldest entry held when it was taken.
+        /// The log position of the oldest entry that was in memory when the snapshot was taken.
         let start: Int
         let bytes: Int
     }
@@ -158,7 +158,7 @@ struct Journal: Sendable {
         lastTime = max(lastTime, record.time)
     }
 
-    /// Appends the list of remembered members, if it has changed.
+    /// Appends the list of members that the node needs after a restart, if it has changed.
     mutating func note(members: [UInt8]) {
         guard members != self.members else { return }
         self.members = members

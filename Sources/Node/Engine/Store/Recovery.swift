@@ -263,7 +263,8 @@ struct Recovery: ~Copyable {
             case .end: break reading
             case .damage(let offset, let bytes):
                 batch.damagedAt = batch.damagedAt ?? offset
-                // Damage no larger than a commit record cannot hide an entry.
+                // Note that a log entry may be lost here, unless the damaged range is too small to have contained one.
+                // Every entry is larger than a commit record.
                 if bytes > Record.headBytes + Commit.maximumBytes { batch.holes.append(batch.records.count) }
             case .record(.commit, let body):
                 let window = reader.window
@@ -397,7 +398,8 @@ struct Recovery: ~Copyable {
             let entry = bytes.extracting(cursor.offset..<cursor.end)
             guard !isBeforeSnapshot || engine.cluster.log.isHistory(replica, sequence) else { return }
             engine.cluster.applyRetention()
-            // The placeholders of an earlier recovery are on the disk, so every gap is new damage.
+            // If the entry depends on a missing one, set it aside until a peer has been asked. Gaps that an earlier
+            // recovery accepted were filled with placeholder entries on the disk, so any gap found here is new damage.
             if try engine.cluster.restore(replica, sequence, entry, gaps: .block, now: now) == .blocked {
                 blocked.append((replica, sequence, entry.array))
             }
@@ -414,8 +416,9 @@ struct Recovery: ~Copyable {
             // Skip malformed parts, as the original merge did.
             while (try? engine.step(&merge, now: now) { _ in }) != true {}
         case .settled:
-            // All history was on the disk when this record was written, so missing history is damage. Placeholders made
-            // here would be in no segment, and a start from a later snapshot would miss them.
+            // This record says that all entries covered by the merged snapshot were on the disk. If some are missing
+            // now, they were damaged, so ignore the record. Accepting it would fill the gaps with placeholders that
+            // exist only in memory, and a later start would not find them.
             guard isBeforeSnapshot || !engine.cluster.log.lacksHistory else { return }
             damage = []
             if !isBeforeSnapshot { engine.settleHistory() }
@@ -453,7 +456,8 @@ struct Recovery: ~Copyable {
         for file in damagedFiles.sorted() { try directory.quarantine(file) }
         let (name, address) = (engine.settings.name, engine.settings.advertise)
         func isEarlierSelf(_ member: Member) -> Bool { member.name == name && member.gossip == address }
-        // A start may have ended after it stored a new id and before it stored its member record.
+        // Forget this node's earlier ids: members with its name and address but another id. One can remain if the
+        // process ended after storing a new id and before storing the member list.
         remembered.removeAll { [node] in $0.replica != node && isEarlierSelf($0) }
         let isAlone = !engine.settings.joins && remembered.allSatisfy { $0.replica == node }
         let isDamaged = !damage.isEmpty
@@ -465,9 +469,9 @@ struct Recovery: ~Copyable {
                     + ". Start the node with --join and the address of a peer that has the data, or continue with "
                     + "the remaining data: \(opening.commandToAcceptLoss)")
         }
-        // Take a new id: a node that may have lost its own writes could otherwise spend its share of a counter twice.
-        // If its name or address has changed, it keeps the old id among the members, because that node may still be
-        // running.
+        // After damage or a restore, take a new id. The node may have lost its own writes, and could otherwise spend
+        // its share of a distributed counter twice. If its name or address has changed, the old id stays in the member
+        // list, because the original node may still be running.
         if opening.renewsReplica || isDamaged {
             remembered.removeAll(where: isEarlierSelf)
             (node, epoch) = (opening.freshReplica, 0)

@@ -2,7 +2,7 @@
 struct StoreState: Sendable {
     /// Encrypts confidential records; nil for a cluster without a key.
     var recordSeal: RecordSeal?
-    /// Effects that must not leave before their causes are on the disk.
+    /// Holds back responses and other effects until the writes that caused them are on the disk.
     var barrier = CommitBarrier()
     /// The digest of the logs at the time when the commit in flight was submitted.
     var launchedDigest: UInt64?

@@ -19,7 +19,7 @@ import Gossip
 /// continue from that position as resuming clients: they take turns reading the log, and return to their channels when
 /// they have caught up.
 struct FanOut: Sendable {
-    /// The budget for delivery in one input, in `Meter` steps.
+    /// The budget for delivery in one input, in work units (`Meter` steps).
     static let stepsPerInput = Meter.stepsPerUnit / 2
 
     var steps = 0
@@ -179,8 +179,8 @@ extension Engine {
         notifications.occurrences.append(.overran(session))
         counters.overrun += 1
         guard state.form != .adapterStream else { return end(session, code: 1_006, "connect again", &reaction) }
-        // If the client received nothing from its channel, it is unknown how many earlier events it received. A
-        // position that is no longer held has no cursor either.
+        // Send a cursor only if it is reliable. It is not if the client has received nothing from its current channel,
+        // because its progress is then unknown, or if retention has dropped the last position that it received.
         let isKnown = state.resume == nil && state.channel != nil && mark ?? 0 >= UInt64(cluster.log.start)
         let cursor = mark.map { isKnown ? cursorText(through: Int($0) - 1) : [] } ?? []
         sessions.overran(session, into: &reaction.effects)
@@ -217,8 +217,8 @@ extension Engine {
         let (nodes, hasOthers) = (others.compactMap(\.url), !others.isEmpty)
         for session in sessions.ids {
             let cursor = cursorText(of: session)
-            // The cursor covers events still queued on the channel, and a direct message would overtake them. So the
-            // session leaves its channel first.
+            // Take the session off its broadcast channel first. Otherwise the `drain` message could overtake events
+            // that are still queued there, although its cursor already covers them.
             reaction.effects.append(.setChannel(session, nil))
             send("drain", to: session, ref: nil, &reaction) { out in
                 out.append(constant: ",\"nodes\":[")
@@ -247,7 +247,8 @@ extension Engine {
 
     mutating func endSessions(code: UInt16, reason: String, _ reaction: inout Reaction) {
         for session in sessions.ids {
-            // An SDK reconnects in a tight loop after a clean end of its stream, but waits after a lost connection.
+            // Close an adapter's stream as a lost connection (code 1006). Client SDKs wait before reconnecting after
+            // that, but reconnect in a tight loop after a clean end.
             let isSDK = sessions[session]?.form == .adapterStream
             end(session, code: isSDK ? 1_006 : code, reason, &reaction)
         }

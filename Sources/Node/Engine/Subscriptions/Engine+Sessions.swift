@@ -55,7 +55,8 @@ extension Engine {
         _ session: SessionID, _ filters: [Filter], _ cursor: CursorRequest, ref: [UInt8]?, _ reaction: inout Reaction
     ) throws(NodeError) {
         try checkChatSubscription(filters, sessions[session]?.agent)
-        // The entries that follow a snapshot are not delivered, so a client with a cursor would silently skip them.
+        // Refuse cursors while this node catches up. Events that arrive as part of a snapshot are not delivered to
+        // subscribers, so the client's cursor would silently skip them.
         guard cursor == .none || !isCatchingUp else { throw .catchingUp }
         var resume: Resume?
         if case .seen(let seen) = cursor {
@@ -68,13 +69,14 @@ extension Engine {
             }
             resume = try begin(seen, now: reaction.now)
         }
-        // The session's existing filters are indexed again.
+        // Charge for the session's existing filters as well as the new ones, because all of them are indexed again.
         for filter in (sessions[session]?.filters ?? []).union(filters) {
             meter.charge(steps: 4 * (filter.types?.count ?? 1) * (filter.agents?.count ?? 1))
         }
         try sessions.subscribe(
             session, filters, wantsCursors: cursor != .none, resume: resume, into: &reaction.effects)
-        // Report the gaps before sending a cursor that is past them.
+        // Send `resumed` first. It lists the events that can no longer be replayed, and the client must learn of them
+        // before it receives a cursor that skips them.
         if resume != nil { sendResumed(session, &reaction) }
         guard ref != nil || cursor != .none else { return }
         let text = cursor == .none ? [] : cursorText(of: session)
@@ -102,7 +104,8 @@ extension Engine {
         _ reaction: inout Reaction,
         _ rest: (inout [UInt8]) -> Void = { _ in }
     ) {
-        // A session that has just been closed was on `/ws`, because streams have no pending commands.
+        // If the session has just been closed, assume WebSocket framing. The message is then the response to a command,
+        // and event streams have no commands.
         let isStream = sessions[session].map { $0.form != .webSocket } ?? false
         let start = reaction.bytes.count
         if isStream {

@@ -14,9 +14,9 @@ package struct Filter: Hashable, Sendable {
     package var kind = EventKind.semp
     /// The pattern for scopes or topics.
     package var address: AddressPattern?
-    /// Types as canonical text, sorted.
+    /// Types as canonical JSON text, sorted.
     package var types: [[UInt8]]?
-    /// Agent ids, or sources for bus events, as canonical text, sorted.
+    /// Agent ids, or sources for bus events, as canonical JSON text, sorted.
     package var agents: [[UInt8]]?
     /// The required fields of the payload: of `data` in bus events, of `content` in messages.
     var payload: PayloadTests?

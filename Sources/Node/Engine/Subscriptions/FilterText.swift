@@ -105,7 +105,8 @@ extension Filter {
             guard address != nil else {
                 throw .invalid(field: topic == nil ? "filter.scope" : "filter.topic", Self.expectedPattern)
             }
-            // Each `*` doubles the paths that an event can take through the index of all filters.
+            // Limit the length of a pattern with `*`. Filters are indexed in a trie, and each `*` can double the number
+            // of branches that matching an event has to follow.
             if let segments = address?.segments, segments.count > Self.maximumWildcardSegments, segments.contains(.any)
             {
                 throw .invalid(

@@ -247,8 +247,8 @@ package struct Presence: Sendable {
     /// Cancels a pending `left` change for a consumer that has reappeared.
     ///
     /// In a large cluster, a new link replays a peer's session lists, starting with the last complete one. A consumer
-    /// that appears only in a later list never left, and keeps its events. The search stops at the link's own change,
-    /// because anything before it concerns an earlier run of the peer.
+    /// that appears only in a later list never left, and keeps its events. The search goes backwards and stops at the
+    /// peer's latest `.linked` change, because earlier changes concern an earlier run of the peer.
     private mutating func cancelLeaving(_ seat: ConsumerID, _ group: String) {
         for at in changes.indices.reversed() {
             switch changes[at] {

@@ -11,7 +11,8 @@ package struct Resume: Sendable {
     /// The entries that the client has: `seen` resolved to the logs known here, plus the entries sent until the replay
     /// was last suspended.
     package var covered: VersionVector
-    /// Every entry before this position has been seen by the client or is not held.
+    /// The log position at which the replay starts. The client has seen every earlier entry, or retention has dropped
+    /// it.
     package let first: Int
     /// Entries before this position have been scanned.
     package var through: Int
@@ -22,7 +23,7 @@ package struct Resume: Sendable {
     var isWaiting = false
     /// Bytes sent since the client last drained its output.
     var sentBytes = 0
-    /// `Meter` steps spent on this replay since the client last drained its output.
+    /// work units (`Meter` steps) spent on this replay since the client last drained its output.
     package var steps = 0
     /// Entries that retention dropped before the client saw them. The client has been notified.
     package var gaps: [Gap] = []
@@ -45,8 +46,9 @@ package struct Resume: Sendable {
     func cursorText(_ log: borrowing ReplicatedLog) -> [UInt8] {
         var text: [UInt8] = []
         var shown = log.seen(through: next - 1)
-        // The client's old cursor may name a log that has been retired since. Advance that component too, or a node
-        // that does not know of the retirement would send the rest of the log again.
+        // Cursors normally omit logs that have ended (retired logs). If the client's old cursor names one, keep it and
+        // advance its sequence number. Otherwise a node that does not know that the log has ended would send the rest
+        // of it again.
         if seen.entries.contains(where: { !$0.isNamed(in: shown) }) {
             for entry in log.expanded(shown).entries where seen.entries.contains(where: { $0.matches(entry.replica) }) {
                 shown.advance(entry.replica, to: entry.sequence)
@@ -68,7 +70,8 @@ extension Engine {
     mutating func begin(_ seen: CompactVector?, now: Instant) throws(NodeError) -> Resume {
         guard !isCatchingUp else { throw .catchingUp }
         counters.resumes += 1
-        // Right after a start, an unknown log may belong to a peer that this node has not found yet.
+        // Right after this node's start, refuse a cursor that names an unknown log instead of reporting that log as
+        // lost. It may belong to a peer that this node has not found yet.
         if now < settledAt, let seen, !unknownLogs(seen).isEmpty { throw .catchingUp }
         let log = cluster.log
         let covered = log.known(of: seen ?? CompactVector())
@@ -81,7 +84,7 @@ extension Engine {
         return resume
     }
 
-    /// The logs in a cursor that this node has neither read nor can attribute to a member.
+    /// The logs in a cursor from which this node has no entry, and that belong to no known member.
     private func unknownLogs(_ seen: CompactVector) -> [CompactVector.Entry] {
         let known = cluster.log.everKnown
         let unnamed = seen.missing(from: known).entries.filter { !$0.isNamed(in: known) }
@@ -95,7 +98,8 @@ extension Engine {
     private func seeminglyLost(_ resume: Resume, now: Instant) -> [CompactVector.Entry] {
         let unknown = unknownLogs(resume.seen).filter { !resume.lost.contains($0) }
         guard !unknown.isEmpty, hasJoined, cluster.membership.isComplete else { return [] }
-        // An absent member may never return, so it delays the report of a gap only until the replay's wait times out.
+        // Wait for absent members, which may have these logs, but only until the replay's timeout, because they may
+        // never return.
         guard hasWaited(resume, now: now) || cluster.roster.members.allSatisfy(\.isPresent) else { return [] }
         let peers = peerKnowledge(now: now)
         return unknown.filter { peers.isUnknownEverywhere(of: $0) }
@@ -164,7 +168,8 @@ extension Engine {
                 _ = nextMissed(session, &reaction)
                 continue
             }
-            // The service does its work after this loop, so charge an estimate now.
+            // Charge the work budget with an estimate now, because the chat service performs this replay only after the
+            // loop has ended.
             let events = index.end - resume.next
             meter.charge(steps: min(Meter.backgroundStepsPerTurn, events * (64 + (state.filters?.count ?? 0))))
             notifications.occurrences.append(.resuming(session))
@@ -314,10 +319,9 @@ extension Engine {
         sendResumed(session, gaps: gaps, lost: [], &reaction)
     }
 
-    /// Whether a client has seen entries that this node has not read but may still receive, from a peer or from a
-    /// member that is unreachable now. Members across a partition appear dead although nothing is lost, and a node that
-    /// has just started knows no members. So even for unknown logs, the wait lasts as long as dead members are
-    /// remembered.
+    /// Whether a client's cursor covers entries that this node lacks but may still receive, from a peer or from a
+    /// member that is unreachable now. Even an unknown log may still arrive: members across a partition appear dead,
+    /// and a node that has just started knows no members. So entries count as lost only after a timeout (`hasWaited`).
     private func isAhead(_ resume: Resume, now: Instant) -> Bool {
         let missing = resume.seen.missing(from: cluster.log.everKnown)
         guard !missing.isEmpty else { return false }

@@ -107,7 +107,7 @@ package struct Sessions: Sendable {
         channels[Int(channel.rawValue)]?.subscription ?? .standard
     }
 
-    /// Appends the channels that match an event, sorted. Returns the cost in `Meter` steps.
+    /// Appends the channels that match an event, sorted. Returns the cost in work units (`Meter` steps).
     package func channels(for event: EventView, _ json: RawSpan, into found: inout [ChannelID]) -> Int {
         if event.kind == .semp, let standard = channels[0], standard.listeners > 0 { found.append(ChannelID(0)) }
         return index.match(event, json, into: &found)
@@ -239,7 +239,8 @@ package struct Sessions: Sendable {
         guard let session = sessions[id] else { return }
         let filters = session.filters ?? [.everySEMPEvent]
         let wantsChats = filters.contains { $0.kind == .chat }
-        // Agents of one role share a channel unless they subscribe to changes that only some of them may see.
+        // Each agent has a grant for its own private context namespace. Leave that grant out of the subscription unless
+        // a filter can match changes to such namespaces, so that agents with the same role share a channel.
         let wantsPrivate = filters.contains {
             $0.kind == .bus && ($0.address ?? .everything).overlaps(Grants.agentNamespaceTopics)
         }

@@ -19,7 +19,8 @@ extension Engine {
         var folded = signals.foldedThrough
         var minutes = signals.hashes(after: folded)
         if minutes.count > Self.maximumMinutes {
-            // Only the newest minutes are compared. Both peers skip the others.
+            // Send the hashes of only the newest minutes. Raising `folded`, the time after which operations are
+            // compared, makes the peer skip the older minutes too.
             minutes.removeFirst(minutes.count - Self.maximumMinutes)
             folded = max(folded, minutes[0].minute * Signal.tickMs << 16 - 1)
         }
@@ -75,7 +76,8 @@ extension Engine {
     /// The maximum number of per-minute hashes that are compared. This far exceeds the window for late operations.
     private static let maximumMinutes = 4_096
 
-    /// The minutes in which a peer's operations differ from the local ones, among those that neither has folded.
+    /// The minutes in which a peer's signal operations differ from the local ones. Minutes that either node has already
+    /// compacted into totals (folded) are skipped.
     private func differingMinutes(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) -> [UInt64] {
         let folded = max(try cursor.u64(bytes), signals.foldedThrough)
         var theirs: [UInt64: UInt64] = [:]
@@ -85,7 +87,7 @@ extension Engine {
         }
         var mine: [UInt64: UInt64] = [:]
         for entry in signals.hashes(after: folded) { mine[entry.minute] = entry.hash }
-        // Skip the minute that contains the folding boundary, because it is only partly folded.
+        // Start after the minute in which compaction stopped, because only some of that minute's operations are left.
         let first = folded >> 16 / Signal.tickMs + 1
         return Set(mine.keys).union(theirs.keys).filter { $0 >= first && mine[$0] != theirs[$0] }.sorted()
     }

@@ -10,7 +10,8 @@ import JSON
 struct Merge: Sendable {
     /// The parts still to be applied, in reverse order.
     var parts: [SnapshotPart]
-    /// Nil once the context has been adopted, and for parts from this node's own disk.
+    /// The snapshot's causal context: how far it covers each log. Nil once this node has adopted it, and for parts from
+    /// this node's own disk.
     var heads: Heads?
     var documents: DocumentMap.Join
     var signals: SignalMap.Join
@@ -97,7 +98,8 @@ extension Engine {
         }
     }
 
-    /// Marks the history of a snapshot as complete, and makes the services reload their state.
+    /// Records that no more of the log entries that a snapshot covers will arrive, and makes the services reload their
+    /// state.
     mutating func settleHistory() {
         cluster.settleHistory()
         documents.leads = cluster.log.leads
@@ -106,7 +108,8 @@ extension Engine {
     }
 
     private mutating func finish(_ done: Merge, _ reaction: inout Reaction) {
-        // A damaged node may still have a part of the missing history among its blocked entries.
+        // Mark the snapshot's log entries as complete, unless this node is recovering from disk damage. It may then
+        // still have some of the missing entries among those that it could not apply yet.
         if recovering == nil {
             settleHistory()
             noteEntries()
@@ -136,7 +139,8 @@ extension Engine {
 
     /// Starts a new log, because a clone of this process may continue the current one.
     mutating func beginLog(_ reaction: inout Reaction) {
-        // The clone has the same random generator, but is unlikely to have the same clock reading.
+        // Mix the clock into the new log's id. A clone of this process has the same random generator state, but is
+        // unlikely to have the same clock reading.
         cluster.beginLog(ReplicaID(rng.next() ^ reaction.now.microseconds << 1 | 1))
         notifications.occurrences.append(.membersChanged)
     }
@@ -188,7 +192,8 @@ extension Cluster.Settings {
         var me = Member(
             replica: settings.replica, name: settings.name, gossip: settings.advertise, http: settings.httpAddress,
             incarnation: Incarnation(epoch: settings.epoch), isDurable: settings.isDurable, nonce: nonce)
-        // A node that founds a cluster votes immediately.
+        // A new node that looks for an existing cluster is pending: it does not vote until it is admitted. A node that
+        // founds a cluster votes immediately.
         let looksForPeers = settings.joins || settings.searchesNetwork || !remembered.isEmpty
         me.isPending =
             settings.epoch == 1 && looksForPeers || remembered.contains { $0.replica == me.replica && $0.isPending }

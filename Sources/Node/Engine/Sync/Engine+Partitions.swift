@@ -70,7 +70,8 @@ extension Engine {
         partitions.note(declarations.interpretations[kind]?(conflict) ?? conflict)
     }
 
-    /// Whether the local write `here` was unknown to the writer of `stamp`, which had read `context`.
+    /// Whether the locally stored write `here` is concurrent with a peer's write `stamp`. `context` is the version
+    /// vector that the peer had applied when it wrote.
     private func isConcurrent(
         _ here: HybridTimestamp, with stamp: HybridTimestamp, _ context: VersionVector
     ) -> Bool {
@@ -121,7 +122,8 @@ extension Engine {
             replication.vector(of: peer).map { log.hasRead($0) } ?? replication.isRelaying
         }
         guard let due = partitions.due, due <= reaction.now else { return }
-        // Services search for their conflicts only on a node that may make decisions, which a removed node may not.
+        // Mark the report as incomplete if this node was removed from the cluster. Its services then make no decisions,
+        // and so have not searched for their conflicts.
         if isRemoved { notePartialHeal() }
         noteWritesOfRevoked()
         if let report = partitions.takeReport() { publish(report, &reaction) }

@@ -2,15 +2,15 @@ import CRDT
 import Gossip
 import JSON
 
-/// A part of a snapshot. Parts come in the order of their kinds, and the `Heads` follow them.
+/// A part of a snapshot. Parts come in the order of their kinds. The snapshot's causal context (`Heads`) follows them.
 ///
 /// | part | bytes after its number |
 /// |---|---|
 /// | 0 begin | nothing |
 /// | 1 documents | a chunk of `DocumentMap.encodeChunk` |
 /// | 2 signals | a chunk of `SignalMap.encodeChunk` |
-/// | 3 ids | per event that is only remembered: id (16), log (8), sequence number (varint), packed time (8) |
-/// | 4 entries | the held entries that the receiver lacks, as `EntryWriter` writes them |
+/// | 3 ids | per event whose entry is not sent: id (16), log (8), sequence number (varint), hybrid timestamp (8) |
+/// | 4 entries | the stored entries that the receiver lacks, as `EntryWriter` writes them |
 struct SnapshotPart: Sendable {
     enum Kind: UInt8, Sendable { case begin, documents, signals, ids, entries }
 
@@ -168,14 +168,15 @@ extension Engine {
             throw .badValue(field: "order of parts")
         }
         guard journal?.takesMore ?? true else { return close(link, &reaction) }
-        // A join deletes everything that a snapshot lacks, so a snapshot must never be merged with a chunk missing.
+        // Validate each chunk on arrival. A merge treats data that the snapshot lacks as deleted, so skipping a
+        // malformed chunk later would delete its contents.
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }
         if part.kind == .signals { try signals.check(chunk: part.bytes.span.bytes) }
         if part.kind != .entries { journal?.note(.part) { part.encode(into: &$0) } }
         transfers.incoming?.parts.append(part)
     }
 
-    /// Starts the merge, because the heads that complete a snapshot have arrived.
+    /// Starts merging a received snapshot. `heads`, its causal context, is the last part to arrive.
     mutating func snapshotArrived(on link: LinkID, _ heads: Heads, _ reaction: inout Reaction) {
         guard transfers.incoming?.link == link,
             let (isFirst, parts) = transfers.incoming.take().map({ ($0.isFirst, $0.parts) })

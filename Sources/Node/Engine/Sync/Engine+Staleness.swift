@@ -12,7 +12,8 @@ struct Staleness: Sendable {
 
     /// When the search for peers ends. Nil once the search is over and the node has caught up.
     var until: Instant?
-    /// After a stall: the moment until which the node stays stale, even if its old links look current.
+    /// After the process has stalled: the node counts as stale at least until this time. Its links may still look up to
+    /// date although the peers have closed them.
     var heldUntil: Instant?
     var isStale = false
     var refusesReads = false

@@ -44,9 +44,9 @@ struct MajorityLease: Sendable {
     /// the grant.
     var grants: [ReplicaID: (requestedAt: Instant, reported: VersionVector)] = [:]
     var copies = MajorityCopies()
-    /// When a strict decision last needed the lease; nil while the lease is not being renewed.
+    /// When a decision that requires a majority last needed the lease; nil while the lease is not being renewed.
     var lastUse: Instant?
-    /// When a strict decision began to wait for the lease; nil if none is waiting.
+    /// When a decision that requires a majority began to wait for the lease; nil if none is waiting.
     var awaitedSince: Instant?
     var nextRenewal = Instant(microseconds: 0)
 
@@ -67,8 +67,8 @@ extension Engine {
             ? Majority(reachable: reachable, needed: needed) : nodes
     }
 
-    /// The quorum for a strict decision, in which only members that have granted the lease count as reachable. If they
-    /// are too few, `Occurrence.membersChanged` follows once there are enough.
+    /// The quorum for a decision that requires a majority. Only members that have granted the lease count as reachable.
+    /// If they are too few, `Occurrence.membersChanged` follows once there are enough.
     mutating func leasedMajority(at now: Instant) -> Majority {
         let leased = grantedMajority(at: now)
         lease.lastUse = now

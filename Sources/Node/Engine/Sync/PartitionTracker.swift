@@ -10,7 +10,7 @@ struct PartitionTracker: Sendable {
     /// The maximum number of conflicts in one report. Further ones are only counted.
     static let maximumConflicts = 1_000
 
-    /// A member that was declared dead, until it has returned and all its writes have been read.
+    /// A member that was declared dead. It is tracked until it has returned and this node has applied all its writes.
     struct Separation: Sendable {
         let name: String
         /// The member's epoch when it was lost; nil if it was already dead when this node started.
@@ -96,7 +96,8 @@ struct PartitionTracker: Sendable {
         hasFollowed = true
     }
 
-    /// Records the dependencies of an entry that a member wrote after it was lost. Returns how far it had read by then.
+    /// Records the dependencies of an entry that a member wrote while it was unreachable. Returns the version vector
+    /// that the member had applied by then.
     mutating func note(_ node: ReplicaID, hasRead causes: [VersionVector.Entry]) -> VersionVector {
         for entry in causes { separations[node]?.read.advance(entry.replica, to: entry.sequence) }
         return separations[node]?.read ?? VersionVector()
@@ -119,8 +120,8 @@ struct PartitionTracker: Sendable {
 
     // MARK: - Reporting
 
-    /// Schedules the report once all writes of the returned members have been read. The delay grows with `rank`, so
-    /// that normally only one node reports.
+    /// Schedules the conflict report once this node has applied all writes of the returned members. The delay grows
+    /// with `rank`, this node's index among the live members, so that normally only one node reports.
     mutating func schedule(now: Instant, pauseMs: UInt64, rank: Int, isRead: (ReplicaID) -> Bool) {
         let back = returned
         guard !back.isEmpty, back.allSatisfy(isRead) else { return due = nil }

@@ -89,7 +89,8 @@ package struct ClusterState: ~Copyable, EngineView {
     }
 
     package var availability: Availability {
-        // A link to a member that was declared dead can open before the gossip that it is alive arrives.
+        // A member that was declared dead counts as reachable if it has a link, because the link can open before the
+        // gossip that it is alive arrives.
         let (linked, members) = (Set(engine.cluster.mesh.linkedPeers), engine.cluster.membership.members)
         let reachable = Set(
             members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }.map(\.replica) + [me])
@@ -116,7 +117,8 @@ package struct ClusterState: ~Copyable, EngineView {
         var gone = holders.filter { node in
             node != me && (removed.contains(node) || !isPresent(node) && engine.cluster.log.hasEnded(node: node))
         }
-        // Until a restored node meets its cluster, it does not know how much was spent since the backup.
+        // A node restored from a backup inherits nothing until it has rejoined its cluster, because it does not know
+        // how much of the shares was spent since the backup.
         guard !gone.isEmpty, !engine.isAwaitingJoin else { return nil }
         let (roster, needsRemoval) = (engine.cluster.roster, needsRemoval())
         gone.removeAll { roster.contains($0) || needsRemoval && !removed.contains($0) || !knowsAll(of: $0, roster) }
@@ -130,8 +132,8 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Whether this node has every write of a node that has left the roster: all members are present, and none has
     /// applied more of them.
     ///
-    /// Version vectors omit retired logs. A retirement that this node lacks was written before the link opened, so
-    /// catching up with the peers' handshakes covers it.
+    /// The members' version vectors omit logs that have ended, so comparing vectors could miss the last entries of such
+    /// a log. This node must therefore also have applied everything that its peers had when their links opened.
     private func knowsAll(of node: ReplicaID, _ roster: Roster) -> Bool {
         guard engine.cluster.replication.hasReadHandshakes != false else { return false }
         let isSettled = engine.cluster.replication.isRelaying && engine.cluster.replication.isReadByAllMembers(node)
@@ -185,8 +187,8 @@ package struct ClusterState: ~Copyable, EngineView {
         !engine.quarantined.isEmpty && engine.quarantined.contains(Array(kind.name(key).utf8))
     }
 
-    /// The quorum for a strict decision, in which only members that have granted this node the `MajorityLease` count as
-    /// reachable.
+    /// The quorum for a decision that requires a majority. Only members that have granted this node the `MajorityLease`
+    /// count as reachable.
     package mutating func leasedMajority() -> Majority { engine.leasedMajority(at: reaction.now) }
 
     /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once,
@@ -197,7 +199,7 @@ package struct ClusterState: ~Copyable, EngineView {
 
     // MARK: - Stamps
 
-    /// The time on the clock that stamps are taken from, in milliseconds. It can be ahead of the wall clock.
+    /// The time on the hybrid logical clock, in milliseconds. It can be ahead of the wall clock.
     package var stampMs: UInt64 { engine.cluster.stampMs(reaction.now) }
 
     /// A lower limit for the hybrid clock value (`HybridTimestamp.time`) of this node's next write.
@@ -217,7 +219,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The point up to which all members of the roster have applied all writes. Data from before it can be deleted
     /// safely.
     package struct Stability {
-        /// Every member has read all writes up to this time on the stamp clock, in milliseconds.
+        /// Every member has applied all writes up to this time on the hybrid logical clock, in milliseconds.
         package let settledMs: UInt64
         /// Whether a long-absent member keeps `settledMs` from advancing.
         package let awaitsAbsent: Bool
@@ -247,7 +249,7 @@ package struct ClusterState: ~Copyable, EngineView {
 
     // MARK: - Keys and tenants
 
-    /// Whether this node has been away for so long that it may not have read a revocation yet.
+    /// Whether this node has been away for so long that it may not know yet that a token was revoked.
     package var mayLackRevocations: Bool { engine.mayLackRevocations }
 
     /// The cluster's keys; nil if it has none.
@@ -293,6 +295,6 @@ package struct ClusterState: ~Copyable, EngineView {
 }
 
 extension [DocumentMap.Field] {
-    /// The time of the latest write on the stamp clock, in milliseconds.
+    /// The hybrid timestamp of the latest write to any of these fields, in milliseconds.
     package var lastStampMs: UInt64 { map(\.stamp.milliseconds).max() ?? 0 }
 }

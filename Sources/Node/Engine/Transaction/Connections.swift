@@ -24,7 +24,7 @@ package struct Connections: ~Copyable, EngineView {
     package mutating func identify(_ session: SessionID, as agent: Name) {
         engine.sessions.identify(session, agent)
         engine.presence.identify(session, agent)
-        // The agent decides which chat messages the client may see.
+        // Choose the session's delivery channel again, because the chat messages that it may see depend on its agent.
         engine.sessions.setChannel(session, into: &reaction.effects)
         engine.notifications.occurrences.append(.opened(session, agent: agent))
     }

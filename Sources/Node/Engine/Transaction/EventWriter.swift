@@ -76,7 +76,7 @@ package struct EventWriter: ~Copyable, EngineView {
     /// Refuses a topic on which the caller may not publish.
     package func checkMayPublish(on topic: String) throws(NodeError) { try engine.checkMayPublish(on: topic) }
 
-    /// Whether only nodes publish on a topic, given as canonical text.
+    /// Whether only nodes publish on a topic, given as canonical JSON text.
     package func isReserved(topic: RawSpan) -> Bool { engine.declarations.isReserved(topic) }
 
     /// Replaces the schemas against which the `data` of bus events is validated.

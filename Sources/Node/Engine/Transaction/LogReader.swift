@@ -45,7 +45,8 @@ package struct LogReader: ~Copyable, EngineView {
     /// The position of the event with an id; nil if the id is unknown. The entry itself may have been dropped.
     package func position(of id: UUID) -> Int? { engine.index.newest(id, log: engine.cluster.log) }
 
-    /// The position of an event in a log; nil if it has not been read yet, or is no longer held.
+    /// The local position of the event with this sequence number in a log; nil if this node has not applied it yet, or
+    /// retention has dropped it.
     package func eventPosition(log: ReplicaID, sequence: UInt64) -> Int? {
         guard let position = entryPosition(log: log, sequence: sequence), position < engine.index.end,
             holds(position), engine.index.jsonOffset(at: position) != nil
@@ -98,10 +99,11 @@ package struct LogReader: ~Copyable, EngineView {
     /// The range of positions that retention has not dropped.
     package var positions: Range<Int> { engine.cluster.log.start..<engine.cluster.log.end }
 
-    /// The oldest position whose stamp is still known. It can be before `positions`.
+    /// The oldest position whose timestamp is still known. Timestamps are kept longer than entries, so it can be before
+    /// `positions`.
     package var firstRemembered: Int { engine.cluster.log.remembered }
 
-    /// The number of entries that are held.
+    /// The number of entries that retention has not dropped.
     package var heldCount: Int { engine.cluster.log.heldEntries }
 
     package func holds(_ position: Int) -> Bool { engine.cluster.log.holds(position) }
@@ -120,10 +122,10 @@ package struct LogReader: ~Copyable, EngineView {
 
     // MARK: - Logs
 
-    /// How far this node has read each log.
+    /// This node's version vector: the last sequence number that it has applied from each log.
     package var vector: VersionVector { engine.cluster.log.vector }
 
-    /// Like `vector`, but includes the retired logs that this node still tracks.
+    /// Like `vector`, but includes the logs that have ended and that this node still tracks.
     package var vectorWithEndedLogs: VersionVector {
         var read = vector
         for entry in engine.cluster.log.everKnown.entries where engine.cluster.log.knownSlot(of: entry.replica) != nil {
@@ -134,7 +136,7 @@ package struct LogReader: ~Copyable, EngineView {
 
     package func hasRead(_ entry: EntryName) -> Bool { engine.cluster.log.hasRead(entry.log, entry.sequence) }
 
-    /// The last sequence number of a log that this node has read.
+    /// The last sequence number of a log that this node has applied.
     package func head(of log: ReplicaID) -> UInt64 { engine.cluster.log.head(of: log) }
 
     /// The lowest sequence number of a log that retention has not dropped; nil if this node does not track the log.
@@ -154,7 +156,7 @@ package struct LogReader: ~Copyable, EngineView {
         }
     }
 
-    /// The logs of which this node has read an entry.
+    /// The logs from which this node has applied at least one entry.
     package var nonEmptyLogs: [ReplicaID] {
         (0..<engine.cluster.log.slotCount).filter { engine.cluster.log.head(of: $0) > 0 }
             .map { engine.cluster.log.replica(in: $0) }
@@ -163,7 +165,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// Whether a log has ended for good.
     package func isRetired(_ log: ReplicaID) -> Bool { engine.cluster.log.isRetired(log) }
 
-    /// Whether a log has ended, and none of its entries is held.
+    /// Whether a log has ended, and retention has dropped all its entries.
     package func isFreed(_ log: ReplicaID) -> Bool { engine.cluster.log.isFreed(log) }
 
     package var hasFreedLogs: Bool { engine.cluster.log.hasFreedLogs }

@@ -228,8 +228,8 @@ package typealias DirectHandler =
     @Sendable (RequestParameters, _ body: RawSpan, inout Transaction) throws(NodeError) -> Void
 
 extension Engine {
-    /// Runs a handler on the hot path. Unlike `withTransaction` it is not generic, which saves 500 instructions in
-    /// another module. New events are reported to the services only if they are of a `followed` kind.
+    /// Runs a handler on the hot path. Unlike `withTransaction` it is not generic, which saves 500 instructions when it
+    /// is called from another module. New events are reported to the services only if their kind is in `followed`.
     package mutating func run(
         _ handler: DirectHandler, _ parameters: RequestParameters, _ body: RawSpan, for client: Call.Client,
         _ services: ServiceDirectory, followed: EventKinds, _ reaction: inout Reaction

@@ -37,7 +37,7 @@ extension [DocumentMap.Field] {
         first { $0.stamp == stamp }?.wallMs ?? stamp.milliseconds
     }
 
-    /// The cost in `Meter` steps of parsing all values.
+    /// The cost in work units (`Meter` steps) of parsing all values.
     package var parseSteps: Int { reduce(0) { $0 + Meter.steps(toParse: $1.value.span.bytes) } }
     /// The total size of all names and values.
     package var byteCount: Int { reduce(0) { $0 + $1.name.utf8.count + $1.value.count } }

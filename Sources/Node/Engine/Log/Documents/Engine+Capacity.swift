@@ -22,7 +22,7 @@ extension Engine {
     ///
     /// - Throws: 507.
     package func checkCapacity() throws(NodeError) {
-        // A request whose first write was accepted may finish.
+        // Only the first write of a client's request is checked, so that a request is never refused halfway.
         guard currentRequest.isHandlingClient, !cluster.hasWrittenInRequest else { return }
         try checkCapacity(for: currentRequest.caller, isEnding: false)
     }

@@ -16,8 +16,8 @@ extension Engine {
                     + "limit is \(DocumentMap.maximumNameBytes); use shorter ids")
         }
         let changes = changes.lastOfEachField
-        // Each side of a partition respects a document's limits, but the merged document may exceed the limit of one
-        // write.
+        // Limit the number of changed fields. Even a valid request can exceed it: after a partition, a merged document
+        // may have more fields than either side allowed.
         guard changes.count <= DocumentMap.maximumChanges else {
             throw NodeError(
                 .tooLarge,
@@ -75,8 +75,8 @@ extension Engine {
     package mutating func create(
         _ document: String, _ changes: [DocumentMap.Change], _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
-        // During a snapshot merge, fields can arrive before their document's creation. A removal would delete them on
-        // all nodes.
+        // Delete the leftover fields first, except while catching up. A snapshot can deliver valid fields before the
+        // creation of their document, and deleting those would lose them on all nodes.
         if !isCatchingUp, documents.hasOrphanedFields(document) { try put(document, [.remove], &reaction) }
         return try put(document, [.create] + changes, &reaction)
     }

@@ -45,7 +45,8 @@ extension Engine {
     mutating func endDryRun() {
         guard let tried = dryRun.take() else { return }
         (documents, counters) = (tried.documents, tried.counters)
-        // Issuing a stamp during the dry run may have started a new log, so the restored clock offsets can be outdated.
+        // Refresh the documents' copy of each log's offset from wall time (`leads`). Issuing a timestamp during the dry
+        // run may have started a new log, which the restored copy does not know.
         documents.leads = cluster.log.leads
     }
 

@@ -37,7 +37,7 @@ struct ChainIndex: Sendable {
         buckets.reserveCapacity(bucketCount)
     }
 
-    /// One past the last position linked.
+    /// One past the last log position that was inserted.
     var end: Int { links.end }
 
     private var bucketCount: Int { capacity + capacity / 8 + capacity / 4 }
@@ -58,12 +58,14 @@ struct ChainIndex: Sendable {
         return missing <= count
     }
 
-    /// Links the next positions, up to `end`. `hashes` is nil for a position that belongs in no chain.
+    /// Inserts the next log positions, up to `end`, into the hash tables. `hashes` returns the three hashes of a
+    /// position, or nil to leave it out.
     @inline(__always) mutating func link(upTo end: Int, _ hashes: (Int) -> Triple?) {
         let (start, capacity) = (links.end, capacity)
         withUnsafeTemporaryAllocation(of: Triple?.self, capacity: end - start) { batch in
             for at in 0..<end - start { batch.initializeElement(at: at, to: hashes(start &+ at)) }
-            // Buckets are rarely cached. A tight loop lets the processor overlap the cache misses.
+            // The buckets are rarely in the CPU cache. Updating them in a tight loop of their own lets the processor
+            // overlap the cache misses.
             buckets.withUnsafeMutableBufferPointer { buckets in
                 for at in 0..<end - start {
                     guard let hashes = batch[at] else { continue }
@@ -78,7 +80,7 @@ struct ChainIndex: Sendable {
         }
     }
 
-    /// Forgets the positions before `floor`, linked or not.
+    /// Forgets the log positions before `floor`, which may be beyond the last inserted position.
     mutating func drop(before floor: Int) {
         if floor > links.end { links = ChunkedQueue(start: floor) } else { links.drop(before: floor) }
     }

@@ -14,9 +14,11 @@ extension Engine {
         var order: [(isBus: Bool, index: Int, range: Range<Int>)] = []
         /// Whether an event has a client-supplied id, which may conflict with a stored event.
         var hasIDs = false
-        /// Whether a reward or penalty inherits the signals of its parents or its scope, which may make it too large.
+        /// Whether the request has a reward or penalty that names no signal. Such an event inherits the signal patterns
+        /// of its parents or its scope, which may push it over the size limit.
         var takesSignals = false
-        /// Whether such an event could find signals to inherit, in this request or in the existing state.
+        /// Whether there are any signals, in this request or in the existing state, that a reward or penalty could
+        /// inherit.
         var findsSignals = false
     }
 
@@ -52,7 +54,8 @@ extension Engine {
         var out = [UInt8(ascii: "[")]
         var drafts = Drafts()
         var (start, count) = (0, 0)
-        // A body of tiny lines would otherwise get a response forty times its size.
+        // Limit the number of lines. Each line gets a result, so a body of tiny invalid lines would otherwise produce a
+        // response forty times its size.
         while start < bytes.byteCount, count < 10 * Self.maximumListedEvents {
             var end = Self.lineEnd(from: start, bytes)
             defer { start = end + 1 }

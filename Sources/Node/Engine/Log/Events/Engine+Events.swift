@@ -145,7 +145,8 @@ extension Engine {
         NodeError(.tooLarge, "the event is too large together with the signals that it changes; shorten its payload")
     }
 
-    /// Writes a SEMP or bus event that a transaction has staged. Its signals are chosen now, after the earlier writes.
+    /// Writes a SEMP or bus event that a transaction has staged. The signals that it updates are chosen only now,
+    /// because they can depend on the transaction's earlier writes.
     mutating func commit(event draft: some EventDraft, _ bytes: RawSpan, id: UUID, _ reaction: inout Reaction) {
         var touched: [[UInt8]] = []
         if let semp = draft as? SEMPDraft { touched = patterns(for: semp, bytes, now: reaction.now) }
@@ -207,7 +208,8 @@ extension Engine {
         let isHeld = cluster.log.holds(known)
         let stamp = cluster.log.stamp(at: known)
         let origin = cluster.membership.member(writer(of: stamp))?.name ?? stamp.replica.description
-        // If retention has dropped the stored event, this reconstruction is the only available copy.
+        // Render the client's event with the stored event's metadata. The result is compared with the stored event, or
+        // returned in its place if retention has dropped it.
         scratch.removeAll(keepingCapacity: true)
         _ = draft.render(
             bytes, id: id,
@@ -226,7 +228,8 @@ extension Engine {
         }
         counters.repeated += 1
         guard isHeld, !isReadable(known, for: currentRequest.caller) else { return json }
-        // The stored copy may have fields that the comparison ignores, so this caller gets back its own copy.
+        // The caller may not read the stored event, which can have fields that the comparison ignores, such as its
+        // signals. Return the caller's own version instead.
         reaction.bytes.removeLast(json.count)
         reaction.bytes += scratch
         return start..<reaction.bytes.count
@@ -239,8 +242,8 @@ extension Engine {
             b.extracting(right.content).withUnsafeBytes { mine.elementsEqual($0) }
         }
         if same { return true }
-        // An equivalent encoding is at most six times as long, so a small request need not make the node parse a large
-        // event.
+        // Skip parsing if the sizes differ too much for the events to be equal: JSON escapes make a text at most six
+        // times as long. This keeps a small request from making the node parse a large event.
         let sizes = (left.content.count, right.content.count)
         guard max(sizes.0, sizes.1) <= 8 * min(sizes.0, sizes.1) else { return false }
         // The bytes differ, but the client may only have reordered fields or formatted a number differently.
@@ -276,7 +279,8 @@ extension Engine {
             return signals.strongest(Self.maximumPatterns, scope: scope, atMs: cluster.stampMs(now)).map(\.pattern)
         }
         guard let tried = dryRun?.patterns else { return strongest }
-        // Earlier events of the request may add signals to the scope, or weaken some so that others rank higher.
+        // In a dry run, the earlier events of the request have not updated the signals. Any signal that they touch
+        // could be among the strongest, so include them all for an upper bound.
         let possible = tried.union(strongest)
         return possible.count < Self.maximumPatterns ? Array(possible) : Self.maximumPatternList
     }
@@ -352,8 +356,8 @@ extension Engine {
         if partitions.isWatching, view.kind == .bus { noteHealed(position, view) }
     }
 
-    /// Indexes an event whose effect a snapshot has already added to the state. The snapshot reflects only the copy
-    /// that its sender considered canonical; this node may know other copies.
+    /// Indexes an event whose effect on the signals a peer's snapshot already includes. If this node knows duplicates
+    /// of the event, it corrects the signals so that only the canonical copy (the earliest) counts.
     mutating func indexOnly(_ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
         guard let (view, outcome) = insert(position, body, at: stamp) else { return }
         note(.event(AppliedEvent(position: position, view: view, isLive: false)))
@@ -412,12 +416,13 @@ extension Engine {
         }
     }
 
-    /// Updates the signals after a duplicate has arrived, because the copy with the lowest stamp is canonical.
+    /// Corrects the signals after a duplicate event has arrived. Only the copy with the lowest timestamp (the canonical
+    /// one) counts, so the effect of a former canonical copy is undone and that of the new one is applied.
     private mutating func settle(_ outcome: EventIndex.Outcome, with copy: Int) {
         listCopies(of: copy)
         for position in outcome.demoted { retract(position, mayBeAbsent: position == copy) }
         for position in outcome.promoted { fold(position) }
-        // A peer's snapshot may have delivered the copy's effect before the copy itself.
+        // Undo the duplicate's own effect too. It was not applied here, but a peer's snapshot may have included it.
         if !index.isCanonical(copy) { retract(copy, mayBeAbsent: true) }
     }
 
@@ -433,7 +438,8 @@ extension Engine {
     /// Undoes the effect of a non-canonical copy on the signals.
     private mutating func retract(_ position: Int, mayBeAbsent: Bool) {
         let stamp = cluster.log.stamp(at: position)
-        // If the entry was dropped, its signals are unknown, so remove its operations by stamp.
+        // If retention has dropped the entry, it is unknown which signals it updated. Search all signals for operations
+        // with its timestamp instead.
         guard cluster.log.holds(position) else {
             let found = signals.remove(at: [stamp])
             if found == 0, !mayBeAbsent, stamp.time <= signals.foldedThrough { counters.unresolvedCopies += 1 }

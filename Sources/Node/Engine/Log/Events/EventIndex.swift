@@ -63,8 +63,8 @@ package struct EventIndex: Sendable {
         var demoted: [Int] = []
         /// Copies that have become canonical.
         var promoted: [Int] = []
-        /// Another copy of the same event that this node has read. A copy known only from a peer's snapshot may still
-        /// be in transit, and does not count.
+        /// Another copy of the same event that this node has applied. A copy whose id is known only from a peer's
+        /// snapshot does not count, because its entry may still be in transit.
         var sibling: Int?
     }
 
@@ -115,8 +115,8 @@ package struct EventIndex: Sendable {
                 json: UInt32(jsonOffset), isCanonical: isFirstCopy, kind: event.kind))
     }
 
-    /// The other copies of an id. A record with the same stamp is a placeholder for this entry from a peer's snapshot,
-    /// and is cleared now that the entry has arrived.
+    /// The positions of the other events with this id. If a peer's snapshot has left a placeholder for the arriving
+    /// entry (same id and timestamp), the placeholder is cleared and not returned.
     private mutating func copies(of id: UUID, besides stamp: HybridTimestamp, log: borrowing ReplicatedLog) -> [Int] {
         link()
         var others: [Int] = []
@@ -131,7 +131,8 @@ package struct EventIndex: Sendable {
         return others
     }
 
-    /// Groups the copies into events by stamp. Each group starts at its canonical copy and spans ten minutes.
+    /// Decides which copies of an id are canonical. In timestamp order, the first copy is canonical and those within
+    /// the next ten minutes are its duplicates. A later copy counts as a new event.
     private mutating func settle(_ copies: [Int], new: Int, log: borrowing ReplicatedLog) -> Outcome {
         var outcome = Outcome()
         let sorted = copies.map { StampOrder.Key(stamp: log.stamp(at: $0), position: $0) }.sorted()
@@ -196,8 +197,8 @@ package struct EventIndex: Sendable {
 
     package func kind(at position: Int) -> EventKind { records[position].kind }
 
-    /// Candidates for the filters among the held events from `start` on, including duplicates, in log order. Uses the
-    /// address index, unless it is cheaper to scan the records and filter only by kind.
+    /// The positions from `start` on of the stored events that may match the filters, including duplicates, in log
+    /// order. Uses the index by scope and topic, unless it is cheaper to scan all records and filter only by kind.
     package func positions(from start: Int, wanting filters: [Filter]) -> [Int] {
         let start = max(start, heldStart, records.start)
         guard records.end - start > max(Self.fewRecords, addresses.count) else {
@@ -251,7 +252,7 @@ package struct EventIndex: Sendable {
     /// Up to this many records are scanned directly instead of through the address index.
     private static let fewRecords = 1_024
 
-    /// The positions of all held events of a kind, including duplicates. Scans every record.
+    /// The positions of all events of a kind that are still in the log, including duplicates. Scans every record.
     package func positions(of kind: EventKind) -> [Int] {
         (max(heldStart, records.start)..<records.end).filter { position in
             let record = records[position]
@@ -342,9 +343,10 @@ package struct EventIndex: Sendable {
 
     // MARK: - Linking
 
-    /// The number of records that are linked at once.
+    /// Records are inserted into the hash tables (`chains`) in batches of this size.
     private static let batch = 32
-    /// The number of batches migrated to a larger index per added batch: enough to finish long before it is full.
+    /// While the hash tables grow, this many batches of records are copied to the larger tables for each new batch.
+    /// That completes the copy long before the larger tables are full.
     private static let movesPerBatch = 8
 
     private mutating func add(_ record: Record) {

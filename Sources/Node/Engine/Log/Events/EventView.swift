@@ -6,17 +6,17 @@ import JSON
 package struct EventView: Equatable {
     package let id: UUID
     package let kind: EventKind
-    /// The type's canonical text.
+    /// The type's canonical JSON text.
     @Narrow package var typeText: Range<Int>
-    /// The canonical text of the scope, the topic, the receiver of a direct message, or the chat id.
+    /// The canonical JSON text of the scope, the topic, the receiver of a direct message, or the chat id.
     @Narrow package var address: Range<Int>
-    /// The canonical text of a SEMP event's trace id.
+    /// The canonical JSON text of a SEMP event's trace id.
     @Narrow package var trace: Range<Int>
-    /// The canonical text of the agent id, a bus event's source, or a message's sender.
+    /// The canonical JSON text of the agent id, a bus event's source, or a message's sender.
     @Narrow package var agent: Range<Int>
-    /// The canonical text of the correlation id, if a bus event or message has one.
+    /// The canonical JSON text of the correlation id, if a bus event or message has one.
     @Narrow package var correlation: Range<Int>
-    /// The canonical text of a chat message's recipient, if it has one.
+    /// The canonical JSON text of a chat message's recipient, if it has one.
     @Narrow package var receiver: Range<Int>
     /// Whether a chat message is visible only to its sender and recipient.
     package let isPrivate: Bool
@@ -162,7 +162,7 @@ private enum MessageField: Int, FieldName {
 private typealias MessageFields = NamedFields<MessageField>
 
 extension MessageFields {
-    /// The maximum length of a name as canonical text, where escaping can turn one byte into six.
+    /// The maximum length of a name as canonical JSON text, where escaping can turn one byte into six.
     private static let maximumNameBytes = 6 * JSONText.maximumNameBytes
 
     fileprivate func id(_ json: RawSpan) -> UUID? {

@@ -142,7 +142,8 @@ struct SEMPDraft: EventDraft {
         }
     }
 
-    /// Scans the event again. Few events have unknown fields, and storing them in the draft would slow down all others.
+    /// Appends the event's unknown fields, which it finds by scanning the request again. Few events have any, and
+    /// storing them in the draft would slow down all others.
     @inline(never) private static func appendExtras(_ bytes: RawSpan, to out: inout ByteAppender) {
         if let fields = try? SEMPFields(bytes) { out.append(extras: fields.extras, bytes) }
     }

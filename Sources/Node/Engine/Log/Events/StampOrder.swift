@@ -12,13 +12,15 @@ struct StampOrder: Sendable {
         static func < (a: Self, b: Self) -> Bool { a.stamp < b.stamp }
     }
 
-    /// For each log slot: its queue of positions, and the hybrid clock value of the last one.
+    /// For each replicated log, indexed by its local number (slot): the positions of its events, and the hybrid
+    /// timestamp of the last one.
     private var logs: ContiguousArray<(queue: ChunkedQueue<Int>, time: UInt64)> = []
     /// Earlier queues of logs whose stamps went backwards, which can happen if two processes wrote under one id.
     /// Starting a new queue keeps every queue sorted.
     private var ended: [ChunkedQueue<Int>] = []
 
-    /// Adds the next position of the log in a slot. `time` is its stamp's hybrid clock value.
+    /// Appends a position to the queue of its log. `slot` is the log's local number, and `time` is the entry's hybrid
+    /// timestamp.
     mutating func append(_ position: Int, slot: Int, time: UInt64) {
         while logs.count <= slot { logs.append((ChunkedQueue(), 0)) }
         if time < exchange(&logs[slot].time, with: time) {

@@ -22,7 +22,8 @@ package enum SystemTopic {
     private static let prefix = Array("hypha.".utf8)
     private static let openPrefixes = [repliesPrefix, deadLettersPrefix].map { Array($0.utf8) }
 
-    /// Whether clients may not publish on a topic that no report covers, given as canonical text.
+    /// Whether a topic is reserved for nodes, so that clients may not publish on it. Use it only for topics that no
+    /// service has declared in a `Report`.
     static func isReserved(_ topic: RawSpan) -> Bool {
         func has(_ prefix: [UInt8]) -> Bool {
             topic.byteCount > prefix.count && topic.extracting(0..<prefix.count).isEqual(to: prefix)
