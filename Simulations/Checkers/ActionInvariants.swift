@@ -64,7 +64,8 @@ extension Cluster {
         let last = collaboration.leases[task]
         collaboration.claims[task] = (agent, token)
         collaboration.leases[task] = Collaboration.Lease(agent: agent, token: token, until: until, at: now)
-        // Another node, with a different clock, may have become the coordinator.
+        // A renewal by the same agent with the same token must extend the lease. Skip the check if clock differences
+        // could explain an earlier end, because another node may have become the task's coordinator.
         guard statistics[.farClocks] == 0, let last, last.agent == agent, last.token == token,
             call.receivedAt > last.at + clockSpreadMs * 1_000
         else {
@@ -78,7 +79,7 @@ extension Cluster {
     /// Returns a violation if a node shows only a part of a batch.
     func partialBatchViolation(_ node: Node) -> Violation? {
         let pairs = Request.get("/api/context/\(AgentAction.pairs)?limit=10&values=true")
-        // A node may continue with a partial batch after a disk has lost entries.
+        // Skip the check if a disk has lost entries, because a node may then legitimately hold only a part of a batch.
         guard !hadHoles, let json = look(node, pairs).flatMap({ try? JSONReader.parse($0) }) else {
             return nil
         }
@@ -129,16 +130,16 @@ extension Cluster {
         hadWrongClocks ? 2 * UInt64(Plan.maxClockErrorMs) : 2 * options.skewMs + 100
     }
 
-    /// Checks that a coordinator never grants the same turn to two agents. `asked` is the node that relayed the
-    /// response.
+    /// Checks that a coordinator never grants the same turn to two agents. `asked` is the node that received the
+    /// agent's request for the turn, and may have forwarded it to the coordinator.
     func asked(_ chat: String, _ response: JSON, at asked: Node) throws(Violation) {
         guard response["granted"] == .bool(true), let speaker = response["current_speaker"]?.text,
             let name = response["decided_by"]?.text,
             let node = nodes.first(where: { "n\($0.index)" == name }),
             let token = response["token"]?.number.flatMap({ Int(exactly: $0) })
         else { return }
-        // A node on the other side of a partition may have granted a turn with the same token, and the coordinator may
-        // only be reporting that grant. Count only the grants in its own logs.
+        // Count the response only if the coordinator has written this grant itself. It may instead be reporting a grant
+        // with the same token that a node on the other side of a partition has made.
         let grants = asked.core?.engine.documents.fields(of: "turn/\(chat)", prefix: "grant/\(node.replica)") ?? []
         let grant = grants.filter { node.logs.contains($0.stamp.replica.rawValue) }.max { $0.stamp < $1.stamp }
         let own = grant.flatMap { try? JSONReader.parse($0.value) }

@@ -13,7 +13,9 @@ final class BudgetWorkload: Workload {
     private final class Budget {
         let agent: String
         let isDaily: Bool
-        /// The disks that were set back before its creation, and so hold no share of it. A clone may still be running.
+        /// The number of nodes that had started from an outdated disk before this budget was created. Those disks hold
+        /// no share of the budget, so they excuse no overspending. Clones are not counted, because they may still be
+        /// running.
         let earlierSetBacks: Int
         var allowed: [(amount: Int, period: UInt64, source: Acknowledgement)] = []
 
@@ -46,7 +48,8 @@ final class BudgetWorkload: Workload {
         let body = #"{"model":"m","prompt_tokens":\#(amount)}"#
         cluster.send(.post("/api/budgets/\(budget.agent)/reserve"), body, by: node.operatorClaim, to: node) {
             [self] (response) throws(Violation) in
-            // A node that does not know the budget returns no id.
+            // Count only reservations that got an id, and whose request and response fall in the same budget period. A
+            // node that does not know the budget returns no id.
             guard response.json["id"] != nil, let sentIn, sentIn == period(of: budget) else { return }
             budget.allowed.append((amount, sentIn, response.source))
             let sum = budget.allowed.filter { $0.period == sentIn }.reduce(0) { $0 + $1.amount }

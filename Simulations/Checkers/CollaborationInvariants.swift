@@ -58,7 +58,7 @@ extension Cluster {
         try eventually(
             "a turn expires and passes to the next agent", withinMs: 65_000 + clockSpreadMs
         ) { $0.openTurn() }
-        // Wait until the last turn has also ended by the slowest clock.
+        // Allow for clock skew, so that the last turn has also expired at the node whose clock is furthest behind.
         try run(milliseconds: clockSpreadMs + 1_000)
         if let problem = try membershipMismatch() {
             throw Violation("no node is declared dead after the faults have ended", problem)
@@ -82,7 +82,8 @@ extension Cluster {
         guard options.usesServices, let first = survivors.first else { return }
         for node in survivors { if let broken = accountViolation(node) { throw broken } }
         var shown: [String: JSON] = [:]
-        // With short retention or lost entries, nodes may hold different messages.
+        // Do not compare message lists if retention is limited or a disk has lost entries: nodes may then store
+        // different messages.
         let views = Cluster.collaborationViews.filter {
             options.keptEntries == 0 && !hadHoles || !$0.name.hasPrefix("messages")
         }
@@ -93,17 +94,20 @@ extension Cluster {
                 throw Violation("a read returns 200 or 404", "\(name): \(status) at node \(first.index)")
             }
             if status == 200 { shown[name] = json }
-            // A turn with the default duration may have ended by one node's clock and not by another's.
+            // Skip a chat whose turn has the default duration of one minute. That turn may have expired by one node's
+            // clock and not yet by another's.
             if name.hasPrefix("speaker"), json["slot_ms"] == .number(60_000) { continue }
             for other in survivors.dropFirst() {
                 var (theirs, bytes) = try ask(other, request)
-                // The shares of a departed node are reported as waiting until a node is linked to all members.
+                // Retry the comparison of accounts for up to 30 s. A node reports the credits held by a departed node
+                // as waiting until it is linked to all members, so responses may differ for a while.
                 for _ in 0..<(name == "accounts" ? 30 : 0) where bytes != body {
                     try run(milliseconds: 1_000)
                     (status, body) = try ask(first, request)
                     (theirs, bytes) = try ask(other, request)
                 }
-                // A chat's last activity is the time of its last retained message.
+                // Ignore a difference in `last_activity_at`. It is the time of the chat's last retained message, and
+                // nodes with limited retention may retain different messages.
                 if options.keptEntries > 0, name.hasPrefix("chat "), let mine = json.without("last_activity_at"),
                     mine == (try? JSONReader.parse(bytes))?.without("last_activity_at")
                 {
@@ -160,7 +164,8 @@ extension Cluster {
 
     // MARK: Last writes
 
-    /// The actions that satisfy `matters` and have a surviving acknowledgement.
+    /// The acknowledged actions that satisfy `matters` and that no injected fault can have destroyed, according to
+    /// `survives`.
     func done(
         _ survives: (Acknowledgement) -> Bool, where matters: (AgentAction.Kind) -> Bool
     ) -> [(act: AgentAction.Kind, done: CompletedAction)] {
@@ -168,9 +173,11 @@ extension Cluster {
             .map { (collaboration.acts[$0.place].operation, $0) }
     }
 
-    /// Checks that each field has the value of its last surviving write, or of a write that may be later.
+    /// Checks last-writer-wins: each field must have the value of the last acknowledged write that no fault can have
+    /// destroyed, or of a write that may be later.
     private func checkLastWrites(_ shown: [String: JSON], _ survives: (Acknowledgement) -> Bool) throws(Violation) {
-        // Registering an agent again clears its profile.
+        // Whether `operation` may have taken effect after the write with this stamp, and so may have overwritten it.
+        // For example, registering an agent again clears its profile.
         func mayComeAfter(_ stamp: HybridTimestamp, _ operation: AgentAction.Kind) -> Bool {
             collaboration.done.contains {
                 collaboration.acts[$0.place].operation == operation && $0.stamp.map { $0 > stamp } ?? true

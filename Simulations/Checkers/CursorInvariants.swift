@@ -40,19 +40,22 @@ extension Cluster {
         return nil
     }
 
-    /// Whether a client's cursor may no longer cover an entry, so that it may be delivered again. A node waits for the
-    /// unknown logs in a cursor only as long as it remembers dead members, and then omits them from later cursors.
+    /// Whether a client's cursor may no longer record that the client has received an entry, so that a second delivery
+    /// is allowed. If a cursor names a log that a node does not know, the node waits for that log only until it would
+    /// forget a dead member. It then omits the log from the cursors that it issues.
     private func mayBeForgotten(_ name: EntryName, since: UInt64, _ client: Client) -> Bool {
-        // A cursor omits retired logs and relies on their retirement entry. If a disk loses it, the client gets a gap.
-        // While a member is away, no node can know that the entry is lost, so the gap may come after the repeated
-        // events.
+        // A cursor omits a retired log (one whose writer is gone), and relies on the later entry that records the
+        // retirement. If a damaged disk loses that entry, the retired log's events may be delivered again. The client
+        // gets a gap notice, but possibly only after the repeats: while a member is away, no node can know that the
+        // entry is lost.
         let isDestroyed = client.resumedFrom.entries.contains { log in !nodes.contains { log.isNamed(in: $0.read) } }
         let isLost =
             (isDestroyed || client.gaps.contains { $0.to == .max })
             && nodes.contains { $0.disk != nil && $0.diskDamage.wasEverDamaged }
-        // A node with an old disk may lack that entry although a peer has it. So may a node whose clone has
-        // confirmed the entry in its name.
-        // If the entry lies in a hole, a placeholder has its number, and the node cannot even tell that it is missing.
+        // Events may also be repeated by a node that lacks the retirement entry although a peer has it. That happens if
+        // the node has started from an old disk, or if its clone has confirmed the entry under the same id. If the
+        // entry was destroyed in the middle of a log, a placeholder has its sequence number, and the node cannot even
+        // tell that it is missing.
         let read = Dictionary(uniqueKeysWithValues: client.readAtConnect.map { (ReplicaID($0), $1) })
         let isSetBack =
             client.session.map { nodes[$0.node].diskDamage.wasEverDamaged || nodes[$0.node].wasCloned } == true
@@ -67,14 +70,16 @@ extension Cluster {
     private func isTwice(_ observed: ObservedEvent, _ name: EntryName, place: Int, _ client: Client) -> String? {
         if let at = client.seen[name] { return mayBeForgotten(name, since: at, client) ? nil : "the same entry" }
         guard let before = client.shown[place] else { return nil }
-        // Ids are deduplicated for ten minutes. The low 16 bits of a stamp are its counter.
+        // Allow two copies of an event that are ten minutes apart or more, because ids are deduplicated only that long.
+        // The shift drops the logical counter of a hybrid timestamp, which leaves milliseconds.
         let apartMs = max(before.stamp, observed.stamp) >> 16 - min(before.stamp, observed.stamp) >> 16
         guard apartMs < 600_000 else { return nil }
         if before.connection == client.connections { return "on one connection" }
-        // The ids of events that retention has dropped are also remembered for only ten minutes.
+        // With limited retention, allow a duplicate of an event that was posted before a time jump. Nodes keep the ids
+        // of dropped events for only ten minutes.
         if options.keptEntries > 0, jumped.at > ledger[place].requestedAt ?? 0 { return nil }
-        // A node can recognize the duplicate only if it has read the copy that the client received, and has not lost
-        // that copy through disk damage.
+        // The second copy is a violation only if the node could recognize it as a duplicate: it had applied the copy
+        // that the client received first, and has not lost that copy through disk damage.
         let isForgotten = mayBeForgotten(before.name, since: client.seen[before.name] ?? 0, client)
         if !isForgotten, !hadHoles, client.readAtConnect[before.name.replica] ?? 0 >= before.name.sequence {
             return
@@ -101,7 +106,8 @@ extension Cluster {
     private func lacks(_ client: Client, _ place: Int) -> Bool {
         guard client.shown[place] == nil, client.wants(ledger.traits(of: place)) else { return false }
         if client.mayMiss(deliveries.copies[place] ?? []) { return false }
-        // A subscription from `earliest` gets no gap for events that were dropped before it began.
+        // A client that subscribes from the earliest retained event is not owed the events that retention dropped
+        // before it subscribed, and gets no gap notice for them.
         let isOld = options.keptEntries > 0 && ledger[place].requestedAt ?? 0 <= client.startedAt ?? .max
         return !(client.wantsAll && isOld)
     }
@@ -125,12 +131,14 @@ extension Cluster {
         return nil
     }
 
-    /// Compares gaps with the state of the cluster at the moment when a node sends them. A slow client may read them
-    /// seconds later, when a partition has healed and the entries have arrived.
+    /// Checks the gaps (ranges of missed entries) that a node reports to a resuming client: the entries must really be
+    /// unavailable. The check runs when the node sends the report. A slow client may read it seconds later, when a
+    /// partition has healed and the entries have arrived.
     func sentGaps(_ gaps: [Client.Gap], to client: Client) -> Violation? {
         guard !gaps.isEmpty else { return nil }
         func here() -> String { "client \(client.number) at node \(client.session?.node ?? -1): \(gaps)" }
-        // A node cannot wait for a member that it does not know yet.
+        // Whether the gap is for the log of a member that the node did not know when the client connected. Such a gap
+        // is allowed, because the node could not wait for that member.
         func isNew(_ gap: Client.Gap) -> Bool {
             gap.to == .max
                 && client.unknownAtConnect.contains { gap.covers(EntryName(replica: $0, sequence: gap.from)) }
@@ -140,7 +148,8 @@ extension Cluster {
             return Violation(
                 "no reachable member has a log that is reported as lost", "node \(node): \(gap), \(here())")
         }
-        // A node that has merged a snapshot may hold single events of a log that it has not read.
+        // Check that no event in a gap is still listed by the node. Skip a node that has merged a snapshot: it may
+        // store single events of a log without having applied that log.
         guard let session = client.session, session.isOpen, !nodes[session.node].observer.missesHistory,
             let list = look(nodes[session.node], .get("/api/events?limit=500")).flatMap({
                 try? JSONReader.parse($0)
@@ -152,7 +161,8 @@ extension Cluster {
         return held.map { Violation("a gap contains no event that the node still holds", "\($0), \(here())") }
     }
 
-    /// Returns a node whose read position lies in the gap, and which `observer` considers present and can receive from.
+    /// Returns a node that could have filled the gap: its last applied entry of that log lies in the gap, and node
+    /// `observer` considers it present and can receive from it.
     private func nodeHolding(of gap: Client.Gap, seenBy observer: Int?) -> Int? {
         nodes.first { node in
             guard node.isRunning, let vector = node.core?.engine.cluster.log.vector, let observer,

@@ -6,16 +6,17 @@ import Engine
 /// Causality is derived from observation, not from the nodes' own metadata. The causes of an event are all events that
 /// the observer of the accepting node had received before it.
 struct DeliveryInvariants {
-    /// For each log: the observer at the node that writes it.
+    /// For each log: the observer of the node that writes it. An observer is a session that subscribes to all events.
     var origins: [UInt64: Session] = [:]
     /// For each log: the number of events that its writer has accepted as new.
     private(set) var taken: [UInt64: Int] = [:]
-    /// With short retention: the number of events that were posted before the last time jump. Nodes have forgotten
+    /// With limited retention: the number of events that were posted before the last time jump. Nodes have forgotten
     /// their ids, so a second copy of one may be delivered.
     var expiredIDs = 0
-    /// The second copies that were delivered, by the id of the node's observer.
+    /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
+    /// session.
     private var repeats: [SessionID: Set<EntryName>] = [:]
-    /// The entries that their writers have reported in a response.
+    /// The log entries for which the accepting node has already sent a response, so that each is counted once.
     private var answered: Set<EntryName> = []
     /// The ledger index of the event in each delivered entry.
     private(set) var entries: [EntryName: Int] = [:]
@@ -72,14 +73,15 @@ struct DeliveryInvariants {
         if copies[place]?.contains(name) != true { copies[place, default: []].append(name) }
     }
 
-    /// Registers a new log and the observer of its writer.
+    /// Registers a new log, with the observer (the session that subscribes to all events) of the node that writes it.
     mutating func begins(_ replica: UInt64, observer: Session?) {
         origins[replica] = observer
         taken[replica] = nil
     }
 
-    /// Checks a 201 response: the event must be the last one delivered from the node's own log. With `isLate`, the
-    /// response has waited for replicas, so later events may have been delivered since.
+    /// Checks a 201 response to a posted event: the event must be in the node's own log, and be the last one that the
+    /// node has delivered from that log. With `isLate`, the response has waited for replicas, so later events may have
+    /// been delivered since.
     func taken(_ observed: ObservedEvent, by replica: UInt64, observer: Session, isLate: Bool = false) -> Violation? {
         let shown = observer.lastSequence[replica] ?? 0
         let wasShown = isLate ? observed.sequence <= shown : observed.sequence == shown
@@ -121,8 +123,8 @@ struct DeliveryInvariants {
         return nil
     }
 
-    /// Whether the node read an event before a restart, when its observer was already closed, and retention has dropped
-    /// the event since.
+    /// Whether the node's observer session cannot have received an event: the node applied it just before a restart,
+    /// when the session was already closed, and retention has dropped it since.
     private func wasDropped(_ place: Int, _ observer: Session) -> Bool {
         observer.place[place] == nil
             && copies[place]?.contains { $0.sequence <= observer.readBefore[$0.replica] ?? 0 } ?? false

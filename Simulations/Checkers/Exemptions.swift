@@ -6,16 +6,16 @@ import NodeCore
 /// A disk that has lost bytes from the middle of its history.
 struct Damage {
     let node: Int
-    /// How far its node had read.
+    /// The version vector of the entries that were on the disk before the damage.
     let read: VersionVector
-    /// The other machines that had read as far.
+    /// The other machines that had all of those entries, and so can repair the disk.
     let holders: [Acknowledgement]
 }
 
 /// A copy of a disk.
 struct DiskImage {
     let disk: Disk
-    /// How far the node on the original had read.
+    /// The version vector of the entries that were on the original disk when it was copied.
     var read = VersionVector()
     /// Whether the original had damage that was not repaired yet.
     var isDamaged = false
@@ -26,8 +26,8 @@ struct DiskImage {
 ///
 /// Two nodes are called strangers if faults have kept them from ever learning of each other.
 extension Cluster {
-    /// Whether writes were destroyed from the middle of a log: a disk lost them, and no other machine has kept them or
-    /// an operator has accepted the loss. Later writes that depend on them may remain.
+    /// Whether some log has a hole: a disk has lost writes from the middle of the log, and no other machine has kept
+    /// them or an operator has accepted the loss. Later writes that depend on the lost ones may remain.
     var hadHoles: Bool { statistics[.refusedStarts] > 0 || damages.contains(where: isBeyondRepair) }
 
     private func isBeyondRepair(_ damage: Damage) -> Bool { !damage.holders.contains { survives($0) } }
@@ -57,20 +57,23 @@ extension Cluster {
         return image
     }
 
-    /// Forgets the damage that a holder has repaired. Call it before a machine loses anything.
+    /// Removes the records of damaged disks whose node has got the lost entries back from a peer. Call it before a
+    /// machine loses state, after which the repair could no longer be recognized.
     func forgetRepairedDamage() {
         damages = damages.filter { isBeyondRepair($0) || !nodes[$0.node].read.covers($0.read) }
     }
 
-    /// Whether a node was started from an image of a disk, and so may spend a share of credits a second time.
+    /// Whether a node was started from a copy of a disk without being told so. It may then spend credits that the
+    /// original has already spent.
     var startedImages: Bool { statistics[.clones] + statistics[.staleDisks] > 0 }
 
-    /// The number of starts from a disk whose node cannot tell that it is outdated: an image, or one without its newest
-    /// file. Each may spend a budget's share again.
+    /// The number of starts from an outdated disk whose node cannot tell that it is outdated: a copy of a disk, or a
+    /// disk that has lost a file. After each such start, the node may spend its share of a budget a second time.
     var setBackDisks: Int { statistics[.clones] + statistics[.staleDisks] + statistics[.lostFiles] }
 
-    /// Whether only clocks could tell a node that a group was created before an event, and some clock was wrong by
-    /// days.
+    /// Whether a node may be unable to tell that an event was published after a queue group was created, and so may not
+    /// deliver it. That is the case if some clock was wrong by days, unless every node that accepted the event had
+    /// itself confirmed one of the group's subscriptions (`foundings`) before.
     func cannotOrder(_ posting: PostedEvent, after foundings: [Acknowledgement]) -> Bool {
         guard statistics[.farClocks] > 0, let asked = posting.requestedAt, asked < faultFreeSince else { return false }
         return !posting.acknowledgements.allSatisfy { accepted in
@@ -89,14 +92,16 @@ extension Cluster {
     /// Whether some machine's clock is days behind now, so that it cannot know that a token has expired.
     var hasClockDaysBehind: Bool { nodes.contains { $0.skewMs < -Plan.maxClockErrorMs } }
 
-    /// Whether a node dates its writes days too early by both of its clocks: its machine's clock is days behind, and it
-    /// has read no stamp from before its start or from another node. Peers cannot tell such a write from an old one.
+    /// Whether a node's writes get timestamps that are days too early. Its machine's clock is days behind, and it has
+    /// applied only its own entries since its start, so no later timestamp has advanced its hybrid clock. Peers cannot
+    /// tell such a write from an old one.
     func backdatesWrites(_ node: Node) -> Bool {
         node.skewMs < -Plan.maxClockErrorMs && node.read.entries.allSatisfy { node.logs.contains($0.replica.rawValue) }
     }
 
-    /// Whether a task may have been completed before a week was skipped. The week runs from the first completion, even
-    /// if the other side of a partition completes the task again.
+    /// Whether nodes may have deleted a task because it was completed before a time jump of a week or more. Finished
+    /// tasks are kept for a week from their first completion, even if the other side of a partition completes them
+    /// again.
     func mayHaveEndedAWeekAgo(_ task: String) -> Bool {
         hasSkippedAWeek
             && collaboration.firstRequestedAt.contains { place, at in
@@ -107,12 +112,13 @@ extension Cluster {
             }
     }
 
-    /// Whether a backdated write appears older than the week for which finished votes are kept.
+    /// Whether the time jumps, plus the error of a clock that is days behind, add up to a week. Finished votes and
+    /// executions are kept for a week, so those created with such a clock may have been deleted.
     var hasSkippedABackdatedWeek: Bool { jumped.ms + UInt64(Plan.farClockErrorMs) >= 7 * 86_400_000 }
 
-    /// Whether a write may have arrived after its peers had compacted past it. They wait for every member of the
-    /// roster, so its writer was unknown to them, its stamp came from a wrong clock, or it was kept only in a copy of a
-    /// disk.
+    /// Whether a write may have reached nodes after they had compacted the history around its timestamp. Compaction
+    /// waits for all known members, so this requires a writer that the nodes did not know, a timestamp from a wrong
+    /// clock, or a write that was kept only on a copy of a disk or lost through damage.
     var hadLateWrites: Bool {
         let copies = statistics[.clones] + statistics[.staleDisks] + statistics[.restoredDisks]
         return hadStrangers || hadWrongClocks || copies > 0 || hadHoles
@@ -124,14 +130,15 @@ extension Cluster {
         return cuts > 0 && startedAmongStrangers || wasFoundedAgain || hadLateJoin
     }
 
-    /// Whether a fault has kept some machine off this node's roster, so that the node cannot keep tombstones for it.
+    /// Whether a fault has kept some machine off this node's roster (its list of members), so that the node may drop
+    /// tombstones that the machine has not seen.
     func isAmongStrangers(_ node: Node) -> Bool {
         guard hadStrangers, let roster = node.core?.engine.cluster.roster else { return false }
         return nodes.contains { $0.life > 0 && !roster.contains($0.replica) }
     }
 
-    /// Notes whether a fault keeps a new node from joining: it stops before it has met a peer, or none of its seeds
-    /// runs.
+    /// Sets `hadLateJoin` if a fault keeps a new node from joining: it stops before it has met a peer, or none of its
+    /// seeds is running.
     func noteLateJoins(stopping: Node? = nil) {
         for node in running where node.isUnexpected && node.core?.engine.cluster.roster.members.count == 1 {
             let seeds = nodes.filter { $0 !== node && (options.knowsAll || $0.index == 0) }
@@ -141,8 +148,9 @@ extension Cluster {
         }
     }
 
-    /// Notes whether a node with state returns to a second cluster. That requires two nodes that have started without
-    /// state, do not know this node, and have spent most of their three-second search for an existing cluster.
+    /// Sets `wasFoundedAgain` if a node returns with its state and finds that other nodes have founded a second cluster
+    /// meanwhile. That requires two nodes that have started without state, do not know this node, and have spent most
+    /// of their three-second search for an existing cluster.
     func noteReturn(of node: Node) {
         guard node.life > 0, node.disk != nil || node.isRunning else { return }
         let new = nodes.filter { $0 !== node && $0.startedAt > 0 && (!$0.hasRecovered || $0.diskDamage.wasEverDamaged) }

@@ -19,7 +19,8 @@ struct FinalState: Sendable {
     var lastIDs: [String?] = []
     /// The raw responses of `GET /api/signals?at=` for several times; nil where the node no longer has that history.
     var signals: [(at: UInt64, body: [UInt8]?)] = []
-    /// Converts those moments to the stamp time by which operations are ordered and decay.
+    /// The offsets between hybrid timestamps and wall time. They convert the times in `signals` to hybrid time, in
+    /// which signal operations are ordered and decay.
     var leads = Leads()
     /// `GET /api/graph/nodes`.
     var graph: [UInt8] = []
@@ -259,7 +260,8 @@ extension Cluster {
                 ?? (minutes < 0 ? (startMs + wallMs) / 2 : wallMs + UInt64(minutes) * 60_000)
             let (status, body) = try ask(
                 node, .get("/api/signals", query: ["at": at]))
-            // A node whose clock is far ahead may already have compacted the current time.
+            // Allow 410 for a time whose signal history is already compacted: a past time, or the current time at a
+            // node whose clock is ahead by more than the compaction window.
             let isFarAhead = node.skewMs + 2_000 > Int64(clamping: options.operationsMs)
             let mayBeGone = minutes < 0 || minutes == 0 && isFarAhead
             guard status == 200 || status == 410 && mayBeGone else {
@@ -296,7 +298,8 @@ extension Cluster {
     /// Runs all final checks on a cluster that has converged. With `leftGracefully`, the writes of nodes that have left
     /// must have survived too.
     func checkFinalState(leftGracefully: Bool = false) throws(Violation) {
-        // After a late write, nodes with equal logs need some seconds to compare and merge their states.
+        // If a write may have arrived after compaction, nodes can have equal logs but different documents. Give them up
+        // to ten seconds to detect that and merge their states.
         for _ in 0..<(hadLateWrites ? 100 : 0) where Set(running.map { $0.core?.engine.documents.hash }).count > 1 {
             try run(milliseconds: 100)
         }
@@ -329,7 +332,8 @@ extension Cluster {
                     _ = announced(observed, event)
                 }
             }
-            // A node that has given entries up as lost does not list them, even if a peer does.
+            // If a disk has lost entries, collect the events of the other nodes too. A node that has given up on lost
+            // entries does not list them, even if a peer does.
             var elsewhere: [JSON] = []
             for other in finalStates.dropFirst() where hasHoles {
                 elsewhere += try FinalStateInvariants.events(other) + other.topics.flatMap(\.events)
@@ -352,7 +356,8 @@ extension Cluster {
                         + "\(unseen.map { "\($0)" } ?? "others")"
                 )
             }
-            // Signals keep the effects of events that are lost.
+            // Compare the signals with the reference model only if no event was lost. The model replays the listed
+            // events, whereas the nodes' signals also keep the effects of lost ones.
             if !hasHoles, areExact {
                 try FinalStateInvariants.checkSignals(events, finalStates[0], decay: Cluster.decay)
             }

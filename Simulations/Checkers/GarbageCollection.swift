@@ -41,7 +41,8 @@ extension Cluster {
         let at = wallMs + 24 * 3_600_000
         let before = try readings(at: at)
         let windowMs = max(removals ? options.tombstonesMs : 0, operations ? options.operationsMs : 0)
-        // Surveys also wait for nodes that have left.
+        // Extend the deadline by the retention window and by the time for which peers wait for a node that has left. A
+        // cluster without a full mesh needs that time even if no window is checked.
         let until = now + (bound + (windowMs > 0 || hasSurveys ? windowMs + Cluster.partingMs : 0)) * 1_000
         while let left = try left(removals, operations) {
             guard now < until else {
@@ -57,7 +58,8 @@ extension Cluster {
     }
 
     private func left(_ removals: Bool, _ operations: Bool) throws(Violation) -> String? {
-        // A node that has not written since its start is still named by its previous log.
+        // Collect the logs that version vectors may still list: the current log of each running node, or its previous
+        // log if it has not written since its start.
         let logs = running.compactMap { $0.core?.engine.cluster.log }.flatMap { log in
             log.hasRead(log.me, 1) ? [log.me] : []
         }
@@ -107,10 +109,12 @@ extension Cluster {
         }
     }
 
-    /// Checks the health status and the reported read positions of all nodes. It runs after every fault of a plan.
+    /// Checks the health status of all nodes, and the replication progress that they report for their peers. It runs
+    /// after every fault of a plan.
     func checkReportedState() throws(Violation) {
         for node in running where !node.isPaused && node.state == .up {
-            // A busy disk delays even a refusal, and so does a disk that filled up before the node's start was synced.
+            // Do not expect a prompt refusal of reads from a node whose responses wait for its disk: the disk is busy,
+            // or it filled up before the node's first commit was synced.
             let holdsBack = node.disk.map { $0.isBusy || node.commitsSynced == 0 } ?? false
             let (status, body) = try ask(node, .get("/health"))
             if status != 200, !holdsBack { try checkRefusesReads(node, health: body) }
@@ -119,11 +123,13 @@ extension Cluster {
     }
 }
 
-/// Checks the nodes' knowledge of their peers' read positions, which controls garbage collection and repair.
+/// Checks each node's record of how far its peers have applied each log. Garbage collection and repair rely on it.
 extension Cluster {
-    /// Checks that no node overestimates a peer's read position. Logs that the peer no longer names are skipped.
+    /// Checks that no node believes a peer to have applied more of a log than it has. Logs that are no longer in the
+    /// peer's version vector are skipped.
     func checkPeerProgress() throws(Violation) {
-        // A node that starts from an image has read less than its peers remember.
+        // Exempt the nodes that may have started from an old copy of their disk: they have fewer entries than they had
+        // reported to their peers.
         let setBack = Set(nodes.filter { startedImages && $0.diskDamage.wasEverDamaged }.map(\.replica.description))
         var seen: [String: (node: Int, read: [String: JSON])] = [:]
         var reported: [(node: Int, memberViews: [MemberView])] = []
@@ -152,17 +158,19 @@ extension Cluster {
         }
     }
 
-    /// Checks the entries in a `Hypha-Clock-Lost` header: no member that the node considers present may have written
-    /// them or be known to have read them.
+    /// Checks the entries that a node reports as lost in a `Hypha-Clock-Lost` header. No member that the node considers
+    /// alive or suspect may have written them, or be known to have applied them.
     func checkReportedLoss(_ lost: CompactVector, at node: Node) throws(Violation) {
         for memberView in try memberViewsWithoutRequest(of: node)
         where memberView.state == "alive" || memberView.state == "suspect" {
             for entry in lost.entries {
-                // A clone has the id of its original, but a different name.
+                // Match the name as well as the id, because a node that was started from a cloned disk has the id of
+                // its original.
                 let member = running.first {
                     "\($0.replica)" == memberView.replica && "n\($0.index)" == memberView.name
                 }
-                // A node cannot know of a restart on the other side of a partition.
+                // Skip a member that has restarted on the other side of a partition, because this node cannot know of
+                // the restart.
                 let start = member.flatMap { node.core?.engine.cluster.membership.member($0.replica)?.nonce }
                 if let member, network.isCut(member.index, node.index),
                     start != member.core?.engine.cluster.membership.me.nonce

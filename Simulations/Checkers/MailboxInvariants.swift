@@ -44,7 +44,8 @@ extension Cluster {
         for kept in collaboration.mail.kept where kept.copy.agent == agent && collaboration.mail.taken[kept.copy] == nil
         {
             guard kept.node == call.node, kept.history == call.history, kept.at < call.receivedAt else { continue }
-            // If the message was sent twice, its canonical copy may arrive a little later.
+            // Skip a message that was sent twice. Only one of its copies is delivered, and that one may reach this node
+            // a little later.
             guard let place = collaboration.mail.letters[kept.copy.id], !collaboration.twins.contains(place) else {
                 continue
             }
@@ -66,8 +67,9 @@ extension Cluster {
             Mail.Kept(copy: copy, node: call.node, history: call.history, at: now, entriesRead: call.entriesRead))
     }
 
-    /// Whether enough entries follow a message that retention may have dropped it. Logs drop whole slabs of an eighth
-    /// of the limit, and a slab can exceed that size by one request.
+    /// Whether so many entries were written after a message that retention may have dropped it. The threshold is only
+    /// 3/4 of the retention limit, because logs drop entries in blocks of an eighth of the limit, and a block can
+    /// exceed that size by one request.
     private func mayHaveLeftRetention(_ kept: Mail.Kept) -> Bool {
         guard options.keptEntries > 0 else { return false }
         for node in running { collaboration.mail.heads.merge(readPositions(node), uniquingKeysWith: max) }
@@ -108,8 +110,8 @@ extension Cluster {
         let sent = done(survives) { if case .send = $0 { true } else { false } }
         for agent in Collaboration.agents {
             let waiting = Set((shown["messages for \(agent)"]?.array ?? []).compactMap { $0["id"]?.text })
-            // A node may have recorded a receipt and died before its response. That costs at most the requested
-            // messages.
+            // Count the messages that may be missing legitimately. A node may have marked messages as taken and died
+            // before it responded, so each `take` without a response excuses as many messages as it requested.
             var unreported = collaboration.unanswered.reduce(0) { sum, place in
                 if case .take(agent, let most) = collaboration.acts[place].operation { sum + most } else { sum }
             }

@@ -12,7 +12,8 @@ struct MemberView: Equatable, Sendable {
     var replica: String
     var name: String
     var state: String
-    /// The member's read position in each log, as last reported. A node's entry for itself is exact.
+    /// The last sequence number that the member has applied from each log, as last reported. A node's entry for itself
+    /// is exact.
     var read: [String: JSON] = [:]
 }
 
@@ -92,8 +93,8 @@ extension Cluster {
         return try all(other, take: one, for: "dead")
     }
 
-    /// Returns a description of the problem unless no request is pending and all running nodes have read the same
-    /// entries. `FinalStateInvariants` checks that they also return the same data.
+    /// Returns a description of the problem unless no request is pending and all running nodes have applied the same
+    /// log entries. `FinalStateInvariants` checks that they also return the same data.
     func disagreement() throws(Violation) -> String? {
         guard let first = running.first else { return nil }
         if openCallCount > 0 { return "\(openCallCount) requests are pending" }
@@ -149,8 +150,9 @@ extension Cluster {
             (cluster) throws(Violation) in
             try cluster.disagreement()
         }
-        // This limit is below the 5 s after which a stalled repair is abandoned, so a node must notice that its repair
-        // is complete. Copies that neighbours have relayed may still be queued on slow links.
+        // Wait for repairs to end. The limit is below the 5 s after which a stalled repair is abandoned, so the check
+        // passes only if nodes notice that a repair is complete. Add the time that slow links need to send the frames
+        // in their queues.
         let queuedMs = (wires.flatMap(\.ends).map { max($0.freeAt, now) - now }.max() ?? 0) / 1_000
         try eventually("all repairs end and no entry waits for its causes", withinMs: 3_000 + moreMs + queuedMs) {
             (cluster) throws(Violation) in
@@ -164,7 +166,8 @@ extension Cluster {
         }
     }
 
-    /// Whether some node has a partial mesh, and therefore learns its peers' read positions from surveys.
+    /// Whether some node is not linked to all others. It then learns how far its peers have applied each log from
+    /// cluster-wide polls (`Survey`) instead of from direct reports.
     var hasSurveys: Bool { running.contains { $0.core?.engine.cluster.mesh.isFull == false } }
 
     /// The time that one link needs to carry all posted events twice.

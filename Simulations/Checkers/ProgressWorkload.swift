@@ -20,7 +20,8 @@ final class ProgressWorkload: Workload {
 
     private unowned let cluster: Cluster
     private var random: SeededRandom
-    /// For each healthy node: its `life`, and the time of its last acknowledged write or of its return to health.
+    /// For each healthy node: the number of its current process (`Node.life`), and the time of its last acknowledged
+    /// write or of its return to health.
     private var progress: [Int: (life: Int, at: UInt64)] = [:]
     private var lastRefusal: [Int: JSON] = [:]
 
@@ -79,7 +80,8 @@ final class ProgressWorkload: Workload {
             (Request.post("/api/tasks/\(Self.name)/claim"), body),
             (.post("/api/chats/\(Self.name)/speaker/request"), body), (take, ""),
         ]
-        // One write fills the disk, so that the first request is not decided in the space that was left.
+        // Send one write to the faulty node first. If the fault is a full disk, this uses up the remaining space, so
+        // that the node cannot still serve the first request below.
         cluster.send(.put("/api/context/\(Self.name)/fault"), #"{"value":1}"#, to: victim)
         for node in cluster.running where node !== victim {
             for (request, body) in requests { try succeeds(request, body, at: node, during: fault) }

@@ -65,7 +65,8 @@ extension Cluster {
         if isKnownAsFinished(history) {
             return Violation("finished work is not delivered again once all nodes know of it", detail)
         }
-        // Deliveries at different nodes may overtake each other, so there the attempts only have to differ.
+        // Check that no two deliveries of a job have the same attempt number, and that the numbers rise at each node.
+        // Deliveries at different nodes may overtake each other, so their order is not checked.
         for earlier in history.deliveries where !mayHaveBeenSeparated(since: earlier.at) {
             guard earlier.attempt == attempt || earlier.attempt > attempt && earlier.process == delivery.process else {
                 continue
@@ -88,7 +89,8 @@ extension Cluster {
 
     /// Records which of the acknowledged jobs each node reports as finished.
     func noteFinishedJobs() {
-        // A durable node would not respond before its disk has the data.
+        // Skip a node whose disk is full or has unsynced writes, because a real client would get no response until
+        // those are synced.
         for node in running where !node.isPaused && node.core!.engine.isSynced && node.disk?.capacity == nil {
             let group = look(node, .get("/api/groups/\(WorkerPool.name)")).flatMap { try? JSONReader.parse($0) }
             var finished: [UInt64: UInt64] = [:]
@@ -106,7 +108,8 @@ extension Cluster {
         }
     }
 
-    /// A node writes its progress at intervals, so a crash loses that of the last second.
+    /// Discards a stopping node's reports of finished jobs from the last second. A node persists a queue group's
+    /// progress only at intervals, so a crash may lose them.
     func forgetRecentProgress(of node: Node) {
         for (place, history) in workerPool.histories
         where history.knownAt[node.index]?.at ?? 0 > max(now, 1_000_000) - 1_000_000 {

@@ -37,7 +37,8 @@ enum ReadConsistency {
         if let events { expected.append(("hypha_events", events)) }
         if let history {
             expected.append(("hypha_events_accepted_total", history.accepted))
-            // The read positions omit retired logs.
+            // Check the count of replicated entries only if no log was retired. The expected value is computed from the
+            // node's version vector, which omits retired logs.
             if finalState.metrics["hypha_retired_logs"] == 0 {
                 expected.append(("hypha_replicated_total", history.readOfOthers))
             }
@@ -107,7 +108,8 @@ extension Cluster {
             },
             nodes: graph.count,
             sessions: node.sessions.count(where: \.isOpen),
-            // The response to a duplicate message does not reveal which node accepted it.
+            // Pass no expected counts if the simulator cannot know them. For example, the response to a duplicate chat
+            // or mailbox message does not reveal which node accepted it.
             history: options.usesServices || node.observer.missesHistory || node.hasRecovered
                 ? nil
                 : (

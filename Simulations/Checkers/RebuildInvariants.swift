@@ -88,7 +88,8 @@ extension Cluster {
     func checkRebuild() throws(Violation) {
         let views = Cluster.remembered + (options.keptEntries == 0 ? Cluster.counting + Cluster.everyRoute : [])
         for node in running where !node.isPaused && node.state == .up {
-            // A write of the node itself may make retention drop entries. In that case, repeat the comparison.
+            // Repeat the comparison if the node's own writes made retention drop entries during it, because that
+            // changes the responses too.
             for attempt in 1... {
                 // Run overdue work first.
                 feed(node, .tick)

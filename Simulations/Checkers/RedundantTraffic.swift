@@ -47,7 +47,8 @@ extension Cluster {
                 throw Violation("/health returns an object", String(decoding: body.prefix(300), as: UTF8.self))
             }
             if health["repairing"] != .bool(false) { return "node \(node.index) is still being repaired" }
-            // Entries wait forever if their causes were lost with their only holder.
+            // Entries that wait for their causal dependencies count as a pending repair, unless those dependencies may
+            // have been lost with the only node that had them.
             if !hasLostMemory, !hasLeftWhileCutOff, let waiting = health["waiting_bytes"]?.number, waiting > 0 {
                 return "node \(node.index) holds \(waiting) bytes that wait"
             }

@@ -19,12 +19,14 @@ final class StrictWorkload: Workload {
     private var cut: (cuts: [Cut], since: UInt64) = ([], 0)
     /// The grants for the task and for the turn, with the times of their requests.
     private var grants: [String: [(node: Int, sentAt: UInt64)]] = [:]
-    /// For each machine: the `Node.history` in which it could reach a member of the original cluster.
+    /// The machines that could reach a member of the original cluster, each with its count of state losses
+    /// (`Node.history`) at that time.
     private var acquainted: [Int: Int] = [:]
     private var turnTokens: Set<Double> = []
     /// Whether a turn was requested after the last grant that the agent has seen.
     private var awaitsTurn = false
-    /// The nodes that may still deliver a turn which a majority had stored before this cut.
+    /// The nodes that may still hand out one turn during the current partition, even in a minority, because a majority
+    /// may have stored the grant before the partition began.
     private var mayOweTurn: Set<Int> = []
 
     init(_ cluster: Cluster, _ random: SeededRandom) {
@@ -56,7 +58,8 @@ final class StrictWorkload: Workload {
                 if response.isSuccess { try noteGrant(of: "task", response) }
             }
         }
-        // A turn that began before the cut may still be running.
+        // Request no turn until two turn durations after the partition began, because an earlier turn may still be
+        // running.
         guard cluster.now > cut.since + 2_000 * UInt64(Self.slotMs) else { return }
         awaitsTurn = true
         cluster.send(.post("/api/chats/\(Self.name)/speaker/request"), body, to: node) {

@@ -17,7 +17,8 @@ final class TokenWorkload: Workload {
         var created: Acknowledgement?
         /// The fewest rights that any request has set, whether or not it was acknowledged.
         var requested = Rights.full
-        /// A node has written the role without knowing of its creation.
+        /// Whether a node has written the token's role before it had received the role's creation, so that the two
+        /// writes are concurrent.
         var hasConcurrentRole = false
         var reductions: [(rights: Rights, source: Acknowledgement)] = []
 
@@ -73,8 +74,9 @@ final class TokenWorkload: Workload {
     private func reduce(_ token: Token, to rights: Rights, _ request: Request, _ body: String = "", at node: Node) {
         token.requested = min(token.requested, rights)
         cluster.send(request, body, by: node.operatorClaim, to: node) { response in
-            // With 201 the node did not know the role. That write, and those that follow only it, are concurrent with
-            // the creation and may lose. They count once a node that knows the token has shown them.
+            // Status 201 means that the node did not know the role yet. This restriction, and later ones that build
+            // only on it, are then concurrent with the role's creation and may be overwritten by it. So they are not
+            // recorded here, but only once a node that knows the token has enforced them.
             if response.status == 201 { token.hasConcurrentRole = true }
             if response.isSuccess, rights == .revoked || !token.hasConcurrentRole {
                 token.reductions.append((rights, response.source))

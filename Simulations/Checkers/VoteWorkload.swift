@@ -7,12 +7,13 @@ import Votes
 /// Opens votes, and casts and changes ballots at random nodes.
 ///
 /// Both sides of a partition may close a vote. In the end all nodes must show the same result, and count every
-/// acknowledged ballot. None can be late, because these votes end early only when all voters are counted.
+/// acknowledged ballot. No ballot can be excluded as late, because these votes close before their deadline only when
+/// all voters have voted.
 final class VoteWorkload: Workload {
     private final class Vote {
         let id: String
         let quorum: Int
-        /// See `Cluster.backdatesWrites`.
+        /// Whether the vote was opened at a node whose timestamps are days too early, so that it is deleted sooner.
         var isBackdated = false
         /// For each option, the agents that have ever chosen it.
         var chosen: [String: Set<String>] = [:]

@@ -18,14 +18,15 @@ final class WorkflowWorkload: Workload {
     private let workflow: SumWorkflow
     private var started = 0
     private var acknowledged: [(id: String, source: Acknowledgement)] = []
-    /// The executions that each history of a node has shown as completed.
+    /// The executions that each node has reported as completed. The key is the node's index and its count of state
+    /// losses (`Node.history`), because a node may forget a completion when it loses its state.
     private var completed: [[Int]: Set<String>] = [:]
     private var held: [SumWorkflow.Work] = []
     private static let sums = ClientPool.executions.prefix(5)
     private static let approvals = Array(ClientPool.executions.dropFirst(sums.count))
     private var asked = 0
     private var unanswered: [String] = []
-    /// See `Cluster.backdatesWrites`.
+    /// The executions that were started at a node whose timestamps are days too early, so that they are deleted sooner.
     private var backdated: Set<String> = []
     private var approved: [(id: String, source: Acknowledgement)] = []
 
@@ -109,7 +110,8 @@ final class WorkflowWorkload: Workload {
             let list = try cluster.response(running, at: 0).1
             guard list != .array([]) else { return nil }
             work()
-            // A deadline from a wrong clock may be far away.
+            // Approve the waiting steps instead of letting them time out, because a deadline set by a wrong clock may
+            // be far in the future.
             for id in Self.approvals.prefix(asked) {
                 cluster.send(.post("/api/executions/\(id)/steps/s/answer"), #"{"approved":true}"#, to: cluster.nodes[0])
             }

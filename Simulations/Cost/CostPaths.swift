@@ -1,6 +1,6 @@
 import CRDT
 
-/// Traces entries through a `CostWorld`: the time and the number of hops after which each peer has read them.
+/// Traces log entries through a `CostWorld`: the time and the number of hops after which each peer has applied them.
 struct CostPaths {
     /// The propagation of one entry.
     struct Way {
@@ -21,8 +21,8 @@ struct CostPaths {
         ways[entry] = way
     }
 
-    /// Records the entries from position `known` on, which a frame from `sender` has made readable. Some may have
-    /// arrived earlier and waited for their causes.
+    /// Records the hop count and delay of the entries that `receiver` has just applied, from log position `known` on,
+    /// after a frame from `sender`. Some of them may have arrived earlier and waited for their causal dependencies.
     mutating func note(_ receiver: CostPeer, from known: Int, over sender: Int, at now: UInt64) {
         for position in known..<max(known, receiver.entries) {
             let entry = receiver.name(position)

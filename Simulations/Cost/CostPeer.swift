@@ -20,7 +20,8 @@ final class CostPeer {
     private(set) var life: Int32 = 0
     /// The id of the current or last process.
     private(set) var replica = ReplicaID(0)
-    /// The log position up to which entries were observed. The node core does the same after each input.
+    /// The log position up to which the timestamps of entries were passed to the hybrid clock. In production, the node
+    /// core does that after each input.
     private var absorbed = 0
     /// The wake-up time that the process has requested, and the time of the wake-up that is in the event queue.
     var wakeAt: UInt64?
@@ -81,7 +82,7 @@ final class CostPeer {
         (cluster, isRunning) = (nil, false)
     }
 
-    /// Handles one input, and observes the stamps of the entries that it added to the log.
+    /// Handles one input, and advances the hybrid clock past the timestamps of the entries that it added to the log.
     func handle(
         _ input: Gossip.Cluster.Input, _ bytes: [UInt8], now: UInt64, into effects: inout [Gossip.Cluster.Effect],
         _ out: inout [UInt8]
@@ -122,7 +123,7 @@ final class CostPeer {
         let counters = cluster!.replication.counters
         return (counters.applied + counters.duplicates, counters.duplicates)
     }
-    /// A hash that is equal at two peers that have read the same entries.
+    /// A hash that is equal at two peers that have applied the same log entries.
     var digest: UInt64 { cluster!.log.digest }
     /// All known members, including this peer.
     var members: [Member] { cluster!.membership.members }

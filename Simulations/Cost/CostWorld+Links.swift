@@ -129,7 +129,8 @@ extension CostWorld {
             ends[place].heldBytes <= Self.socketBuffer
         else { return }
         ends[place].drainIsDue = true
-        // The event loop writes at the end of its iteration.
+        // Report the link as drained once at most `drainMark` bytes remain to be sent. Wait at least 20 µs, because the
+        // real event loop writes only at the end of its iteration.
         let allowance = Self.drainMark * 1_000 / network.bytesPerMs
         eventQueue.add(
             .drained(end: Int32(place)), at: max(now + 20, ends[place].freeAt - min(ends[place].freeAt, allowance)))

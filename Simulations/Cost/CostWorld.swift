@@ -297,7 +297,7 @@ final class CostWorld {
         peers.contains { $0.isRunning && observedState(of: $0.index, about: subject) == .dead }
     }
 
-    /// Whether all running peers have read the same entries.
+    /// Whether all running peers have applied the same log entries.
     var isConverged: Bool {
         var digest: UInt64?
         for peer in peers where peer.isRunning {

@@ -181,7 +181,8 @@ struct Collaboration: Sendable {
     static let grant = 20
     /// The duration of a task's lease.
     static let leaseMs = 4_000
-    /// The duration of a turn. It is short enough that all waiting agents get their turn within one lease.
+    /// The duration of a turn to speak in a chat. It is short enough that all waiting agents get their turn within
+    /// `leaseMs`.
     static let slotMs = 1_000
 
     private(set) var acts: [AgentAction] = []

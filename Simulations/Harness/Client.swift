@@ -57,7 +57,8 @@ final class Client {
     /// The time at which each entry was received, in microseconds.
     var seen: [EntryName: UInt64] = [:]
     var gaps: [Gap] = []
-    /// For each log: the length of the prefix of its writer's history that has passed the causality check.
+    /// For each log: how many of the events that its writer's node has delivered were already checked as causes for
+    /// this client. The next causality check continues from there.
     var verified: [UInt64: Int] = [:]
 
     var session: Session?
@@ -70,7 +71,7 @@ final class Client {
     var isSubscribed = false
     /// The cursor that the client sent on the current connection.
     var resumedFrom = CompactVector()
-    /// The node's read position in each log when the client connected.
+    /// The last sequence number that the node had applied from each log when the client connected.
     var readAtConnect: [UInt64: UInt64] = [:]
     /// The logs of the running nodes that were unknown to the client's node when the client connected.
     var unknownAtConnect: [UInt64] = []
@@ -81,7 +82,7 @@ final class Client {
     var own: [Frame] = []
     var ring: [Frame] = []
     var ringBytes = 0
-    /// The mark of the last broadcast that the client has read on its current channel.
+    /// The channel position of the last broadcast that the client has read on its current channel.
     var lastMark: UInt64?
     /// Whether the pending broadcasts have exceeded `budget`.
     var hasOverrun = false

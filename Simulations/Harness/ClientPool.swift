@@ -23,15 +23,15 @@ struct Call {
     let clock: CompactVector?
     /// The requested ack level.
     let level: AckLevel
-    /// The `Node.history` of the node when it received the request.
+    /// The node's count of state losses (`Node.history`) when it received the request.
     var history = 0
-    /// The first commit of a durable node that can contain the write.
+    /// On a durable node: the number of the first disk commit that can contain this request's write.
     var commit = 0
-    /// The node's last stamp before the request. A new write has a later stamp.
+    /// The time part of the node's latest hybrid timestamp before the request. A new write has a later one.
     var lastStamp: UInt64 = 0
-    /// The number of entries that the node had read before the request. Set only with short retention.
+    /// The number of log entries that the node had applied before the request. Set only if retention is limited.
     var entriesRead: UInt64 = 0
-    /// `tookAt` is the time when the node received this attempt, and `askedAt` the time of the first attempt.
+    /// `receivedAt` is the time when the node received this attempt, and `requestedAt` the time of the first attempt.
     var receivedAt: UInt64 = 0
     var requestedAt: UInt64 = 0
     var wasReceived = false
@@ -52,7 +52,7 @@ struct AgentResponse: Sendable {
     let clock: CompactVector?
     /// The `Hypha-Clock-Lost` header; nil if it is absent.
     let lost: CompactVector?
-    /// Whether the request timed out while waiting for its clock.
+    /// Whether the request timed out while the node waited for the entries named in its `Hypha-Clock` header.
     let isTooEarly: Bool
     /// The ack level that the node reports for the write.
     let reached: AckLevel?
@@ -122,7 +122,8 @@ struct ClientPool {
     static let addresses = scopes + allTopics
     /// The name prefix of the workflows in `IdleSide` scenarios, whose child executions get generated ids.
     static let idleWorkflow = "idle"
-    /// The SEMP event types, then the bus event types, and last a pseudo-type for all announcements.
+    /// The types of SEMP events (which drive signals), then the types of bus events, and last a pseudo-type for all
+    /// events that nodes publish themselves.
     static let types = ["proposal", "ready", "test", "reward", "penalty", "started", "done", "announced"]
     /// Subscriptions that together use every kind of filter.
     static let filterSets: [[Interest]] = [
@@ -235,7 +236,8 @@ extension Agent {
         if memories.count < 4 { memories.append(memory) } else { memories[roll(4)] = memory }
     }
 
-    /// Generates a SEMP event of any type, possibly with parents, or in one of five cases a bus event.
+    /// Generates a SEMP event (one that has a scope and can affect signals) of any type, possibly with parents. In one
+    /// of five cases it generates a bus event instead.
     mutating func compose(number: Int, recent: [Int], ledger: Ledger, filler: Int, twin: Bool) -> PostedEvent {
         if roll(5) == 0 { return busEvent(number: number, filler: filler, twin: twin) }
         let key = EventKey(&rng)

@@ -61,7 +61,8 @@ extension Cluster {
             return post(agent: agent, at: home)
         }
         let place = clientPool.recent[clientPool.agents[agent].roll(clientPool.recent.count)]
-        // A Soorma client sends its response only once, to the node of its stream.
+        // Do not repost the response to a Soorma request: a real client sends it only once, to the node that it is
+        // connected to.
         guard workerPool.responses[place] == nil else { return }
         begin(.event(place, other: false), agent: agent, at: home)
     }
@@ -104,7 +105,8 @@ extension Cluster {
 
     func arrive(call: Int) {
         let node = nodes[clientPool.calls[call].node]
-        // An id makes a request idempotent for ten minutes only.
+        // Break the connection if the node is not up, or if the request predates a time jump. An id makes a retry
+        // idempotent for only ten minutes, so such a request could be applied twice.
         guard node.isRunning, node.state == .up, clientPool.calls[call].requestedAt >= jumped.at else {
             return eventQueue.add(.broken(call: call), at: now + clientPool.delay())
         }
@@ -147,13 +149,14 @@ extension Cluster {
                 return fail("the response to an accepted post contains the event", "node \(node.index)")
             }
             deliveries.note(EntryName(replica: observed.replica, sequence: observed.sequence), of: place)
-            // A durable node with a new id accepts events before it has closed its old sessions.
+            // Skip the comparison with the node's delivery order if its observer session may have missed the event. For
+            // example, a durable node that has changed its id accepts events before it has closed its old sessions.
             let wasUnseen = call.level != .local && node.missesHistory
             guard node.core?.engine.replica == node.replica, node.observer.hasChannel, !wasUnseen else { return }
             let broken = deliveries.taken(
                 observed, by: node.log(of: observed), observer: node.observer, isLate: call.level != .local)
             if let broken { return fail(broken.invariant, broken.detail) }
-            // The response to a retry may already have reported this entry.
+            // Count the entry as new only once: the response to a retry may already have reported it.
             isNew = deliveries.counts(observed, by: node.log(of: observed))
         case 504:
             let written = (try? JSONReader.parse(Array(bytes[body])))?["written"]
@@ -240,7 +243,8 @@ extension Cluster {
             return Violation(
                 "a request waits for its clock until the timeout", "\(waitedMs) ms at node \(node.index)")
         }
-        // A response that waited for a disk or for replicas describes an earlier state, so it cannot be compared now.
+        // Check `Hypha-Clock-Lost` only in immediate responses. One that has waited for a disk or for replicas
+        // describes an earlier state than the node has now.
         guard node.disk == nil, call.level == .local else { return nil }
         do throws(Violation) { if let lost = response.lost { try checkReportedLoss(lost, at: node) } } catch {
             return error
@@ -262,7 +266,7 @@ extension Cluster {
         case .event(let place, let other): posted(place, other: other, response, call)
         case .graph(let place): written(place, response, call)
         case .read(let subject): reported(subject, response, call)
-        // The result was recorded when the node sent the response.
+        // Nothing to do: the result of an agent's action was recorded when the node sent the response.
         case .social: break
         }
     }

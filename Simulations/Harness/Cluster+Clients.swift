@@ -73,7 +73,8 @@ extension Cluster {
         if isBehind == true { statistics.add(.aheadResumes) }
     }
 
-    /// How far a node has read each log, including the retired ones.
+    /// The last sequence number that a node has applied from each log, including retired logs (those whose writer is
+    /// gone).
     func readPositions(_ node: Node) -> [UInt64: UInt64] {
         var read: [UInt64: UInt64] = [:]
         for entry in node.core?.engine.cluster.log.everKnown.entries ?? [] {
@@ -207,7 +208,8 @@ extension Cluster {
         case .subscribed(let cursor):
             client.isSubscribed = true
             if client.cursor == nil, !client.wantsAll, let cursor, let start = CompactVector(cursor: cursor) {
-                // A cursor implies the predecessors of its logs.
+                // Record the entries that precede the subscription. A cursor omits the retired logs that preceded the
+                // logs it names, so add those from the node's log.
                 let log = client.session.flatMap { nodes[$0.node].core?.engine.cluster.log }
                 client.start = start
                 client.start.merge(CompactVector(log?.known(of: start) ?? VersionVector()))

@@ -39,7 +39,8 @@ extension Cluster {
         // All setup actions go to node 0, because each depends on the previous ones.
         let home = setup == nil ? collaboration.roll(nodes.count) : 0
         var level: AckLevel?
-        // A `take` that timed out while waiting for replicas would not reveal which messages it removed.
+        // Use the local ack level for a `take`. If it timed out while waiting for replicas, the response would not
+        // reveal which messages it had removed.
         if case .take = operation { level = .local }
         begin(.social(place), agent: 0, at: home, level: level)
         // Occasionally send the action to a second node too, which may be on the other side of a partition.

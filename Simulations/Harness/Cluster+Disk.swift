@@ -98,12 +98,14 @@ extension Cluster {
         switch clientPool.calls[call].purpose {
         case .event(let place, _):
             ledger[place].offers += 1
-            // An event that the node already has is already on its disk.
+            // Track only events that are new to a durable node. An event that it already has is on its disk, and may be
+            // visible at once.
             guard node.disk != nil, !node.missesHistory, node.observer.place[place] == nil else { return }
             let due = Due(
                 node: node.index, life: node.life, replica: node.core!.engine.cluster.log.me.rawValue,
                 commit: node.commitsRequested + 1)
-            // The node may have accepted the event before a restart. Then this request is only a duplicate.
+            // Keep an earlier record for the same node and log. The node may have accepted the event before a restart,
+            // in which case this request is only a duplicate.
             let isKnown = dues[place]?.contains { $0.node == due.node && $0.replica == due.replica }
             if isKnown != true { dues[place, default: []].append(due) }
         case .graph(let place):
@@ -129,13 +131,15 @@ extension Cluster {
             let isNew: Bool
             switch clientPool.calls[call].purpose {
             case .event: isNew = reply.status == 201
-            // The response to a repeated write has the stamp of the first write.
+            // A graph write is new only if its timestamp is this node's and later than the request. The response to a
+            // repeated write carries the timestamp of the first one.
             case .graph:
                 isNew =
                     reply.stamp.map {
                         node.logs.contains($0.replica.rawValue) && $0.time > clientPool.calls[call].lastStamp
                     } ?? false
-            // A decision of another node does not have to be on this node's disk.
+            // Reads write nothing, and an agent's action may have been decided by another node, so neither has to be on
+            // this node's disk.
             case .read, .social: isNew = false
             }
             guard isNew, node.commitsSynced < clientPool.calls[call].commit else { return nil }
@@ -269,7 +273,8 @@ extension Cluster {
         if options.keptEntries > 0 { node.observer.readBefore = readPositions(node) }
         node.missesHistory = !isComplete || recovered == nil || (previous?.missesHistory ?? diskDamage.wasEverDamaged)
         node.observer.missesHistory = node.missesHistory
-        // The recovered state may consist of documents alone.
+        // Assume recovered state after any restart, even if no events were recovered: the node may have recovered only
+        // documents.
         node.hasRecovered = last != nil || recovered?.isEmpty != true
     }
 }

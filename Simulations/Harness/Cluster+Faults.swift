@@ -115,7 +115,8 @@ extension Cluster {
 
     /// Advances all clocks at once. Agents abandon their earlier requests.
     func jump(milliseconds: UInt64) {
-        // After the jump, a paused process would accept a queued request that is up to a year old.
+        // Skip the jump while a process is paused. On resuming, it would accept queued requests that are up to a year
+        // old.
         guard !nodes.contains(where: \.isPaused) else { return }
         statistics.add(.jumps)
         trace.line(at: now, "\(milliseconds) ms pass at once")

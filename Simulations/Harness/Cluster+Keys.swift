@@ -21,7 +21,8 @@ extension Cluster {
         guard let key = firstKey() else { return nil }
         let cipher = ToyCipher(SeededRandom(seed: (seed, 0x73_616c74, UInt64(node.index), UInt64(node.life))))
         var known = node.disk == nil ? nil : node.secrets
-        // Once the first key is dropped, the operator gives a new machine the current ones.
+        // A node without stored keys gets the cluster's current keys if a rotation has dropped the initial key, as it
+        // would from an operator.
         known = known ?? nodes.lazy.compactMap(\.secrets).first { $0.ring[key.id]?.isDropped == true }
         return Gossip.Cluster.Secrets(
             known?.ring ?? KeyRing([key]), sealing: known?.sealing ?? key.id, cipher: cipher)

@@ -24,14 +24,16 @@ extension Cluster {
         let node = nodes[index]
         precondition(!node.isRunning, "node \(index) is already running")
         if node.life > 0 { statistics.add(.restarts) }
-        // Keep the earlier observer if the last process stopped before it had synced anything but its start.
+        // Save the last process's observer session, against which the recovered events are checked. If that process
+        // stopped before it had synced anything but its own start, keep the observer of the process before it.
         if node.disk == nil || node.commitsSynced > 1 { node.lastObserver = node.sessions.first }
         node.isUnexpected = node.life == 0 || node.disk == nil && node.state == .left
         // A node without state founds a second cluster if it reaches no peer, or if it is the only seed.
         let isAlone = index == 0 && !options.knowsAll || running.allSatisfy { network.isCut($0.index, index) }
         let isFounder = isAlone && (node.disk == nil || node.diskDamage.isDamaged)
         if node.isUnexpected || isFounder, !network.cuts.isEmpty { startedAmongStrangers = true }
-        // The only seed has no address to contact, so it also cannot know of a cluster that survives only on disks.
+        // If node 0 is the only seed, it has no address to contact. So it also founds a second cluster if the first one
+        // survives only on the disks of stopped nodes.
         let isOnDisks = index == 0 && !options.knowsAll && nodes.dropFirst().contains { $0.disk != nil && $0.life > 0 }
         if isFounder, node.life > 0, !running.isEmpty || isOnDisks { wasFoundedAgain = true }
         noteReturn(of: node)
@@ -59,8 +61,8 @@ extension Cluster {
         if node.disk != nil { recovered = recoveredEvents(node) }
         openSession(at: node, filter: nil, interests: [.events, .bus])
         if node.disk != nil { recall(node, recovered, after: previous, diskDamage, was: last) }
-        // The earlier observer has seen events that are now lost, and the new one may list events that are not synced
-        // yet.
+        // After disk damage, no observer session is a valid reference for the next recovery: the earlier one has seen
+        // events that are now lost, and the new one may list events that are not synced yet.
         if diskDamage.isDamaged { node.lastObserver = nil }
         for log in node.logs { deliveries.begins(log, observer: node.observer) }
         for _ in 0..<options.subscribersPerNode { openPlainSession(at: node) }

@@ -144,7 +144,8 @@ extension Cluster {
         case "message": take(json, worker)
         case "acked":
             guard json["unknown"] == .array([]), let place = json["ref"]?.number else { return }
-            // The node may have delivered another copy of the id, and not know this one yet.
+            // Count the ack only if this process has delivered this entry. The node may instead have delivered another
+            // copy with the same event id, and not know this entry yet.
             guard workerPool.histories[Int(place)]?.deliveries.contains(where: { $0.process == .init(node) }) == true
             else {
                 return

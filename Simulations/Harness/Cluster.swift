@@ -327,7 +327,8 @@ final class Cluster {
         // Tenants are not simulated. Each would be a separate cluster like this one.
         case .tenants, .removed: break
         case .left:
-            // A leaving node waits only for a limited time for peers that do not respond.
+            // A leaving node waits only a limited time for unreachable peers, so its last entries may be lost if a
+            // partition or a pause is active.
             if !network.cuts.isEmpty || nodes.contains(where: { $0.isRunning && $0.isPaused }) {
                 hasLeftWhileCutOff = true
             }

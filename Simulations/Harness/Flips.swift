@@ -83,7 +83,8 @@ struct Flips {
         }
     }
 
-    /// A time shortly after the run, because a node that was down for long waits for its peers before it serves reads.
+    /// The wall time at which the isolated node starts. It is shortly after the run, because a node that was down for
+    /// long waits for its peers before it serves reads.
     private static let wallMs: UInt64 = 1_767_225_600_000 + 60_000
     private static let moment = Instant(milliseconds: 1_000_000)
 

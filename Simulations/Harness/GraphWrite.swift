@@ -108,9 +108,10 @@ struct GraphTaken: Sendable {
     let at: UInt64
     /// The nodes known to hold the write: the one that applied it, and those that confirmed a retry.
     var holders: Set<Acknowledgement>
-    /// For a removal: the earlier writes that had not reached its node.
+    /// If this write is a removal: the timestamps of the earlier writes that had not reached its node.
     var concurrent: Set<HybridTimestamp> = []
-    /// For a removal: whether its node was unaware of some other node (see `Cluster.isAmongStrangers`).
+    /// If this write is a removal: whether its node was unaware of some other node, and so may drop the tombstone too
+    /// early.
     var isAmongStrangers = false
 }
 
@@ -172,9 +173,9 @@ struct GraphLedger: Sendable {
 
     func taken(_ stamp: HybridTimestamp, of id: String) -> GraphTaken? { taken[id]?.first { $0.stamp == stamp } }
 
-    /// The values that a reader may see in a field if it has all writes that satisfy `isKnown`: the last of those
-    /// writes, or any later or unanswered one. With `hadCopies`, or among strangers, a write may also survive a
-    /// concurrent removal.
+    /// The values that a reader may see in a field if it has all writes that satisfy `isKnown`: that of the last such
+    /// write, of any later write, or of a write with an unknown outcome. A write may also survive a concurrent removal
+    /// if a node was started from a copied disk (`hadCopies`), or if the removing node did not know all other nodes.
     func allowed(
         _ field: GraphField, of id: String, number: GraphValue? = nil, hadCopies: Bool = false,
         isKnown: (GraphTaken) -> Bool

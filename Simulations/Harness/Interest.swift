@@ -8,7 +8,7 @@ struct Interest: Equatable, Sendable {
     private let types: UInt64
     private let agents: UInt64
 
-    /// `events` matches every SEMP event, and `bus` every bus event.
+    /// `events` matches every SEMP event (an event with a scope), and `bus` every bus event (an event with a topic).
     static let events = Interest()
     static let bus = Interest(topic: ">")
 

@@ -29,7 +29,8 @@ struct PostedEvent {
 /// A node's acknowledgement of a write. `Cluster.survives` decides whether the write must still exist.
 struct Acknowledgement: Hashable, Sendable {
     let node: Int
-    /// The `Node.history` of the acknowledging node.
+    /// The acknowledging node's count of state losses (`Node.history`). If it has risen since, the node may have lost
+    /// the write.
     let history: Int
     /// The guaranteed number of copies, including that of the acknowledging node.
     var copies = 1

@@ -23,7 +23,8 @@ enum Minimums {
         (.tooLate, 12_000),
         (.resumes, 8_000), (.aheadResumes, 200), (.gapsReported, 50), (.overruns, 200),
         (.drains, 50),
-        // Nearly all clones are detected before their logs diverge, so forks are left to scenarios and unit tests.
+        // There is no minimum for forked logs. Nearly all cloned nodes are detected before their logs diverge, so forks
+        // are left to scenarios and unit tests.
         (.clones, 5),
     ]
     /// Sweeps with fewer seeds have no coverage requirements.

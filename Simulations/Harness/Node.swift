@@ -65,22 +65,24 @@ final class Node {
     var keptEntries: Int?
     /// Increases whenever the machine loses state: at each start of an in-memory node, and when a disk is damaged.
     var history = 0
-    /// The read positions that the last process left on the disk.
+    /// The version vector of the entries that the last process left on the disk.
     var readAtEnd = VersionVector()
-    /// How far this machine has read each log.
+    /// The version vector of the entries that this machine has applied, whether or not its node is running.
     var read: VersionVector { core?.engine.cluster.log.everKnown ?? readAtEnd }
-    /// Whether the node may hold events that its observer has not received.
+    /// Whether the node may hold events that `observer`, its session for all events, has not received.
     var missesHistory = false
     /// The damage to the disk since a node last recovered from it.
     var diskDamage = DiskDamage()
     /// The numbers of commits and segments that the current process has issued, and that the disk has synced.
     var commitsRequested = 0
     var commitsSynced = 0
-    /// The last commit that a clone may have on its disk. An image can hold the commit that was being written.
+    /// The number of the last commit that a clone of this disk may contain. A copy can include the commit that was
+    /// being written when it was taken.
     var commitsCloned = 0
     /// Another machine was started from an image of its disk, under the same id.
     var wasCloned = false
-    /// The observer of the previous process. A restarted durable node must still have every event that it received.
+    /// The previous process's session for all events. A restarted durable node must still have every event that this
+    /// session received.
     var lastObserver: Session?
     /// Whether the current process may have started with earlier state.
     var hasRecovered = false
@@ -103,7 +105,7 @@ final class Node {
         var isDamaged = false
         /// Whether the disk is a backup, and the node is started as a restore.
         var isRestored = false
-        /// For an image: the read positions of the original.
+        /// If the disk is a copy: the version vector of the entries on the original.
         var copied = VersionVector()
         var isAccepted = false
         /// Whether the disk was damaged at any time in the run.
@@ -195,8 +197,8 @@ final class Session {
     var isOpen = true
     /// Whether the node has events that it never delivered, for example from a merged snapshot.
     var missesHistory = false
-    /// The length of the observer's history when this subscription took effect. The session must receive the matching
-    /// events from that position on.
+    /// The number of events that the node had delivered to its observer session when this subscription took effect.
+    /// This session must receive all matching events after those.
     private(set) var openedAfter: Int
     private var tunes = 0
     /// Whether the subscription has taken effect.
@@ -213,10 +215,11 @@ final class Session {
     var youngest: UInt64 = 0
     /// Recovered events that no observer had received. Their position in the node's delivery order is unknown.
     var unordered: Set<Int> = []
-    /// The node's read positions when the process started. Earlier events that it no longer lists were dropped by
-    /// retention.
+    /// The last sequence number that the node had applied from each log when the process started. Earlier events that
+    /// it no longer lists were dropped by retention.
     var readBefore: [UInt64: UInt64] = [:]
-    /// For each log: the length of the prefix of its writer's history that has passed the causality check.
+    /// For each log: how many of the events that its writer's node has delivered were already checked as causes for
+    /// this session. The next causality check continues from there.
     var verified: [UInt64: Int] = [:]
 
     init(

@@ -4,7 +4,8 @@ struct ObservedEvent: Equatable, Sendable {
     /// The log that contains this copy of the event.
     var replica: UInt64
     var sequence: UInt64
-    /// The packed time of the event's stamp.
+    /// The time part of the event's hybrid timestamp: milliseconds in the high 48 bits, and a logical counter in the
+    /// low 16.
     var stamp: UInt64
 
     init(key: EventKey, replica: UInt64, sequence: UInt64, stamp: UInt64) {

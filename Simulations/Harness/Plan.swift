@@ -111,7 +111,8 @@ extension Plan {
             .map(\.element)
         faults.removeAll { $0.atMs > durationMs }
         settleMs = 100 + rng.below(5_000)
-        // Nodes may assume that the compaction and tombstone windows are longer than any clock error.
+        // With wrong clocks, lengthen the compaction and tombstone windows. Nodes are entitled to assume that both
+        // exceed any clock error.
         if hasWrongClocks {
             options.operationsMs = max(options.operationsMs, 2 * UInt64(Plan.maxClockErrorMs))
             options.tombstonesMs = max(options.tombstonesMs, 2 * UInt64(Plan.maxClockErrorMs))

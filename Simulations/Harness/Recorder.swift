@@ -45,7 +45,7 @@ final class Recorder {
         var at: UInt64
         /// For each machine: the entries that it lacks and another running node has; nil while it is down.
         var missing: [Int?]
-        /// For each machine: the number of entries read.
+        /// For each machine: the number of log entries that it has applied.
         var read: [Int?]
         /// The total size of the entries that wait for their causal dependencies.
         var waitingBytes: Int
@@ -128,7 +128,8 @@ final class Recorder {
         nextSample = (samples.last?.at ?? time) + stepUs
     }
 
-    /// Records the changes in one node's membership view, and returns its read position in each log.
+    /// Records the changes in one node's membership view, and returns the last sequence number that it has applied from
+    /// each log.
     private func look(_ body: [UInt8], _ node: Node, _ nodes: [Node], at time: UInt64) -> [String: Int] {
         guard let response = try? JSONReader.parse(body), let own = response["replica"]?.text,
             let memberViews = try? MembershipInvariants.memberViews(body)

@@ -71,7 +71,8 @@ struct JobHistory {
         let at: UInt64
     }
 
-    /// The entry of the first delivery. Another copy of the same id counts its attempts separately.
+    /// The log entry from which the job was first delivered. If two nodes accepted the same event id, the other entry
+    /// counts its attempts separately.
     let entry: EntryName
     var deliveries: [Delivery] = []
     /// The processes that have confirmed an `ack`.
@@ -94,7 +95,8 @@ struct WorkerPool {
     var rng: SeededRandom
     /// The confirmed subscriptions of workers. Jobs that are published after one of them must be finished.
     var foundings: [(kind: Worker.Kind, by: Acknowledgement)] = []
-    /// The time of the last jump that outlasted the hour for which a Soorma agent's group is kept without a client.
+    /// The time of the last time jump that expired the Soorma agent's queue group. Such a group is deleted after an
+    /// hour without a client.
     var soormaExpiredAt: UInt64 = 0
     /// The ledger indices of the delivered jobs.
     var handedOut: Set<Int> = []

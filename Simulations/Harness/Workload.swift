@@ -57,11 +57,13 @@ struct Workloads {
 struct Response {
     let status: Int
     let json: JSON
-    /// The node that responded, and the history of its state. See `Cluster.survives`.
+    /// The node that responded, with its count of state losses. `Cluster.survives` uses it to decide whether the write
+    /// must still exist.
     let source: Acknowledgement
 
     var isSuccess: Bool { status < 300 }
-    /// Identifies a node's state until it is lost with its memory or through disk damage.
+    /// The responding node's index and its count of state losses. Two responses with equal values come from a node that
+    /// has kept its state in between.
     var history: [Int] { [source.node, source.history] }
 }
 

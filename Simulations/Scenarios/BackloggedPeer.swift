@@ -34,7 +34,8 @@ struct BackloggedPeer: Scenario {
         cluster.cut(Cut.between([1], [2]))
         try cluster.run(milliseconds: 1_000)
 
-        // This start has a new id, so no report from before the backlog names its log.
+        // Node 2 restarts with a new id and a new log, so none of the progress reports that were sent before the
+        // backlog mentions that log.
         try cluster.restartNow(2)
         cluster.publish(EventKey(&cluster.faults), "news", "done", at: 2)
         try cluster.run(milliseconds: 100)

@@ -53,7 +53,8 @@ struct BitRotAlone: Scenario {
         let bits = 5 + cluster.faults.below(50)
         cluster.inject(.rot(bits: bits, downMs: 1_000), cluster.nodes[0])
         try cluster.run(milliseconds: 2_000)
-        // Damage in the last commit is indistinguishable from a torn write.
+        // Stop if the damage hit the last commit. The node cannot tell that from a torn write, and so does not refuse
+        // to start.
         if cluster.warnings.contains(where: { $0.contains("an incomplete commit") }) { return }
         try check(cluster, "a single node that has lost data refuses to start") { $0.statistics[.refusedStarts] == 1 }
         try check(cluster, "the undamaged events are recovered") { (cluster) throws(Violation) in

@@ -6,7 +6,8 @@ import NodeCore
 import Tasks
 import Workflows
 
-/// Two nodes restart, and their new logs grow longer than their first ones, which have the ids of the nodes.
+/// Two durable nodes restart, and each then writes more entries to its new log than to its first log, whose id is also
+/// the node's id. Requests that are forwarded to a coordinator must still get a prompt response.
 struct RestartedCoordinator: Scenario {
     static let name = "restarted-coordinator"
     static let invariant = "Restarted nodes forward requests to each other without waiting for a timeout."
@@ -104,7 +105,7 @@ struct StrictAtTheCut: Scenario {
         let (first, last) = (cluster.nodes[0], cluster.nodes[cluster.nodes.count - 1])
         for round in 0..<4 {
             let name = "wire\(round)"
-            // Requests for an unrelated task keep the coordinator's lease current.
+            // Also create an unrelated task. Requests for it keep the coordinator's lease from the majority current.
             for id in [name, "warm-\(round)"] {
                 cluster.createTaskAndChat(id, isStrict: true, slotMs: 900_000, at: first) { _ in }
             }

@@ -61,8 +61,9 @@ struct StaleReports: Scenario {
     }
 }
 
-/// In a large cluster, the surveys come from a new node. It does not wait for a member that is cut off, but an older
-/// node still does. A client moves from the older node to that member.
+/// In a cluster without a full mesh, one node polls all members for their replication progress (`Survey`). Here that
+/// node is new, so it does not wait for a member that is cut off, while an older node still does. A client then moves
+/// from the older node to that member.
 struct PartialSurvey: Scenario {
     static let name = "partial-survey"
     static let invariant = "A cursor names a retired log until every member of the roster has read the retirement."
@@ -78,10 +79,11 @@ struct PartialSurvey: Scenario {
         let log = cluster.nodes[0].replica
         try cluster.overflowLog(at: 0)
         try cluster.isolate([3])
-        // The first write after a start retires the node's earlier log.
+        // The first write after a restart retires the node's previous log, which marks that log as complete.
         try cluster.restartNow(0)
         try cluster.writeKey("key", 1, at: 0)
-        // The member with the lowest id writes the surveys, and a node without a disk gets a new id at each start.
+        // Restart nodes 1 and 2 until one has a lower id than node 0, because the member with the lowest id runs the
+        // progress polls. A node without a disk gets a new id at each start.
         for _ in 0..<50 {
             for node in 1...2 { try cluster.restartNow(node) }
             if cluster.nodes[1...2].contains(where: { $0.replica < log }) { break }

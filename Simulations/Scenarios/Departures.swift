@@ -58,7 +58,8 @@ struct LateDisk: Scenario {
     }
 }
 
-/// A node returns from a partition over a slow link. Its peer has read more of a dead node's log, and has retired it.
+/// A node returns from a partition over a slow link. Meanwhile a third node has written more entries and died, and the
+/// remaining peer has applied them and retired the dead node's log.
 struct RetiredWhileAway: Scenario {
     static let name = "retired-while-away"
     static let invariant = "A node that is catching up reports no write as lost that its peer holds in a retired log."

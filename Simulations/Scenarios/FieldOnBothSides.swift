@@ -19,7 +19,7 @@ struct FieldOnBothSides: Scenario {
         try cluster.isolate(minority)
         try cluster.act(.profile(1, key: 0), at: one, place: 10)
         try cluster.act(.profile(1, key: 1), at: one, place: 11)
-        // Wait for longer than the clock skew.
+        // Wait for longer than the clock skew, so that the following writes have the later timestamps.
         try cluster.run(milliseconds: 2_000)
         try cluster.act(.profile(1, key: 0), at: other, place: 20)
         try cluster.act(.profile(1, key: 2), at: other, place: 22)

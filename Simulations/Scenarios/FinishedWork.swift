@@ -93,7 +93,8 @@ struct FinishedAtTheLimit: Scenario {
     }
 }
 
-/// Both sides of a partition have read the end of a task. A client posts its id again as soon as one side accepts it.
+/// A task ends, and all nodes learn of that before one goes down. Eight days later a client posts a new task with the
+/// same id. The absent node then restarts in a partition, still holding the old task.
 struct ReusedTaskID: Scenario {
     static let name = "reused-task-id"
     static let invariant = "A node that was away does not delete a new task because an old one had its id."

@@ -47,8 +47,9 @@ struct HoppingClients: Scenario {
     }
 }
 
-/// Two new nodes find each other first, and then a restarted node with a long history. A client resumes at one of them
-/// when that has read only a part of the retired log, which the cursor does not name.
+/// Two new nodes find each other first, and then a restarted node with a long history. A client resumes at a new node
+/// that has received only a part of the restarted node's previous log. That log is retired, so the client's cursor no
+/// longer mentions it.
 struct ResumeAtNewcomer: Scenario {
     static let name = "resume-at-newcomer"
     static let invariant = "A node that has not read a retirement yet does not redeliver the events of the retired log."

@@ -153,8 +153,8 @@ struct PassedTurn: Scenario {
     }
 }
 
-/// A successor proposes a claim and is cut off before any peer stores it. The first coordinator returns and continues
-/// in its old term.
+/// While the coordinator of a strict task is cut off, its successor proposes a claim, and is cut off itself before any
+/// peer stores the proposal. The first coordinator returns and grants the task in its old term.
 struct StrandedProposal: Scenario {
     static let name = "stranded-proposal"
     static let invariant = "A proposal that no majority had stored does not replace a later grant of an earlier term."
@@ -178,7 +178,8 @@ struct StrandedProposal: Scenario {
             try cluster.act(.complete(task: task, 1, token: token), at: successor)
         }
 
-        // If no node has decided in the meantime, the proposal is confirmed. Only then can its lease end.
+        // If no other node has granted the task in the meantime, the stranded proposal is confirmed after the heal.
+        // Only then can its lease expire.
         let terms = #"{"id":"kept","created_by":"agent-0","description":"d","lease_ms":200000,"strict":true}"#
         try cluster.expect(201..<202, "a task is posted", .post("/api/tasks"), Array(terms.utf8), at: 0)
         try cluster.run(milliseconds: 2_000)
@@ -192,7 +193,8 @@ struct StrandedProposal: Scenario {
         }
     }
 
-    /// Returns the successor of node 0, which alone has the proposal.
+    /// Cuts off the coordinator, node 0, and makes its successor propose a claim that no peer can store. Returns the
+    /// successor's index.
     private func strandProposal(for agent: Int, _ task: String, _ cluster: Cluster) throws(Violation) -> Int {
         cluster.cut(Cut.between([0], [1, 2]))
         try cluster.run(milliseconds: 30_000)

@@ -275,14 +275,15 @@ struct IdleSideVote: IdleSide {
     }
 }
 
-/// Like `stranded-proposal`, but for a workflow step. Either of the two other nodes may be the successor.
+/// The successor of a cut-off coordinator proposes a claim of a strict workflow step, but no majority stores it. The
+/// first coordinator then grants the step. Either of the two other nodes may be the successor.
 struct StrandedStep: IdleSide {
     static let name = "stranded-step"
     static let invariant = "A proposal that no majority had stored does not replace the claim of a strict step."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.execute("e", #"{"id":"s","agent_id":"x","timeout_ms":900000,"strict":true}"#)
-        // A first attempt uses the first term.
+        // Run and fail one attempt first, so that node 0 has already decided in the first coordinator term.
         try cluster.report(try cluster.claim(1, as: "x"), as: "x", "fail", #""retry_after_ms":5000"#)
         try cluster.run(milliseconds: 2_000)
         cluster.cut(Cut.between([0], [1, 2]))

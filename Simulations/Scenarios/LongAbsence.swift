@@ -29,10 +29,12 @@ struct LongAbsence: Scenario {
         ] {
             try write(key, value, at: node)
         }
-        // Both logs drop the entries above, so only a merge of states can replicate them.
+        // Write filler on both sides until retention has dropped the entries above. They can then be replicated only by
+        // merging the nodes' states.
         for number in 0..<4 * cluster.options.keptEntries { try write("filler", number, at: number % 2 * 2) }
         try cluster.passAYear()
-        // The causal context has to outlast a restart.
+        // Restart a node: its record of the writes that it has seen, which a merge needs to tell a deleted key from a
+        // new one, must survive that.
         let restarted = Int(cluster.faults.below(3))
         cluster.crash(restarted)
         cluster.start(restarted)

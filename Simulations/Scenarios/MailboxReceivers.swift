@@ -88,7 +88,8 @@ struct MailboxHandover: Scenario {
         try cluster.run(milliseconds: 1_000)
         try cluster.isolate([2])
         try cluster.expectMail([first], by: receivers[2], most: 1, "messages can be taken during a partition")
-        // The copy with the lower stamp is the one that is not taken.
+        // Send one message on both sides, and take only the later copy. The earlier copy must not be offered after the
+        // heal.
         let twin = try cluster.sendMail(at: 2, priority: 9)
         try cluster.run(milliseconds: 2_000)
         try cluster.sendMail(at: 0, id: twin, priority: 9)
@@ -112,8 +113,9 @@ struct MailboxHandover: Scenario {
     }
 }
 
-/// A node keeps more entries than its peer. A merge moves the floor of the peer's log past a message that the node
-/// still holds. That message is taken together with a later one of the same log.
+/// Node 0 retains more entries than node 1. After a partition it merges node 1's state, which skips a part of node 1's
+/// log, but it still stores a message from before that part. That message is then taken together with a later one from
+/// the same log.
 struct MailBelowFloor: Scenario {
     static let name = "mail-below-floor"
     static let invariant = "A message from before a merge is taken once."

@@ -8,10 +8,11 @@ private struct RestartLoop {
     static let size = 5
     let rounds: Int
 
-    /// The pause between two restarts. A node forgets a retirement only if it runs long enough to forget the entries
-    /// that could depend on it (`keptEntries`, then `memoryMs`), and each process runs for five such pauses.
+    /// The pause between two restarts; each process runs for five such pauses. A node keeps its record of a retired log
+    /// (the log of a dead process) until the entries that could depend on it are dropped (`keptEntries`) and their ids
+    /// have expired (`memoryMs`), which requires a long enough run.
     var restMs: UInt64 = 9_000
-    /// Whether processes run long enough to forget retirements.
+    /// Whether processes run long enough to drop their records of the retired logs of dead processes.
     private var forgetsRetirements: Bool { restMs >= 9_000 }
     /// The time for which version vectors may still name the log of a dead process. A log is retired five seconds after
     /// its writer is known to be gone and all nodes have read it to the same end. That takes longer if the node that
@@ -62,9 +63,9 @@ private struct RestartLoop {
             .membersGone: lives(within: options.forgetMs + Self.lookMs),
         ]
         guard options.keptEntries > 0, forgetsRetirements else { return bounds }
-        // A log keeps its slot while any of its entries is retained or remembered, and its retirement is kept until the
-        // entries that could depend on it are gone too. Retention drops whole slabs, so at this write rate it takes a
-        // while until a log's last entry is dropped.
+        // Limit the number of logs that a node tracks. It tracks a log while it stores any of the log's entries or
+        // their ids, and keeps the record of the log's retirement until the entries that could depend on it are gone
+        // too. Retention drops entries in blocks, so allow the time for writing twice `keptEntries`.
         let pace = Double(options.agents) * 1_000 / Double(options.postIntervalMs)
         let keptMs = UInt64(Double(options.keptEntries) * 2_000 / pace)
         let window = lives(within: keptMs + options.memoryMs + 2 * retirementMs)
@@ -104,8 +105,8 @@ struct Restarts: Scenario {
     func run(_ cluster: Cluster) throws(Violation) { try RestartLoop(rounds: 20).run(cluster) }
 }
 
-/// Restarts so frequent that a joining node finds the logs of dozens of dead processes. It also finds retirements of
-/// logs with no remaining entries, on which later entries depend.
+/// Restarts so frequent that a joining node receives the logs of dozens of dead processes. Some of those logs have no
+/// entries left, only the record of their retirement, on which later entries depend.
 struct HastyRestarts: Scenario {
     static let name = "hasty-restarts"
     static let invariant = "A joining node catches up even if its peers run for only seconds each."

@@ -148,7 +148,7 @@ struct RelayedDeletion: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
         try cluster.isolate([2])
-        // One key is in a log that has ended, and one in a log that has not.
+        // Write one key to a log that the restart closes, and the others to the node's next log.
         try cluster.writeKey("ended", 1, at: 0)
         try cluster.restartNow(0)
         for key in ["open", "kept"] { try cluster.writeKey(key, 1, at: 0) }
@@ -163,7 +163,8 @@ struct RelayedDeletion: Scenario {
         for key in ["ended", "open"] { try cluster.writeKey(key, nil, at: 2) }
         cluster.start(0)
         try cluster.run(milliseconds: 60_000)
-        // A later snapshot on the disk has no tombstones that a restart could replay.
+        // Write enough that node 2 saves a new snapshot without the tombstones, so that its restart cannot recover them
+        // from the disk.
         for _ in 0..<3 { try cluster.overflowLog(at: 2) }
         for node in 0..<2 { cluster.crash(node) }
         try cluster.restartNow(2)
@@ -205,10 +206,11 @@ struct MergedSignals: Scenario {
         }
         try merge(keeping: 0.4, "a merge keeps the rewards of both sides")
         try cluster.run(milliseconds: 120_000)
-        // These writes make the node save its checkpoint.
+        // Write enough that node 1 saves a snapshot, which includes the checkpoint of its compacted signal operations.
         for _ in 0..<3 { try cluster.overflowLog(at: 1) }
         let backup = cluster.nodes[1].disk!.image()
-        // The snapshot has these rewards twice: in the checkpoint, and as history.
+        // The snapshot that node 1 later merges contains the next two rewards twice: compacted into the signal's
+        // checkpoint, and as retained events. They must count once.
         try cluster.overflowLog(at: 0)
         for _ in 0..<2 { try cluster.reward(at: 0) }
         try cluster.run(milliseconds: 120_000)

@@ -4,8 +4,8 @@ import JSON
 import NodeCore
 import Queues
 
-/// Events pile up while the group has no consumer: in several logs of a node that dies, and then more of them than a
-/// coordinator holds at once.
+/// Events pile up while a queue group has no consumer. First they are spread over several logs of a node that restarts
+/// and then dies. Then there are more of them than a coordinator holds at once.
 struct GroupBacklog: Scenario {
     static let name = "group-backlog"
     static let invariant = "Every event that was published without a consumer is delivered once when one connects."
@@ -63,13 +63,14 @@ struct GroupRetries: Scenario {
         try check(cluster, "a redelivery has a higher attempt") { _ in attempts == [1, 2, 3, 4] }
         cluster.settleJob(id, by: second)
 
-        // Each coordinator believes that the consumer has capacity.
+        // Publish a job at each of three nodes at once. Each node coordinates its own job, and believes that the
+        // consumer has capacity for it.
         let ids = (0..<3).map { cluster.publishJob(at: $0) }
         try cluster.run(milliseconds: 1_000)
         try check(cluster, "a consumer gets no more than max_in_flight") { _ in second.frames.count == 1 }
         try cluster.drainJobs(ids, by: second, "events wait for a full consumer")
 
-        // Two nodes accept one id before either has read the other's copy.
+        // Two nodes accept the same event id before either has received the other's copy.
         let both = cluster.openConsumer(at: 2)
         cluster.closeSocket(second)
         try cluster.run(milliseconds: 100)
@@ -92,7 +93,8 @@ struct GroupRetries: Scenario {
     }
 }
 
-/// A consumer's node is unreachable for a while. Later a coordinator dies with one open and one untried event.
+/// A consumer's node is unreachable for a while. Later a coordinator dies with two jobs: one delivered but not
+/// acknowledged, and one not yet delivered.
 struct GroupTakeover: Scenario {
     static let name = "group-takeover"
     static let invariant =
@@ -129,8 +131,8 @@ struct GroupTakeover: Scenario {
     }
 }
 
-/// A node starts from a disk image, and later reads two of its own logs in one turn: the rest of a known one, and a new
-/// one.
+/// A node starts from an old disk image. It later receives two logs that it had written itself, in one iteration of its
+/// event loop: the rest of a log that it knows, and a log that it does not.
 struct GroupCatchUp: Scenario {
     static let name = "group-catch-up"
     static let invariant = "A coordinator that reads several logs at once delivers the events of all of them."
@@ -157,8 +159,9 @@ struct GroupCatchUp: Scenario {
     }
 }
 
-/// In a large cluster, a node starts from a disk image and gets a consumer. Then it learns that it has run in later
-/// epochs.
+/// In a cluster without a full mesh, a node starts from an old disk image and gets a queue consumer. It then learns
+/// from its peers that it has been started more often than the image records, and moves to a later epoch (its count of
+/// starts).
 struct ConsumerInOldEpoch: Scenario {
     static let name = "consumer-in-old-epoch"
     static let invariant = "Peers know the consumers of a node that has moved to a later epoch."
@@ -193,7 +196,7 @@ struct SoormaCopies: Scenario {
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 3, &rng)
-        // The copy that is delivered first then has the lower stamp.
+        // Without clock skew, the copy of the request that is delivered first also has the lower timestamp.
         options.skewMs = 0
         return options
     }
@@ -217,7 +220,8 @@ struct SoormaCopies: Scenario {
     }
 }
 
-/// A node of a large cluster is set back to the disk from before its last start, so it starts in the same epoch again.
+/// In a cluster without a full mesh, a node restarts from a disk image taken before its last start. It therefore reuses
+/// the epoch (its count of starts) that its peers have already seen.
 struct ConsumerInSameEpoch: Scenario {
     static let name = "consumer-in-same-epoch"
     static let invariant = "Peers know the consumers of a node that repeats an epoch."

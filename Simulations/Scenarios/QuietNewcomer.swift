@@ -22,7 +22,7 @@ struct QuietNewcomer: Scenario {
         try cluster.run(milliseconds: 15_000)
         cluster.stopClientPool()
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 5_000)
-        // Wait until the nodes have exchanged their read positions, so that the links are idle.
+        // Wait until the nodes have exchanged their version vectors, so that the links are idle.
         try cluster.run(milliseconds: 5_000)
         let frames = cluster.statistics[.framesSent]
         try cluster.run(milliseconds: 10_000)

@@ -23,7 +23,8 @@ struct RandomRun: Scenario {
         if cluster.hasSkippedAWeek { try cluster.run(milliseconds: 15_000) }
         try cluster.checkFinalState()
         try cluster.checkGarbageCollection(withinMs: 60_000 + cluster.clockSpreadMs)
-        // Nodes check every ten seconds for rewards that they have inherited from a closed log.
+        // Wait for the check that nodes run every ten seconds, in which they take over the task rewards held by a node
+        // whose log is closed.
         if schedule.options.usesServices { try cluster.run(milliseconds: 11_000) }
         try cluster.checkWorkloads()
     }

@@ -32,7 +32,8 @@ struct LostWrite: Scenario {
     }
 }
 
-/// A disk loses an entry that came with a merge. Its node starts, saves a snapshot, and starts again without its peer.
+/// A node receives an entry by merging a peer's state, and its disk then corrupts that entry. The node starts, saves a
+/// snapshot, and starts again without its peer.
 struct DamagedHistory: Scenario {
     static let name = "damaged-history"
     static let invariant = "A node that has recovered from damage does not find that damage again at its next start."
@@ -65,8 +66,9 @@ struct DamagedHistory: Scenario {
     }
 }
 
-/// A backup holds a waiting job and a waiting message. Both are finished, and their receipts expire with their log.
-/// Then the backup is started with a longer retention, so it still holds them after the merge.
+/// A backup holds a waiting job and a waiting message. Both are then finished, and the records of that expire with
+/// their log. The backup is started with a longer retention, so it still stores the job and the message after merging
+/// its peer's state.
 struct OldBackup: Scenario {
     static let name = "old-backup"
     static let invariant = "An old backup does not redeliver jobs or messages that were finished after it was made."
@@ -96,7 +98,7 @@ struct OldBackup: Scenario {
         try finish(cluster.publishJob(at: 0), try cluster.sendMail(at: 0))
         try cluster.run(milliseconds: 1_000)
 
-        // Otherwise the consumer's node would repeat its last acknowledgements.
+        // Restart the consumer's node, which would otherwise resend its last acknowledgements and so hide a redelivery.
         try cluster.restartNow(1)
         try cluster.isolate([0])
         cluster.nodes[0].keptEntries = 10_000
@@ -107,8 +109,8 @@ struct OldBackup: Scenario {
     }
 }
 
-/// A node starts with an accepted loss in a log that is retired. The lost entries include the retirement of an older
-/// log.
+/// A disk loses entries of a retired log (one whose writer is gone), and its node starts with `--accept-loss`. One of
+/// the lost entries records the retirement of an older log.
 struct HoleInRetiredLog: Scenario {
     static let name = "hole-in-retired-log"
     static let invariant = "A node gets the state of a peer that has the lost entries of a retired log."

@@ -59,8 +59,8 @@ struct TurnOnBothSides: Scenario {
     }
 }
 
-/// A node grants turns and claims. An image of its disk, which knows none of them, then grants one of each under a
-/// later stamp.
+/// A node grants chat turns and task claims. A clone, started from an earlier image of its disk, does not know the
+/// latest grants, and makes one of each with a later timestamp.
 struct ClonedGrants: Scenario {
     static let name = "cloned-grants"
     static let invariant = "A disk image does not set back the fencing tokens that its original has issued."
@@ -81,7 +81,7 @@ struct ClonedGrants: Scenario {
         func grant(at node: Int) throws(Violation) -> (turn: Double, claim: Double) {
             let turn = try token(.ask(chat: "lab", 1), at: node)
             let claim = try token(.claim(task: "one", 1), at: node)
-            // Both expire meanwhile.
+            // Wait until the turn and the claim have expired.
             try cluster.run(milliseconds: 10_000)
             return (turn, claim)
         }
