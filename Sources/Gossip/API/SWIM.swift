@@ -123,7 +123,8 @@ public struct SWIM: Sendable {
             case .left:
                 nextTick = nil
                 effects.append(.left)
-            // These concern TCP links, the roster and the logs, which only `Cluster` has.
+            // `SWIM` ignores these effects. They concern TCP links, voting and log replication, which only `Cluster`
+            // has.
             case .pingOverLink, .roll, .forgotten, .rosterChanged, .verified, .resolveSeeds, .visit, .meet, .summary:
                 break
             }

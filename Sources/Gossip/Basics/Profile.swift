@@ -29,8 +29,8 @@ public struct Profile: Equatable, Sendable {
     /// The interval between attempts to contact an unverified address. It is long, because the address may be forged
     /// and belong to a third party.
     package var visitIntervalMs: UInt64 { dialIntervalMs * 15 }
-    /// How long two nodes' digests may differ before anti-entropy starts. The delay lets entries in flight arrive
-    /// first.
+    /// How long a node tolerates a difference between a peer's logs and its own before it starts anti-entropy. The
+    /// delay lets entries in flight arrive first.
     package var repairDelayMs: UInt64
 
     /// The default, for a local network: one probe per second, and a suspicion timeout of at least four seconds.

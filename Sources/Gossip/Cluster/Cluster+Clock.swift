@@ -4,23 +4,24 @@ import CRDT
 /// clock plus an offset, the *lead*, which is zero unless this node has applied a write from a clock that was far ahead
 /// (see `Leads`).
 extension Cluster {
-    /// The current time on the stamp clock, in milliseconds. It is never earlier than a stamp that this node has
-    /// applied. Signals are evaluated at this time.
+    /// The current time of the hybrid logical clock, in milliseconds. It is never earlier than the timestamp of an
+    /// entry that this node has applied. The decay of signals is computed at this time.
     package func stampMs(_ now: Instant) -> UInt64 { hybrid.milliseconds(physicalMilliseconds: stampClockMs(now)) }
 
     /// The wall time, in milliseconds since the Unix epoch. It may run up to `--max-skew` ahead of the wall clock, so
     /// that a write is not dated before one that it follows.
     package func nowMs(_ now: Instant) -> UInt64 { stampMs(now) - replication.log.leadMs }
 
-    /// How far the stamp clock runs ahead of the wall clock, in milliseconds.
+    /// How far the clock that timestamps writes runs ahead of the wall clock, in milliseconds. It is zero unless this
+    /// node has applied a write from a node whose clock was far ahead.
     package var leadMs: UInt64 { replication.log.leadMs }
 
     /// Whether this node may delete data by age. That requires peers to have confirmed its wall clock, unless it is the
     /// only member.
     package var trustsClock: Bool { clock.isFarAhead.map { !$0 } ?? (roster.members.count <= 1) }
 
-    /// Returns the stamp for this node's next entry. This may first append bookkeeping entries (`writePreamble`), so
-    /// the caller must process the new entries in `log` afterwards.
+    /// Returns the timestamp for this node's next entry. This may first append bookkeeping entries (`writePreamble`),
+    /// so the caller must process the new entries in `log` afterwards.
     package mutating func nextStamp(now: Instant) -> HybridTimestamp {
         let clockMs = stampClockMs(now)
         if needsWriterEntry { writePreamble(clockMs: clockMs) }
@@ -42,9 +43,9 @@ extension Cluster {
         }
     }
 
-    /// Ensures that this node's future stamps are later than the packed time `time`. If that time is more than
-    /// `--max-skew` ahead of the stamp clock, the clock's offset (the lead) is increased, so that stamps jump once and
-    /// then advance at the normal rate.
+    /// Ensures that this node's future timestamps are later than the hybrid timestamp `time`. If `time` is more than
+    /// `--max-skew` in the future, the difference is added to this node's clock offset (`leadMs`), so that its
+    /// timestamps jump once and then advance at the normal rate.
     package mutating func observe(_ time: UInt64, now: Instant) {
         hybrid.observe(time)
         let (lastMs, clockMs) = (hybrid.last >> 16, stampClockMs(now))
@@ -65,18 +66,19 @@ extension Cluster {
     }
 }
 
-/// A lower bound for a node's future stamps: all of its later writes have a time above `time`.
+/// A lower bound for a node's future timestamps: all of its later writes have a time above `time`.
 package struct StampFloor: Sendable {
-    /// A packed time.
+    /// A hybrid timestamp: milliseconds in the upper 48 bits, and a logical counter in the lower 16.
     package let time: UInt64
-    /// The stamp clock, in milliseconds.
+    /// The node's physical clock for timestamps, in milliseconds: its wall clock plus `Cluster.leadMs`.
     package let clockMs: UInt64
 
-    /// Computes the floor from the highest packed time that the node has issued or seen (`last`), and its stamp clock.
+    /// Computes the lower bound from the highest hybrid timestamp that the node has issued or seen (`last`), and its
+    /// clock.
     ///
-    /// The floor stays 4 × `maxSkewMs` behind the clock, because the node may set its clock back if its peers agree
-    /// that it is wrong. If the clock is even further ahead, peers clamp the floor to their own clocks
-    /// (`clampedFloor`).
+    /// The bound is `last` or the clock minus 4 × `maxSkewMs`, whichever is later. The margin is needed because the
+    /// node may set its clock back if its peers agree that it is wrong. In case the clock is even further ahead, peers
+    /// cap the bound at their own clocks (`clampedFloor`).
     package init(last: UInt64, clockMs: UInt64, maxSkewMs: UInt64) {
         self.clockMs = clockMs
         time = max(last, (clockMs - min(clockMs, 4 * maxSkewMs)) << 16)
@@ -84,6 +86,7 @@ package struct StampFloor: Sendable {
 }
 
 extension Replication {
-    /// Limits a peer's stamp floor to this node's own clock.
+    /// Caps the lower bound that a peer reports for its future timestamps at this node's clock, in case the peer's
+    /// clock is ahead.
     func clampedFloor(_ time: UInt64, clockMs: UInt64) -> UInt64 { min(time, clockMs << 16) }
 }

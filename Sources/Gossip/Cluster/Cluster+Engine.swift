@@ -1,6 +1,7 @@
 import CRDT
 
-/// The engine's interface to the cluster, apart from writing entries: frames to peers, snapshots, and stability.
+/// The engine's interface to the cluster, apart from writing entries: frames to peers, snapshots, and queries about
+/// which entries all members have applied.
 extension Cluster {
     /// Sends a snapshot chunk or a state comparison frame on behalf of the engine. `body` appends the payload.
     package mutating func sendState(
@@ -47,7 +48,8 @@ extension Cluster {
         replication.index(of: link).flatMap { replication.links[$0].phase.snapshotBase }
     }
 
-    /// Ends a snapshot after its last chunk. `heads` must be the log heads at the time when the state was frozen.
+    /// Ends an outgoing snapshot after its last chunk. `heads` must describe the logs at the moment when the state was
+    /// copied for the snapshot.
     package mutating func finishSnapshot(
         _ link: LinkID, _ heads: Heads, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -76,14 +78,14 @@ extension Cluster {
     /// iterations.
     package mutating func beginMerge() { replication.isMerging = true }
 
-    /// Ends a merge, and applies the entries that have waited for it.
+    /// Ends the merge of a snapshot, and applies the entries that were buffered during it.
     package mutating func endMerge(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         replication.endMerge(stampFloor(now), now: now, into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
         schedule(into: &effects)
     }
 
-    /// Requests a report from linked peers as soon as they have read these entries. The results appear in
+    /// Asks linked peers to report as soon as they have applied the entries in `wanted`. The results appear in
     /// `replication.readers` and `replication.heads`, and `replication.reportCount` signals changes. `copies` is the
     /// number of nodes to wait for, including this one. In a large cluster, enough links are opened to reach it.
     package mutating func requestConfirmation(
@@ -108,22 +110,22 @@ extension Cluster {
     /// Cancels all requests made with `requestConfirmation`.
     package mutating func cancelConfirmations() { replication.cancelConfirmations() }
 
-    /// Whether `collectable` is ignoring a roster member that has been absent for a long time. If so, the caller should
-    /// garbage-collect only as much as its memory limits require.
+    /// Whether `collectable` has stopped waiting for a cluster member that has been absent for a long time. That member
+    /// may still return, so the caller should garbage-collect only as much as its memory limits require.
     package var awaitsAbsent: Bool { replication.stability.hasAbsent }
 
-    /// The stamp time, in milliseconds, up to which history is causally stable: every roster member has read all
-    /// earlier entries, and this node has read all writes that were concurrent with them. In a large cluster, it
-    /// advances only after writes.
+    /// The time on the hybrid logical clock, in milliseconds, up to which history is causally stable: every cluster
+    /// member has applied all earlier entries, and this node has applied all writes that were concurrent with them. In
+    /// a large cluster, it advances only after writes.
     package var settledMs: UInt64 { max(replication.stability.settledTime, replication.survey.settledForRoster) >> 16 }
 
-    /// Returns the latest packed time up to which every known member has read everything; nil if it has not changed.
-    /// The caller may then collect tombstones and operations up to that time.
+    /// Returns the latest hybrid timestamp up to which every known member has applied everything; nil if it has not
+    /// changed. The caller may then collect tombstones and operations up to that time.
     package mutating func collectable(_ purpose: Replication.Purpose, now: Instant) -> UInt64? {
         replication.collectable(purpose, clockMs: stampFloor(now).clockMs)
     }
 
-    /// Records the sequence number and stamp of an entry whose body the snapshot's sender has dropped, so that its
+    /// Records the sequence number and timestamp of an entry whose body the snapshot's sender has dropped, so that its
     /// event can still be deduplicated. Returns false for this node's own log, where the local copy is authoritative.
     package mutating func remember(_ replica: ReplicaID, sequence: UInt64, time: UInt64) throws(DecodeError) -> Bool {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }

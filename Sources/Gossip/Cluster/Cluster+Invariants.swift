@@ -15,8 +15,8 @@ extension Cluster {
             mesh.me == me && replication.node == me,
             "this node is \(me) in membership, \(mesh.me) in the mesh and \(replication.node) in replication")
         precondition(mesh.isFull != replication.isRelaying, "isFull and isRelaying are both \(mesh.isFull)")
-        // The cluster may be leaving while membership and the mesh are not, because `assume` re-creates them in any
-        // phase.
+        // Membership and the mesh leave together, and only if the cluster is leaving. The converse does not hold,
+        // because a change of identity (`assume`) re-creates both, even during a leave.
         precondition(
             mesh.isLeaving == (membership.phase != .present) && !(mesh.isLeaving && phase == .running),
             "the cluster is in phase \(phase), membership in \(membership.phase), isLeaving is \(mesh.isLeaving)")

@@ -5,14 +5,15 @@ extension Cluster {
     ///     running ── Input.leave ──► announcingLeave ── messages sent ──► draining ── Effect.left ──► left
     enum Phase: Equatable, Sendable {
         case running
-        /// Membership is sending its leave messages. From here on, the node writes no surveys and no retirements.
+        /// Membership is sending its leave messages. From here on, the node adds no bookkeeping entries of the kinds
+        /// `survey` and `retirement` to its log.
         case announcingLeave(since: Instant)
-        /// The node waits for its peers to read its last entries.
+        /// The node waits for its peers to apply its last entries.
         case draining(until: Instant)
         case left
     }
 
-    /// A leaving node waits this long for its peers to read its last entries, in milliseconds.
+    /// A leaving node waits this long for its peers to apply its last entries, in milliseconds.
     private static let leaveGraceMs: UInt64 = 4_000
 
     /// Handles `Input.leave`. A repeated request restarts the grace period if the leave messages are still being sent.
@@ -33,7 +34,7 @@ extension Cluster {
         phase = .draining(until: since.advanced(milliseconds: Self.leaveGraceMs))
     }
 
-    /// Leaves when every linked peer has read all entries of this node, or when the grace period is over.
+    /// Leaves when every linked peer has applied all entries of this node, or when the grace period is over.
     mutating func finishLeaving(now: Instant, into effects: inout [Effect]) {
         guard case .draining(let until) = phase, now >= until || replication.isReadByAll else { return }
         phase = .left

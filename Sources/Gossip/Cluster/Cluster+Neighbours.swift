@@ -71,7 +71,7 @@ extension Cluster {
         }
     }
 
-    /// Replaces lost neighbours, and closes links that neither end needs.
+    /// In a partial mesh, chooses new random neighbours in place of lost ones, and closes links that neither end needs.
     mutating func keepNeighbours(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard !mesh.isFull else { return }
         mesh.closeUnwanted(now: now, into: &meshEffects)
@@ -97,13 +97,13 @@ extension Cluster {
     mutating func receivePurpose(_ cursor: ByteCursor, _ bytes: RawSpan, on link: LinkID) throws(DecodeError) {
         var cursor = cursor
         guard let purpose = Mesh.Purpose(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "purpose") }
-        // Older nodes leave the second byte out.
+        // Older nodes omit the second byte, which states whether the peer uses a partial mesh. It defaults to true.
         mesh.setPeerPurpose(purpose, hasNeighbours: (try? cursor.u8(bytes)) != 0, on: link)
         replication.setNeighbour(link, mesh.isBetweenNeighbours(link))
     }
 
-    /// Reports a member to the engine as linked, and replays its stored notices. In a partial mesh, the actual link may
-    /// be opened only later, on demand.
+    /// Reports a member to the engine as linked, and replays the ephemeral state that the member has broadcast
+    /// (`Notices`). In a partial mesh, the actual link may be opened only later, on demand.
     mutating func reach(_ member: Member, into effects: inout [Effect]) {
         effects.append(.linked(member.replica, nonce: member.nonce))
         for notice in notices.notices(of: member.replica) where notice.nonce == member.nonce {
@@ -128,13 +128,13 @@ extension Cluster {
         effects.append(.unlinked(member.replica))
     }
 
-    /// Handles a new link. The engine first sends its own state (`introduce`), and then the queued frames follow
-    /// (`sendWaiting`).
+    /// Handles a new link. The engine first sends this node's ephemeral state to the peer (`introduce`). The frames
+    /// that were queued for the peer follow afterwards (`sendWaiting`).
     mutating func linkUp(
         _ link: LinkID, to peer: Member, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         guard !mesh.isFull else {
-            // In a full mesh, the peer resends its full state over the new link, so drop the stored notices.
+            // In a full mesh, the peer resends all of its ephemeral state over the new link, so drop the stored copy.
             notices.forget(peer.replica)
             return effects.append(.linked(peer.replica, nonce: peer.nonce))
         }
@@ -175,7 +175,7 @@ extension Cluster {
         return outbox.add(frame, to: peer)
     }
 
-    /// Requests links to `count` members that can confirm a write.
+    /// Requests links to `count` members, so that they can acknowledge that they have replicated this node's writes.
     mutating func linkReaders(
         _ count: Int, durableOnly: Bool, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -201,17 +201,18 @@ extension Cluster {
         for link in mesh.borrow(members, now: now) { sendPurpose(link, into: &effects, &out) }
     }
 
-    /// The number of neighbours; 0 in a full mesh.
+    /// The number of links to neighbours, the peers through which a partial mesh relays entries; 0 in a full mesh.
     package var neighbourCount: Int { mesh.isFull ? 0 : mesh.linkIDs.count(where: mesh.isBetweenNeighbours) }
     /// The total size of the frames that are queued for members without a link, in bytes.
     package var unlinkedBytes: Int { outbox.bytes }
-    /// The size of all stored notices, and the number that were discarded because of a limit.
+    /// The size of the stored broadcasts of ephemeral state (`Notices`), and the number that were discarded because of
+    /// a limit.
     package var noticeCounts: (bytes: Int, refused: Int) { (notices.bytes, notices.refused) }
 
     // MARK: - Notices
 
-    /// Broadcasts a change of this node's state, or with `isComplete` the full state. `bodies` are frame bodies of this
-    /// type.
+    /// Broadcasts a change of this node's ephemeral state, such as its connected clients, or with `isComplete` all of
+    /// that state. `bodies` are payloads for frames of the given `type`.
     package mutating func announce(
         _ type: Frame.FrameType, _ bodies: [[UInt8]], isComplete: Bool, into effects: inout [Effect],
         _ out: inout [UInt8]
@@ -221,14 +222,16 @@ extension Cluster {
         send(notice, on: mesh.linkIDs.filter { mesh.peer(on: $0) != nil }, into: &effects, &out)
     }
 
-    /// Rebroadcasts this node's notices if its epoch has increased, because peers ignore notices of earlier epochs.
+    /// Rebroadcasts this node's ephemeral state if its epoch (its restart count) has increased, because peers ignore
+    /// broadcasts from earlier epochs.
     mutating func renewNotices(into effects: inout [Effect], _ out: inout [UInt8]) {
         for notice in notices.followEpoch(of: membership.me) {
             send(notice, on: mesh.linkIDs.filter { mesh.peer(on: $0) != nil }, into: &effects, &out)
         }
     }
 
-    /// Whether the next announcement should carry the full state.
+    /// Whether the next call of `announce` should send the full state, because the accumulated changes have grown too
+    /// large.
     package func isFullStateDue(_ type: Frame.FrameType) -> Bool {
         notices.isFullStateDue(Notices.Key(origin: membership.me.replica, type: type.rawValue))
     }
@@ -240,7 +243,7 @@ extension Cluster {
         _ state: () -> [[UInt8]]
     ) {
         let key = Notices.Key(origin: membership.me.replica, type: type.rawValue)
-        // In a large cluster, a node that has never sent a notice of this type has nothing to introduce.
+        // In a large cluster, send nothing if this node has never broadcast state of this type.
         guard let link = mesh.link(to: peer), mesh.isFull || notices.series[key] != nil else { return }
         send(notices.sum(key, state(), of: membership.me), on: [link], into: &effects, &out)
     }
@@ -263,8 +266,8 @@ extension Cluster {
         let origin = notice.key.origin
         let isPresent = membership.isPresent(origin) && membership.member(origin)?.nonce == notice.nonce
         guard origin != membership.me.replica, notices.take(notice, isPresent: isPresent) else { return }
-        // In a partial mesh, deliver a notice only while the process that sent it is a present member. Otherwise it is
-        // stored, and `reach` delivers it later.
+        // In a partial mesh, pass the notice to the engine only if the process that sent it is an alive or suspect
+        // member. Otherwise it stays stored, and `reach` delivers it when that member appears.
         if mesh.isFull || isPresent { deliver(notice, into: &effects) }
         guard !mesh.isFull else { return }
         let others = mesh.linkIDs.filter { $0 != link && mesh.isBetweenNeighbours($0) }

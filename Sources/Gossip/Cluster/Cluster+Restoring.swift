@@ -20,14 +20,15 @@ extension Cluster {
         case close
     }
 
-    /// Adopts the log heads of a snapshot after its state was merged. The caller then appends the snapshot's entries
-    /// with `restore`, and finishes with `settleHistory`. Throws if the snapshot lists too many logs.
+    /// Records how far a snapshot includes each log, after its state was merged. The caller then appends the snapshot's
+    /// entries with `restore`, and finishes with `settleHistory`. Throws if the snapshot lists too many logs.
     package mutating func cover(_ heads: Heads, now: Instant) throws(DecodeError) {
         for log in heads.logs { observe(log.tip.time, now: now) }
         try replication.cover(heads)
     }
 
-    /// Finishes a snapshot merge: advances every log to the snapshot's head, with placeholders for missing entries.
+    /// Finishes a snapshot merge: advances every log to the last entry that the snapshot includes, with placeholders
+    /// for missing entries.
     package mutating func settleHistory() { replication.settleHistory() }
 
     /// Appends an entry with its bytes unchanged. Throws if it is malformed.
@@ -37,8 +38,8 @@ extension Cluster {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
         guard !log.hasRead(replica, sequence), replica != log.me else { return .known }
         let header = try LogEntry(entry)
-        // Check dependencies even for entries whose effects are already in the state. A vector that covers a retirement
-        // implies that the retired log was read, and that must stay true.
+        // Check dependencies even for entries whose effects are already in the state. The entry may retire another log,
+        // and peers assume that a node which has such an entry also has all of the retired log.
         let lacksDependencies = !replication.hasDependencies(header, entry)
         if lacksDependencies || !log.hasRead(replica, sequence - 1) {
             guard gaps == .close else { return .blocked }
@@ -47,8 +48,8 @@ extension Cluster {
                 try replication.closeGap(in: cause.replica, through: cause.sequence)
             }
         }
-        // A retirement depends on the end of the retired log. That dependency may have been recorded in a lost entry,
-        // so close the gap explicitly.
+        // An entry that retires a log must come after that log's last entry. The dependency that ensures this may have
+        // been recorded in an entry that was lost, so advance the retired log to its end explicitly.
         if gaps == .close, header.kind == .retirement {
             let name = VersionVector.Entry(replica: replica, sequence: sequence)
             let retirement = try Retirement(entry.extracting(header.body), by: name)
@@ -62,7 +63,8 @@ extension Cluster {
     /// Drops old entries according to the retention limits. Call it only after processing all appended entries.
     package mutating func applyRetention() { replication.log.applyRetention() }
 
-    /// Marks a log as forked because this node had detected the fork before it restarted.
+    /// Restores, after a restart, the mark that a log is forked: two processes wrote different entries under the same
+    /// sequence numbers.
     package mutating func restoreFork(of replica: ReplicaID) {
         if let slot = log.knownSlot(of: replica) { replication.log.markForked(slot) }
     }
@@ -83,7 +85,7 @@ extension Cluster {
         }
     }
 
-    /// Whether this node has learned the roster from a peer, and has a link to every member on it.
+    /// Whether this node has learned the cluster's members from a peer, and has a link to every one of them (`Roster`).
     package var reachesRoster: Bool {
         guard !replication.links.isEmpty, !membership.me.isPending || !tableSenders.isEmpty else { return false }
         return roster.members.allSatisfy { $0.replica == replication.node || mesh.link(to: $0.replica) != nil }
@@ -99,8 +101,8 @@ extension Cluster {
         setLead(leadMs)
     }
 
-    /// Rejoins under a new identity. Drops all links, and all members except `settings.remembered`. Returns the links
-    /// that the caller must close.
+    /// Rejoins the cluster under a new identity. Drops all links, and forgets all members except those listed in
+    /// `settings.remembered`. Returns the links that the caller must close.
     package mutating func assume(_ settings: Settings, now: Instant, rng: SeededRandom) -> [LinkID] {
         let links = mesh.linkIDs
         for link in replication.links.map(\.id) {

@@ -74,12 +74,14 @@ package struct Cluster: Sendable {
         case notice(ReplicaID, Frame.FrameType, [UInt8])
         /// A frame for the engine has arrived from this peer. The range is its body in the input's bytes.
         case frame(ReplicaID, Frame.FrameType, Range<Int>)
-        /// This peer has the same logs as this node, so its state should be equal too. Compare the states to verify
-        /// that.
+        /// This peer has the same logs as this node, so its state should be equal too. The caller should verify that by
+        /// comparing state hashes.
         case compare(LinkID)
-        /// This log was found to be forked. If it is this node's own, call `beginLog`.
+        /// Two processes have written different entries to this log under the same sequence numbers. If it is this
+        /// node's own log, call `beginLog`.
         case forked(ReplicaID)
-        /// This process was suspended for so long that it may have been cloned meanwhile. Call `beginLog`.
+        /// This process was suspended for so long that it may have been cloned meanwhile, as with a VM snapshot. Call
+        /// `beginLog`, so that two copies do not write to the same log.
         case resumed
         /// A process at this address runs under this node's id and started earlier. Call `assume` with a new id.
         case cloned(Address)
@@ -100,10 +102,10 @@ package struct Cluster: Sendable {
         /// Addresses at which this node looks for other members.
         package var seeds: [Address]
         package var profile: Profile
-        /// Retention of the logs, clock skew, and the ages at which data is collected.
+        /// The limits on stored log entries, the permitted clock skew, and the ages at which data is garbage-collected.
         package var replication: Replication.Settings
         package var limits: Membership.Limits
-        /// The roster that this node stored before it restarted.
+        /// The cluster's members, as this node stored them on disk before it restarted.
         package var remembered: [Member] = []
         /// The cluster's keys; nil for an unencrypted cluster.
         package var secrets: Secrets?
@@ -131,7 +133,7 @@ package struct Cluster: Sendable {
 
     package internal(set) var membership: Membership
     package internal(set) var mesh: Mesh
-    /// The logs, and how far each peer has read them.
+    /// The logs, and each peer's progress in applying them.
     package internal(set) var replication: Replication
     /// The cluster's keys; nil for an unencrypted cluster.
     package internal(set) var secrets: Secrets?
@@ -140,25 +142,25 @@ package struct Cluster: Sendable {
     package let hasKeys: Bool
     /// Encrypts and authenticates datagrams; nil for an unencrypted cluster.
     package internal(set) var seal: DatagramSeal?
-    /// Whether peers have dropped every key of this node. Cached, because every write checks it.
+    /// Whether peers have revoked every cluster key that this node has. Cached, because every write checks it.
     package internal(set) var isLockedOut = false
     package private(set) var clock: DisciplinedClock
-    /// Issues the stamps.
+    /// The hybrid logical clock that timestamps this node's writes.
     package internal(set) var hybrid = HybridClock()
     /// The digest of the logs on disk; nil for an in-memory node. Datagrams carry this instead of the current digest,
     /// because they are sent without waiting for a sync.
     package var syncedDigest: UInt64?
-    /// The `rosterHash` of the roster on disk; nil for an in-memory node.
+    /// The hash of the member list (`rosterHash`) as it is stored on disk; nil for an in-memory node.
     package var syncedRoster: UInt64?
     /// Rises whenever the table of members changes, so that the caller knows when to store it.
     package internal(set) var memberChanges = 0
     /// Caches `rosterHash` for one value of `memberChanges`.
     var hashedRoster: (changes: Int, hash: UInt64)?
     var rollCall = RollCall()
-    /// The peers that have sent their member tables while this node was pending, which shows that they have recorded
-    /// it.
+    /// While this node waits to be admitted as a voter: the peers that have sent it their member tables, which shows
+    /// that they have recorded it as a member.
     var tableSenders: Set<ReplicaID> = []
-    /// The members that this pending node met before the cluster had any voter. They may found the cluster together.
+    /// The members that this node met while the cluster had no voter yet. They may found the cluster together.
     var cofounders: Set<ReplicaID> = []
     /// The nodes that an operator has removed from the roster. The caller replicates them.
     package var removed: Set<ReplicaID> = [] {
@@ -190,11 +192,12 @@ package struct Cluster: Sendable {
     /// When this node started, by its wall clock, in milliseconds.
     private let startedMs: UInt64
     let maxSkewMs: UInt64
-    /// Whether the next entry must be preceded by an `EntryKind.writer` entry.
+    /// Whether this node must write an `EntryKind.writer` entry before its next one, to record its node id or a changed
+    /// clock offset in its log.
     var needsWriterEntry = false
     private var skewLogThrottle = LogThrottle<ReplicaID>()
 
-    /// Creates a starting node, which knows only its seeds and the remembered members.
+    /// Creates a starting node, which knows only its seeds and the members that it stored before a restart.
     package init(_ settings: Settings, wallMs: UInt64, now: Instant, rng: SeededRandom) {
         (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, rng: rng)
         replication = Replication(
@@ -241,7 +244,8 @@ package struct Cluster: Sendable {
     ) -> Int {
         if !replication.postponesRetention { replication.log.applyRetention() }
         let position = replication.write(kind, time: time, body: body, by: by, into: &replicationEffects, &out)
-        // Inside a request, `endRequest` flushes once for all entries.
+        // Send the frames now, unless an atomic request is open. In that case `endRequest` sends all of its entries
+        // together.
         if replication.openRequests == 0 {
             flushReplication(now: now, into: &effects, &out)
             schedule(into: &effects)
@@ -257,10 +261,10 @@ package struct Cluster: Sendable {
     /// can be nested, and the outermost one counts. While one is open, the only input allowed is `linkClosed`.
     package mutating func beginRequest() { replication.beginRequest() }
 
-    /// Whether a request is open that has written something.
+    /// Whether an atomic request (`beginRequest`) is open and has written at least one entry.
     package var hasWrittenInRequest: Bool { replication.hasWrittenInRequest }
 
-    /// Ends a request, and sends its entries in one frame.
+    /// Ends an atomic request, and sends its entries to the peers in one frame.
     package mutating func endRequest(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard replication.endRequest(now: now, into: &replicationEffects, &out) else { return }
         flushReplication(now: now, into: &effects, &out)
@@ -274,7 +278,7 @@ package struct Cluster: Sendable {
         replication.beginBurst()
     }
 
-    /// Ends a burst, and sends its entries.
+    /// Ends the batch of requests that `beginBurst` started, and sends its entries to the peers.
     package mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         replication.endBurst(now: now, into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
@@ -288,12 +292,13 @@ package struct Cluster: Sendable {
     ) {
         if let lastInput, now.milliseconds(since: lastInput) > Self.longPauseMs { effects.append(.resumed) }
         lastInput = now
-        // Skip retention when a link closes, because the caller may do that before it has processed the previous
-        // input's entries.
+        // Drop old log entries before each input, except `linkClosed`. The caller may report a closed link while it is
+        // still processing the previous input's entries, and those must not disappear.
         if case .linkClosed = input {} else { replication.log.applyRetention() }
         switch input {
         case .tick:
-            // The process was stalled. It may have been cloned meanwhile, and two processes must not share a salt.
+            // The process was suspended, and may have been cloned meanwhile (a VM snapshot). Choose a new encryption
+            // salt, because two processes with the same salt could reuse a nonce.
             if let lastWake, now.milliseconds(since: lastWake) > Self.stallMs {
                 renewSalt(now: now, into: &effects, &out)
             }
@@ -313,8 +318,8 @@ package struct Cluster: Sendable {
         case .reached(let address):
             forwardToMembership(.reached(at: address), bytes, now: now, into: &effects, &out)
         case .linkOpened(let link, let dialled, let key) where isDropped(key):
-            // The transport can still accept a dropped key, because a durable node updates it only after the next
-            // commit.
+            // Refuse a link that was authenticated with a revoked key. The transport can still accept such a key,
+            // because a durable node passes key changes to it only after the next disk commit.
             if let dialled { mesh.dialFailed(dialled, now: now, into: &meshEffects) }
             effects.append(.hangUp(link, flush: false))
         case .linkOpened(let link, let dialled, let key):
@@ -355,8 +360,8 @@ package struct Cluster: Sendable {
     }
 
     private func greeting(_ now: Instant) -> Mesh.Greeting {
-        // In a full mesh, count the links to get the size of this side of a partition. After a partition heals,
-        // membership lists members of the other side before any link to them exists.
+        // `members` is the size of this node's side of a partition. In a full mesh, count links and not members: after
+        // a partition heals, membership lists the other side's members before any link to them exists.
         Mesh.Greeting(
             member: membership.me, cookie: membership.cookie,
             clockMs: clock.announced(monotonicMs: now.milliseconds), lastTime: hybrid.last, startedMs: startedMs,
@@ -384,7 +389,8 @@ package struct Cluster: Sendable {
                 let away = membership.awayCount
                 forwardToMembership(
                     .table, bytes.extracting(cursor.offset..<cursor.end), now: now, into: &effects, &out)
-                // Long-absent members no longer appear in rumors, so forward newly learned ones over the links.
+                // The table named members that are down and that this node did not know. Members that have been down
+                // for long are no longer gossiped, so forward them over the other links.
                 if !mesh.isFull, membership.awayCount > away {
                     for other in mesh.linkIDs where other != link && mesh.peer(on: other) != nil {
                         sendTable(other, onlyAway: true, now: now, into: &effects, &out)
@@ -532,8 +538,8 @@ package struct Cluster: Sendable {
             case .hangUp(let link): effects.append(.hangUp(link, flush: true))
             case .up(let link, let hello, let sent):
                 discipline(hello.member.replica, clockMs: hello.clockMs, ageMs: nil, now: now, into: &effects)
-                // Ignore a time that is too far ahead. Only a peer's writes, not its handshake, may push this node's
-                // stamp clock forward.
+                // Advance the hybrid clock to the peer's latest timestamp, unless that is further ahead than the
+                // permitted skew. Only a peer's writes, not its handshake, may cause a larger jump.
                 if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
                 noteName(of: hello.member)
                 forwardToMembership(
@@ -568,14 +574,15 @@ package struct Cluster: Sendable {
                 guard mesh.link(to: peer) == nil else { break }
                 clock.forget(peer)
                 holders.keys[peer] = nil
-                // Without this peer, all remaining ones may have the newest key.
+                // Choose the encryption key again: the peer that disconnected may have been the last one without the
+                // newest key.
                 chooseKey(into: &effects)
                 unlinked(peer, into: &effects)
                 effects.append(.log(.info, "link to \(membership.member(peer)?.name ?? "\(peer)") was closed"))
             case .log(let severity, let text): effects.append(.log(severity, text))
             }
         }
-        // Meeting a member may open or close links.
+        // Handling these effects may have opened or closed links, which produces further effects.
         if !meshEffects.isEmpty { flushMesh(now: now, into: &effects, &out) }
     }
 
@@ -658,7 +665,7 @@ package struct Cluster: Sendable {
     }
 
     mutating func schedule(into effects: inout [Effect]) {
-        // Runs for every write, so it builds no array.
+        // Find the earliest timer. This runs for every write, so it avoids allocating an array.
         var due = membershipWake
         func consider(_ wake: Instant?) { if let wake { due = min(due ?? wake, wake) } }
         consider(mesh.wake)

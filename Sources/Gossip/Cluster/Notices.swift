@@ -7,7 +7,7 @@ import CRDT
 /// since then. In a small cluster, each node sends its notices directly to its peers. In a large one, neighbours relay
 /// them, and keep them for members that join later.
 struct Notices: Sendable {
-    /// Identifies a series.
+    /// Identifies a series of notices: those of one frame type from one node.
     struct Key: Hashable, Comparable, Sendable {
         let origin: ReplicaID
         let type: UInt8
@@ -15,7 +15,8 @@ struct Notices: Sendable {
         static func < (a: Self, b: Self) -> Bool { (a.origin, a.type) < (b.origin, b.type) }
     }
 
-    /// The notices of one type from one run of a node's process, identified by its epoch and nonce.
+    /// The notices of one frame type from one process: its full state at some point, and the changes since then. The
+    /// epoch and nonce identify the process.
     struct Series: Sendable {
         var epoch: UInt64
         var nonce: UInt64
@@ -115,10 +116,11 @@ struct Notices: Sendable {
     /// The full state is resent once the changes exceed both this multiple of its size and `minimumChangeBytes`.
     private static let changesPerFullState = 2
     private static let minimumChangeBytes = 64 << 10
-    /// The maximum size of another node's series. A larger one is emptied, and stays incomplete until that node resends
-    /// its full state.
+    /// The maximum size of the stored notices of one type from another node. Above it they are discarded, and that
+    /// node's state stays incomplete until it resends all of it.
     private static let maximumBytes = 8 << 20
-    /// Limits on the number and total size of all series. Above them, notices from other nodes are not stored.
+    /// Limits on the number of `Series` (one per node and frame type) and on their total size. Above them, notices from
+    /// other nodes are not stored.
     private static let maximumSeries = 65_536
     private static let maximumTotal = 512 << 20
     /// The maximum length of `Series.replaced`. Once it is reached, only the process in the member table can replace
@@ -138,8 +140,8 @@ struct Notices: Sendable {
         return known.changeBytes > max(known.wholeBytes * Self.changesPerFullState, Self.minimumChangeBytes)
     }
 
-    /// Appends a change to this node's own series, and returns the notice to broadcast. With `isComplete`, `bodies` is the
-    /// full state after the change.
+    /// Records a change of this node's own ephemeral state, and returns the notice to broadcast. With `isComplete`,
+    /// `bodies` is the full state after the change.
     mutating func add(_ key: Key, _ bodies: [[UInt8]], isComplete: Bool, of me: Member) -> Notice {
         var own = series[key] ?? Series(epoch: me.incarnation.epoch, nonce: me.nonce)
         if isComplete { own.set(bodies, at: own.last + 1) } else { own.add(bodies) }
@@ -148,7 +150,8 @@ struct Notices: Sendable {
             key: key, epoch: own.epoch, nonce: own.nonce, number: own.last, isComplete: isComplete, bodies: bodies)
     }
 
-    /// Compacts this node's own series into its current full state, without advancing the sequence number.
+    /// Replaces the stored changes of this node's own ephemeral state with the current full state, and returns it as a
+    /// notice. The sequence number does not advance.
     mutating func sum(_ key: Key, _ state: [[UInt8]], of me: Member) -> Notice {
         var own = series[key] ?? Series(epoch: me.incarnation.epoch, nonce: me.nonce)
         own.set(state, at: own.last)
@@ -192,12 +195,12 @@ struct Notices: Sendable {
         series[key] = next
     }
 
-    /// Removes all series of a node.
+    /// Removes all stored notices of a node.
     mutating func forget(_ origin: ReplicaID) {
         for key in series.keys where key.origin == origin { bytes -= series.removeValue(forKey: key)?.bytes ?? 0 }
     }
 
-    /// Moves this node's series to its new id, and drops those of all other nodes.
+    /// Moves this node's own notices to its new id, and drops those of all other nodes.
     mutating func begin(as me: Member, inPlaceOf old: ReplicaID) {
         let own = series.filter { $0.key.origin == old }
         (series, bytes) = ([:], 0)
@@ -207,10 +210,11 @@ struct Notices: Sendable {
         }
     }
 
-    /// Moves this node's series to its current epoch. Returns the notices to rebroadcast, or none if the epoch is
-    /// unchanged.
+    /// Relabels this node's own notices with its current epoch (its restart count). Returns the notices to rebroadcast,
+    /// or none if the epoch is unchanged.
     ///
-    /// Peers ignore earlier epochs, and may have received a later one from a clone of this node.
+    /// Peers ignore notices from an epoch lower than the highest that they have seen, which may have come from a clone
+    /// of this node.
     mutating func followEpoch(of me: Member) -> [Notice] {
         let old = series.filter { $0.key.origin == me.replica && $0.value.epoch != me.incarnation.epoch }.keys
         for key in old { series[key]?.epoch = me.incarnation.epoch }
@@ -226,7 +230,8 @@ struct Notices: Sendable {
 
     // MARK: - Comparing
 
-    /// Appends the epoch and last number of each series.
+    /// Appends the epoch and the last sequence number that this node has for each node and frame type, so that a peer
+    /// can send the missing notices.
     func encodeCounts(into out: inout [UInt8]) {
         for (key, known) in series.sorted(by: { $0.key < $1.key }) {
             out.append(replica: key.origin)

@@ -10,20 +10,21 @@ import CRDT
 /// for a dial interval, because nodes keep joining or UDP is blocked, it opens a few temporary links and reads their
 /// tables.
 struct RollCall: Sendable {
-    /// Each round calls this many members, plus two for each confirmation in the previous round, up to `maximumCalls`.
+    /// In each round, the joining node sends its request to this many members, plus two for each confirmation in the
+    /// previous round, up to `maximumCalls`.
     static let minimumCalls = 4
     static let maximumCalls = 64
-    /// With encrypted datagrams, a member is called in this many consecutive rounds, because each side first challenges
-    /// the other.
+    /// With encrypted datagrams, the request to a member is repeated in this many consecutive rounds. The first
+    /// attempts are discarded while each side authenticates the other with a challenge.
     static let sealedRounds = 3
-    /// The temporary links that are open at a time.
+    /// The number of temporary links that are opened at a time if no member confirms by datagram.
     static let links = 4
 
-    /// The members that have confirmed.
+    /// The members that have confirmed that they have recorded this node.
     var confirmed: Set<ReplicaID> = []
     /// The members that were chosen in each of the recent rounds.
     var drawn: [[ReplicaID]] = []
-    /// The roster hash that the last round sent. `confirmations` counts the responses to that round.
+    /// The hash of the member list that was sent in the last round. `confirmations` counts the responses to that round.
     var hash: UInt64?
     var confirmations = 0
     /// When the next round is due; nil if no member is left to call.
@@ -33,7 +34,7 @@ struct RollCall: Sendable {
 }
 
 extension Cluster {
-    /// A hash of the ids on the roster.
+    /// An order-independent hash of the ids of all cluster members (`Roster`).
     package mutating func rosterHash() -> UInt64 {
         if let hashedRoster, hashedRoster.changes == memberChanges { return hashedRoster.hash }
         let hash = roster.members.reduce(0) { $0 &+ XXH64.avalanche($1.replica.rawValue) }
@@ -41,12 +42,14 @@ extension Cluster {
         return hash
     }
 
-    /// Whether a member has shown that it has recorded this pending node.
+    /// Whether a member has shown that it has recorded this joining node, by sending its member table or a
+    /// confirmation.
     func hasRecordedMe(_ member: Member) -> Bool {
         tableSenders.contains(member.replica) || rollCall.confirmed.contains(member.replica)
     }
 
-    /// Runs a round of the roll call, if this node is pending in a large cluster and one is due.
+    /// If this node is waiting for admission to a large cluster and a round is due, asks some members to confirm that
+    /// they have recorded it (`RollCall`).
     mutating func callRoll(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard membership.me.isPending, !mesh.isFull, !mesh.isLeaving else { return rollCall.nextRound = nil }
         guard now >= rollCall.nextRound ?? now else { return }
@@ -82,7 +85,7 @@ extension Cluster {
         }
     }
 
-    /// Handles a roll call from a pending node, or a member's confirmation of this node's own call.
+    /// Handles a joining node's request to confirm its member list, or the response to such a request from this node.
     mutating func receiveRoll(
         from peer: ReplicaID, roster hash: UInt64, isResponse: Bool, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]

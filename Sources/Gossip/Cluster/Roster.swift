@@ -48,13 +48,13 @@ package struct Roster: Sendable {
         return holders.filter(voting.contains)
     }
 
-    /// Whether a pending node may become a voter, given the members that it can reach.
+    /// Whether a new node may become a voter, given the members that it can reach.
     ///
-    /// Pending nodes may found a new cluster only if `mayFound`, which means that they have searched long enough to
-    /// find an existing one. `cofounders` are the members that the node met before there was any voter.
+    /// Nodes that are all new may found a cluster only if `mayFound`, which means that they have searched long enough
+    /// to find an existing one. `cofounders` are the members that the node met before there was any voter.
     package func admits(mayFound: Bool, cofounders: Set<ReplicaID> = [], where isReachable: (Member) -> Bool) -> Bool {
-        // Compute the electorate without pending members, so that in-memory voters can admit the first node with a
-        // disk.
+        // Only members with a disk vote if there are any. Leave out members that await admission when applying that
+        // rule, so that in-memory voters can admit the first node with a disk.
         let admitted = Self.electorate(of: members.filter { !$0.isPending })
         let isFounding = admitted.allSatisfy { cofounders.contains($0.replica) }
         if isFounding, mayFound, members.count(where: isReachable) > 1 { return true }
@@ -66,10 +66,11 @@ package struct Roster: Sendable {
 }
 
 extension Member {
-    /// Whether the state of this member keeps it on the roster.
+    /// Whether this member still belongs to the cluster (`Roster`). Dead members do, and so do members that left but
+    /// have a disk.
     var isOnRoster: Bool { state <= .dead || state == .left && isDurable }
 
-    /// Whether this member is on the roster, but not present.
+    /// Whether this member still belongs to the cluster, but is dead or has left.
     var isAway: Bool { isOnRoster && !isPresent }
 
     /// Whether this running member replaces another on the roster. A member without a disk is replaced by one with its
@@ -83,7 +84,8 @@ extension Member {
 }
 
 extension Membership {
-    /// Whether this node or a present member has replaced a member that is not present.
+    /// Whether a member that is down has been replaced by this node or by another running member (see
+    /// `Member.replaces`).
     func isReplaced(_ member: Member) -> Bool {
         let isShared = sharedNames.contains(member.name)
         return me.replaces(member, isNameShared: isShared)
@@ -101,8 +103,8 @@ extension Membership {
         if absent[member.replica] != known { effects.list.append(.rosterChanged) }
     }
 
-    /// Whether an address is trusted to belong to the cluster: it is a seed, or the verified or remembered address of a
-    /// member that is away.
+    /// Whether an address is trusted to belong to the cluster: it is a seed, or belongs to a member that is down and
+    /// was either verified or loaded from this node's disk.
     func expects(_ address: Address) -> Bool {
         seeds.contains { $0.address == address } || absent.values.contains { $0.gossip == address }
             || records.all(at: address).contains { !$0.member.isPresent && ($0.isVerified || $0.finding == .memory) }
@@ -111,7 +113,8 @@ extension Membership {
     /// The members that have been gone for too long to be in the table, ordered by replica.
     package var absentMembers: [Member] { absent.values.sorted { $0.replica < $1.replica } }
 
-    /// The number of roster members that are not present, including those that have expired from the member table.
+    /// The number of cluster members that are dead or have left, including those that have expired from the member
+    /// table.
     var awayCount: Int {
         absent.count + (census.present < records.count ? records.count { $0.member.isAway } : 0)
     }
@@ -145,17 +148,20 @@ extension Cluster {
         if isShared, membership.sharedNames.count < membership.limits.gone { membership.sharedNames.insert(peer.name) }
     }
 
-    /// Notes that this pending node has read the member table of a peer.
+    /// Records that a peer has sent its member table to this node, which counts towards this node's admission as a
+    /// voter.
     mutating func noteTable(from peer: ReplicaID) {
         tableSenders.insert(peer)
         let members = roster.members
         if members.allSatisfy(\.isPending) { cofounders.formUnion(members.map(\.replica)) }
     }
 
-    /// The other members, classified for garbage collection and log retirement.
+    /// The other members, grouped by whether their entries may still arrive and whether they may still write.
+    /// Replication uses this to decide which data it can garbage-collect.
     var others: Replication.Others {
         var others = membership.others
-        // A pending node does not know the roster yet, and the peers that it has met may be just as new.
+        // A node that has not been admitted yet may not know all members, because the peers that it has met may be just
+        // as new. So it assumes that some members are absent.
         let isLooking = !membership.seeds.isEmpty && !membership.hasJoined
         if membership.me.isPending, isLooking || membership.census.present > 0 {
             others.hasAbsent = true
@@ -166,9 +172,9 @@ extension Cluster {
         return others
     }
 
-    /// Whether a majority of the voters has recorded this node, so that it can stop being pending. Only members that
-    /// have sent their table or confirmed a `RollCall` count, because a member that is listed as alive may have just
-    /// been partitioned away.
+    /// Whether a majority of the voters has recorded this new node, so that it can become a voter itself. Only members
+    /// that have sent their table or confirmed a `RollCall` count, because a member that is listed as alive may have
+    /// just been partitioned away.
     package func isAdmitted(mayFound: Bool) -> Bool {
         guard !tableSenders.isEmpty else { return false }
         return roster.admits(mayFound: mayFound, cofounders: cofounders) { member in

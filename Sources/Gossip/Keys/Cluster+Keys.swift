@@ -27,13 +27,14 @@ extension Cluster {
     /// Tracks which peers have which keys, to decide when a rotation is complete.
     struct KeyHolders: Sendable {
         var keys: [ReplicaID: [ClusterKey.ID]] = [:]
-        /// The key of each sealed link. Keys are exchanged over these links only.
+        /// The key of each encrypted link. Keys are exchanged over these links only.
         var linkKeys: [LinkID: ClusterKey.ID] = [:]
         /// When `dropOldKeys` runs next.
         var nextCheck = Instant(microseconds: 0)
         /// The number of consecutive checks at which every member had the current key.
         var passedChecks = 0
-        /// In a large cluster, which is checked a few links at a time: the members that have confirmed this key so far.
+        /// The members that have confirmed that they have `key`. It accumulates over several checks, because a large
+        /// cluster is checked a few links at a time.
         var seen: (key: ClusterKey.ID, at: Set<ReplicaID>)?
     }
 
@@ -116,7 +117,8 @@ extension Cluster {
         chooseKey(into: &effects)
     }
 
-    /// Generates a new datagram salt and sends it to the linked peers.
+    /// Generates a new salt, from which this node's datagram encryption key is derived, and sends it to the linked
+    /// peers.
     mutating func renewSalt(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         seal?.renew()
         for link in mesh.linkIDs {
@@ -124,7 +126,7 @@ extension Cluster {
         }
     }
 
-    /// A tick that is later than this means that the process was suspended, and may have been cloned.
+    /// If a tick is late by more than this many milliseconds, the process was suspended, and may have been cloned.
     static let stallMs: UInt64 = 1_000
 
     private mutating func learn(
@@ -142,7 +144,8 @@ extension Cluster {
         effects.append(.log(.info, "the cluster's keys are now \(names)"))
         for link in mesh.linkIDs {
             if let peer = mesh.peer(on: link) { sendKeys(to: peer, on: link, now: now, into: &effects, &out) }
-            // Flush the link but stop reading from it, because an evicted member could add a key of its own.
+            // Close a link whose key was revoked. Queued frames are still sent, but nothing more is read, because an
+            // evicted member could otherwise add a key of its own.
             if isDropped(holders.linkKeys[link]) { mesh.close(link, now: now, into: &meshEffects) }
         }
         chooseKey(into: &effects, hasChanged: true)
@@ -170,13 +173,14 @@ extension Cluster {
         effects.append(.keys(secrets))
     }
 
-    /// Old keys are dropped after this many checks, one in each minute that the process runs.
+    /// Old keys are revoked once this many consecutive checks have found that every member has the newer key. A check
+    /// runs once a minute.
     private static let checksBeforeDropping = 10
 
     /// In a large cluster, the number of temporary links that one check opens.
     private static let linksPerCheck = 64
 
-    /// Drops keys that were replaced long ago, once every roster member has the newer key.
+    /// Drops keys that were replaced long ago, once every cluster member has the newer key.
     ///
     /// This locks out any member that lacks it, so one check is not enough: a node that has just started may not know
     /// the roster. A member counts only if it has listed the key over a link. In a large cluster, the member with the
@@ -232,8 +236,8 @@ extension Cluster {
             let start = out.count
             out += response
             effects.append(.datagram(to: from, start..<out.count))
-            // The peer sent a challenge, so it has a key but discarded our datagram. Open a link in case the nodes have
-            // not met, and repeat any pending ping.
+            // The peer sent an authentication challenge, so it has a cluster key but discarded this node's last
+            // datagram. Open a link in case the nodes have not met, and repeat any pending ping.
             guard provesKey else { break }
             if mesh.isFull || !membership.isPresent(at: from) { meet(from, now: now) }
             forwardToMembership(.unread(at: from), RawSpan(), now: now, into: &effects, &out)

@@ -73,7 +73,8 @@ package struct KeyRing: Equatable, Sendable {
 
     /// The maximum number of evicted members. A node refuses to evict more.
     package static let evictionLimit = 1_024
-    /// Leaves space for nodes that reach `evictionLimit` concurrently. Merging keeps the highest ids beyond it.
+    /// The maximum length of `evicted` after a merge. It exceeds `evictionLimit`, because several nodes can evict
+    /// concurrently. Beyond it, only the highest ids are kept.
     private static let maximumEvicted = 2 * evictionLimit
 
     /// All keys, by id.

@@ -42,8 +42,8 @@ package struct DatagramSeal: Sendable {
     enum Opened {
         /// The plaintext of an authentic, recent datagram.
         case datagram([UInt8])
-        /// Send these bytes back. `provesKey` means that they respond to a challenge, so the sender discarded this node's
-        /// previous datagram.
+        /// Send these bytes back to the sender. `provesKey` is true if they are the response to its authentication
+        /// challenge, which implies that it discarded this node's previous datagram.
         case response([UInt8], provesKey: Bool)
         /// The datagram is one of this node's own.
         case own
@@ -58,7 +58,8 @@ package struct DatagramSeal: Sendable {
     /// The maximum number of known senders. Above it, the least recently active one is evicted and must pass a
     /// challenge again.
     static let maximumSenders = 4_096
-    /// The rate limit for datagrams with unknown salts. Each one requires a key derivation, which takes microseconds.
+    /// The rate limit for datagrams from unknown senders, that is, with an unknown salt. Each one requires a key
+    /// derivation, which takes microseconds.
     static let unknownSaltsPerSecond = 200
 
     private enum Kind: UInt8 { case datagram = 0x68, challenge, proof, refusal }
@@ -69,7 +70,8 @@ package struct DatagramSeal: Sendable {
         var lastReceivedAt: Instant
     }
 
-    /// This node's salt, which peers also receive over their links.
+    /// The random value from which, with a cluster key, this process derives its encryption key. Peers also receive it
+    /// over their links.
     package private(set) var salt: DatagramSalt
     package internal(set) var counters = Counters()
 
@@ -83,7 +85,7 @@ package struct DatagramSeal: Sendable {
     private var own: [(id: ClusterKey.ID, key: any SenderKey)] = []
     /// The counter of the last datagram.
     private var lastCounter: UInt64 = 0
-    /// The number of datagrams under this salt.
+    /// The number of datagrams encrypted since the salt was last changed.
     private var sealed: UInt64 = 0
     /// The maximum transit time of a datagram.
     private let maxDelayMs: UInt64
@@ -110,7 +112,8 @@ package struct DatagramSeal: Sendable {
             let bytes = cipher.random(12)
             let first = bytes[..<8].reversed().reduce(UInt64(0)) { $0 << 8 | UInt64($1) }
             let last = bytes[8...].reversed().reduce(UInt32(0)) { $0 << 8 | UInt32($1) }
-            // Avoid salts that would put the magic number of an unencrypted datagram at its offset (`isOpen`).
+            // Retry if the salt would put the magic number of unencrypted datagrams at the same offset in the header,
+            // because receivers would then mistake encrypted datagrams for unencrypted ones (`isOpen`).
             if first >> 16 & 0xffff != UInt64(Datagram.magic) { return DatagramSalt(first: first, last: last) }
         }
     }
@@ -121,7 +124,8 @@ package struct DatagramSeal: Sendable {
             && bytes.unsafeLoadUnaligned(fromByteOffset: 4, as: UInt16.self) == Datagram.magic.littleEndian
     }
 
-    /// Replaces the key set. Datagrams under a dropped key in `all` get a refusal.
+    /// Replaces the key set. `all` includes revoked keys, so that a node that still uses one can be notified of the
+    /// revocation.
     mutating func use(_ all: [ClusterKey], sealing: ClusterKey.ID) {
         let keys = all.filter { !$0.isDropped }
         (self.keys, droppedKeys, self.sealing) = (keys, all.filter { $0.isDropped && !$0.content.isEmpty }, sealing)
@@ -139,7 +143,8 @@ package struct DatagramSeal: Sendable {
     /// The current counter. All later datagrams have higher ones.
     func counter(at now: Instant) -> UInt64 { max(lastCounter, now.microseconds) }
 
-    /// Trusts a salt and counter that a peer has sent over its link, so that no challenge is needed.
+    /// Registers a peer's encryption salt and replay counter, which arrived over its authenticated link. Its datagrams
+    /// are then accepted without a challenge.
     mutating func introduce(_ salt: DatagramSalt, after counter: UInt64, now: Instant) {
         if senders[salt] == nil, salt != self.salt { add(salt, after: counter, now: now) }
     }
@@ -153,13 +158,14 @@ package struct DatagramSeal: Sendable {
         senders[salt] = Sender(window: ReplayWindow(after: counter, now: now), lastReceivedAt: now)
     }
 
-    /// Marks the end of handling a datagram.
+    /// Marks the end of handling an incoming datagram. Later datagrams to its sender no longer count as responses,
+    /// which reuse its key.
     mutating func endResponse() { responding = nil }
 
     // MARK: - Sealing
 
-    /// Appends an encrypted datagram. A receiver that is away may have only an old key, so the key for it is chosen
-    /// pseudo-randomly from the live ones.
+    /// Appends an encrypted datagram. With `isAway`, the receiver has been down and may have missed a key rotation, so
+    /// one of the valid keys is chosen pseudo-randomly instead of the current one.
     mutating func seal(_ text: RawSpan, to address: Address, isAway: Bool, now: Instant, into out: inout [UInt8]) {
         var key = sealing
         if let responding, responding.to == address {
@@ -197,7 +203,7 @@ package struct DatagramSeal: Sendable {
 
     // MARK: - Opening
 
-    /// Opens a datagram that came from an address.
+    /// Authenticates and decrypts a received datagram, and checks it for replay.
     mutating func open(_ bytes: RawSpan, from: Address, now: Instant) -> Opened {
         guard bytes.byteCount >= Self.overhead, let kind = Kind(rawValue: bytes.unsafeLoad(as: UInt8.self)) else {
             counters.refused += 1
@@ -302,7 +308,8 @@ package struct DatagramSeal: Sendable {
         return out
     }
 
-    /// The challenge for a sender at this address. It changes with each period of `maxDelayMs`.
+    /// Computes the value that a sender at this address must echo to show that its datagrams are not replayed. It
+    /// changes every `maxDelayMs`.
     private func challenge(_ salt: DatagramSalt, _ address: Address, period: UInt64) -> [UInt8] {
         var message: [UInt8] = []
         message.append(littleEndian: salt.first)

@@ -7,9 +7,9 @@ import CRDT
 ///
 /// | item | fields |
 /// |---|---|
-/// | log | id, node id, last sequence number (varint), packed time and running hash at that entry, |
+/// | log | id, node id, last sequence number (varint), timestamp and running hash at that entry, |
 /// | | floor (varint), running hash just before the floor, list of leads |
-/// | lead | packed time from which it applies, clock offset in milliseconds (varint) |
+/// | lead | timestamp from which it applies, clock offset in milliseconds (varint) |
 /// | retirement | log id and sequence number (varint) of the retirement entry, then that entry's body |
 ///
 /// Fields that are not varints have 8 bytes.
@@ -19,7 +19,8 @@ package struct Heads: Sendable {
         let replica: ReplicaID
         let node: ReplicaID
         let tip: ReplicatedLog.Tip
-        /// The first entry that the sender still holds, and the running hash just before it.
+        /// The sequence number of the oldest entry that the sender still stores, and the log's running hash just before
+        /// it.
         let floor: UInt64
         let floorHash: UInt64
     }
@@ -32,7 +33,7 @@ package struct Heads: Sendable {
     package var context: CausalContext { CausalContext(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.time }) }
 
     /// Returns the causal context to use in a join with `other`. It omits logs that are forked: the other state may
-    /// hold a different branch, whose writes this state has never applied even though their stamps are lower.
+    /// hold a different branch, whose writes this state has never applied even though their timestamps are lower.
     package func context(forJoinWith other: Heads) -> CausalContext {
         let theirs: [ReplicaID: ReplicatedLog.Tip] = other.logs.reduce(into: [:]) { $0[$1.replica] = $1.tip }
         let intact = logs.filter { theirs[$0.replica]?.joined($0.tip).hash != RunningHash.forked }

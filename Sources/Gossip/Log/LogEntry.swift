@@ -12,13 +12,14 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
     package let rawValue: UInt8
     package init(rawValue: UInt8) { self.rawValue = rawValue }
 
-    /// Marks the end of a log (`Retirement`). Not visible to clients.
+    /// Declares that another log has ended, so that version vectors can omit it (`Retirement`). Not visible to clients.
     package static let retirement = EntryKind(rawValue: 7)
-    /// Requests every member's read position (`Survey`). Not visible to clients.
+    /// Asks every member of a large cluster to report how far it has written, to find out which data can be
+    /// garbage-collected (`Survey`). Not visible to clients.
     package static let survey = EntryKind(rawValue: 9)
-    /// Records which node writes a log, and the offset of its stamp clock (its lead) from this entry on. The body is
-    /// the node's id (8 bytes) and the offset in milliseconds (varint). A log without such an entry has the same id as
-    /// its node, and no offset. Not visible to clients.
+    /// Records which node writes a log, and how far that node's timestamps run ahead of its wall clock from this entry
+    /// on. The body is the node's id (8 bytes) and the offset in milliseconds (varint). A log without such an entry has
+    /// the same id as its node, and no offset. Not visible to clients.
     package static let writer = EntryKind(rawValue: 10)
     /// A placeholder without a body, for an entry that was lost from disk and that no peer has. It keeps the log
     /// contiguous, so the entries on both sides of the hole stay readable. Only snapshots carry placeholders.
@@ -30,18 +31,19 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
 /// | field | bytes | |
 /// |---|---|---|
 /// | flags, kind | 1 | bit 7: `joinsPrevious`; bit 6: `by` is present; bits 0 to 5: `EntryKind` |
-/// | time | 8 | the stamp's packed time; the stamp's replica is the id of the log |
+/// | time | 8 | the hybrid timestamp; its replica is the id of the log |
 /// | dependencies | varint count, then 8 + varint each | the heads of logs that advanced since the previous entry |
 /// | by | varint length, 1 to 255 bytes of UTF-8 | the name of the writer; only with bit 6 |
 /// | body | the rest | its meaning depends on the kind |
 ///
 /// An entry has the same bytes in memory, on disk and on the wire, and the running hash covers all of them.
 package struct LogEntry: Sendable {
-    /// The maximum body size: 1 MiB from a client, plus 384 KiB that the node adds to an event (mostly up to 256
-    /// patterns of 1 KiB).
+    /// The maximum body size: 1 MiB from a client, plus 384 KiB for metadata that the node adds to an event (mostly up
+    /// to 256 patterns of 1 KiB).
     package static let maximumBodyBytes = (1 << 20) + (384 << 10)
     package static let maximumByBytes = 255
-    /// The maximum entry size: a body, `by`, and a dependency on every log that a version vector can list.
+    /// The maximum entry size: the largest body, the longest client name (`by`), and a dependency on every log that a
+    /// version vector can list.
     package static let maximumBytes = maximumBodyBytes + maximumByBytes + 18 + maximumDependencies * 18
     package static let maximumDependencies = VersionVector.maximumEntries
 
@@ -51,12 +53,12 @@ package struct LogEntry: Sendable {
     package let kind: EntryKind
     /// Whether the entry belongs to the same request as the one before it in its log. Nodes apply both or neither.
     package let joinsPrevious: Bool
-    /// The stamp's packed time.
+    /// The entry's hybrid timestamp: milliseconds in the upper 48 bits, and a logical counter in the lower 16.
     package let time: UInt64
-    /// The range of the dependencies, without their count.
+    /// The byte range of the encoded dependencies, without the count that precedes them.
     package let dependencies: Range<Int>
     package let dependencyCount: Int
-    /// The range of the writer's name, in UTF-8; empty if the entry has none.
+    /// The byte range of the name of the client that made the write, in UTF-8; empty if the entry has none.
     package let by: Range<Int>
     package let body: Range<Int>
 
@@ -89,7 +91,8 @@ package struct LogEntry: Sendable {
         return found
     }
 
-    /// Decodes `by`. An empty name is rejected, so that each entry has only one encoding.
+    /// Decodes the name of the client that made the write. An empty name is rejected, so that each entry has only one
+    /// encoding.
     private static func by(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) -> Range<Int> {
         let range = try cursor.block(bytes, limit: maximumByBytes)
         let isText = bytes.extracting(range).withUnsafeBytes {

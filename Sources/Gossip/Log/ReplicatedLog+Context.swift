@@ -10,13 +10,14 @@ extension ReplicatedLog {
     /// The end of a log: the sequence number, time and running hash of its last entry.
     struct Tip: Equatable, Sendable {
         var sequence: UInt64
-        /// The packed time up to which the state includes every entry of the log. Normally this is the time of the last
-        /// entry. It stops at a hole (a lost entry), because a join would otherwise treat the lost write as deleted.
+        /// The hybrid timestamp up to which the state includes every entry of the log. Normally this is the time of the
+        /// last entry. It does not advance past a lost entry, because a CRDT merge treats a write that is covered by
+        /// this time but missing from the state as deleted.
         var time: UInt64
         var hash: UInt64
 
-        /// Merges two tips of the same log. The result is marked as forked if either is, or if they have different
-        /// hashes at the same sequence number.
+        /// Merges two nodes' views of the end of one log. The result is marked as forked if either is, or if they have
+        /// different hashes at the same sequence number.
         func joined(_ other: Tip) -> Tip {
             let last = [self, other].max { ($0.sequence, $0.hash) < ($1.sequence, $1.hash) } ?? self
             let isForked =
@@ -41,15 +42,16 @@ extension ReplicatedLog {
     /// All logs of a node, in no particular order.
     package func allLogs(of node: ReplicaID) -> [ReplicaID] { [node] + nodes.filter { $0.value == node }.keys }
 
-    /// Whether a node has written at least one log, and all of its logs are retired.
+    /// Whether a node has written at least one log, and all of its logs have been declared ended (`Retirement`).
     package func hasEnded(node: ReplicaID) -> Bool {
         (retirements.last(of: node) > 0 || nodes.values.contains(node)) && namedLogs(of: node).isEmpty
     }
 
-    /// Whether a log was ever retired.
+    /// Whether a log was ever declared ended (`Retirement`).
     package func isRetired(_ log: ReplicaID) -> Bool { retirements.logCount > 0 && retirements.last(of: log) > 0 }
 
-    /// Whether a retired log has released its slot, so that only its tip remains.
+    /// Whether a log has ended and its in-memory index was freed, so that only its last sequence number, time and hash
+    /// remain.
     package func isFreed(_ log: ReplicaID) -> Bool { ended[log] != nil }
     package var hasFreedLogs: Bool { !ended.isEmpty }
 
@@ -75,8 +77,8 @@ extension ReplicatedLog {
         Tip(sequence: logs[slot].head, time: logs[slot].time, hash: logs[slot].hash)
     }
 
-    /// The causal context of the current state, including the oldest entry held of each log. It is sent with a
-    /// snapshot.
+    /// Describes how far the current state includes each log, and the oldest entry that is still stored of each. It is
+    /// sent with a snapshot.
     package var heads: Heads {
         var found = ended.mapValues { (tip: $0, floor: $0.sequence + 1, hash: $0.hash) }
         for slot in logs.indices where logs[slot].head > 0 {
@@ -93,7 +95,7 @@ extension ReplicatedLog {
         return heads
     }
 
-    /// Whether the state includes entries that were not appended yet.
+    /// Whether a merged snapshot has put the effects of entries into the state that are not in the stored logs yet.
     package var lacksHistory: Bool { covered.contains { head(of: $0.key) < $0.value.sequence } }
 
     /// Whether an entry's effects are already in the state, because a merged snapshot included them.
@@ -101,13 +103,13 @@ extension ReplicatedLog {
         !covered.isEmpty && sequence <= covered[replica]?.sequence ?? 0
     }
 
-    /// Once a log has caught up with a merged snapshot, adopts the snapshot's running hash. This makes the hash valid
-    /// again after a hole.
+    /// Once a log has caught up with a merged snapshot, adopts the snapshot's running hash for it. A lost entry makes
+    /// the local hash unknown, and this restores it.
     mutating func repairHash(_ slot: Int) {
         if let theirs = covered[logs[slot].replica], theirs.sequence == logs[slot].head { advance(slot, to: theirs) }
     }
 
-    /// Advances a log to a snapshot's tip, skipping any entries in between.
+    /// Advances a log to the last entry that a snapshot includes, skipping any entries in between.
     mutating func advance(_ slot: Int, to theirs: Tip) {
         let (mine, joined) = (tip(of: slot), tip(of: slot).joined(theirs))
         if joined.hash == RunningHash.forked { markForked(slot) }
@@ -123,7 +125,7 @@ extension ReplicatedLog {
 
 extension Replication {
     /// Adopts the causal context of a snapshot whose state was merged. Each log skips the entries that the sender no
-    /// longer holds. Throws if the snapshot lists too many logs.
+    /// longer stores. Throws if the snapshot lists too many logs.
     mutating func cover(_ heads: Heads) throws(DecodeError) {
         for retirement in heads.retirements { log.retire(retirement) }
         for other in heads.logs where other.replica != log.me {
@@ -146,7 +148,8 @@ extension Replication {
         isReportDue = true
     }
 
-    /// Finishes a merge by advancing every log to the snapshot's tip. Entries that no peer supplied become holes.
+    /// Finishes a snapshot merge by advancing every log to the last entry that the snapshot includes. Entries that no
+    /// peer supplied are treated as lost.
     mutating func settleHistory() {
         for (replica, tip) in log.covered.sorted(by: { $0.key < $1.key }) {
             guard let slot = log.knownSlot(of: replica) else { continue }
@@ -167,7 +170,8 @@ extension Replication {
         fillHole(try slot(ofPeers: replica), through: sequence)
     }
 
-    /// The maximum number of placeholders for one hole. For a larger hole, the log's floor moves past it instead.
+    /// The longest run of lost entries that is filled with placeholders. After a longer one, the stored log restarts
+    /// after the gap.
     private static let largestHole: UInt64 = 1 << 20
 
     /// Appends placeholders to a log up to and including `sequence`.

@@ -14,9 +14,9 @@ extension ReplicatedLog {
     }
 
     /// The version vector at a position, for use as a client's cursor. It also lists recently retired logs, because a
-    /// node that has not read their retirement would otherwise deliver their entries again.
+    /// node that has not applied their retirement would otherwise deliver their entries again.
     ///
-    /// If a retired log's writer may still be running, the log stays listed for as long as its entries are held. That
+    /// If a retired log's writer may still be running, the log stays listed for as long as its entries are stored. That
     /// applies if another node retired it, since the writer may be across a partition. It also applies if the log
     /// continued after its retirement, which happens when a node starts from a copy of the writer's disk.
     package func seen(through position: Int) -> VersionVector {
@@ -30,8 +30,9 @@ extension ReplicatedLog {
             }
             seen.advance(log, to: head(of: log, through: position))
         }
-        // During a merge, a retirement can count as read before the retired log's entries are appended. A cursor that
-        // covered the retirement would skip those entries, so move it back to just before the retirement.
+        // During a snapshot merge, the entry that retires a log can count as applied before that log's entries are
+        // appended. A cursor that includes the retirement implies all of the retired log, so the client would skip
+        // those entries. Move the cursor back to just before the retirement.
         for retirement in retirements.all.suffix(position + 1 < end ? Retirements.maximumUnstable : 0) {
             let (log, by) = (retirement.log, retirement.by)
             guard seen[by.replica] >= by.sequence else { continue }
@@ -53,8 +54,8 @@ extension ReplicatedLog {
         let positions = logs[slot].positions
         var (low, high) = (positions.start, positions.end)
         guard low < high, positions[high - 1] > position else { return UInt64(high - 1) }
-        // Binary search. If no held entry qualifies, the result is the last dropped one, since dropped entries came
-        // earlier.
+        // Binary search. If all stored entries come after `position`, the result is the last entry that retention has
+        // dropped.
         while low < high {
             let middle = (low + high) / 2
             if positions[middle] <= position { low = middle + 1 } else { high = middle }
@@ -62,7 +63,7 @@ extension ReplicatedLog {
         return UInt64(low - 1)
     }
 
-    /// How far this node has read each log that ever existed.
+    /// How far this node has applied each log that ever existed.
     package var everKnown: VersionVector {
         var known = ended.mapValues(\.sequence)
         for log in logs where log.head > 0 { known[log.replica] = log.head }
@@ -83,8 +84,8 @@ extension ReplicatedLog {
         return expanded(found)
     }
 
-    /// The position of the first held entry that `covered` does not include, or `end` if there is none. `covered` must
-    /// list retired logs explicitly (see `expanded`).
+    /// The position of the first stored entry that the version vector `covered` does not include, or `end` if there is
+    /// none. `covered` must also list the ended logs that vectors normally omit (see `expanded`).
     package func firstMissing(from covered: VersionVector) -> Int {
         var first = end
         for (slot, log) in logs.enumerated() where log.replica.rawValue != 0 {
@@ -94,8 +95,9 @@ extension ReplicatedLog {
         return max(first, min(start, end))
     }
 
-    /// The ranges of entries that a reader at `covered` has missed and that are no longer available, because they were
-    /// dropped or lost. `covered` must list retired logs explicitly (see `expanded`).
+    /// The ranges of entries that a reader with the version vector `covered` has missed and that are no longer
+    /// available, because they were dropped or lost. `covered` must also list the ended logs that vectors normally omit
+    /// (see `expanded`).
     package func gaps(behind covered: VersionVector) -> [(replica: ReplicaID, from: UInt64, to: UInt64)] {
         var gaps: [(replica: ReplicaID, from: UInt64, to: UInt64)] = []
         for log in logs where log.replica.rawValue != 0 {

@@ -7,7 +7,7 @@ import CRDT
 /// *floor* is the oldest one still stored.
 ///
 /// Entries are stored contiguously in slabs, so appending rarely allocates. When a retention limit is reached, the
-/// oldest slab is dropped as a whole. A dropped entry is no longer *held*, but its sequence number and stamp are
+/// oldest slab is dropped as a whole. A dropped entry is no longer *held*, but its sequence number and timestamp are
 /// *remembered* for a while to deduplicate events.
 ///
 /// Each log has a running hash, `hash(entry, seed: previous hash)`. Two copies with different hashes at the same
@@ -16,30 +16,30 @@ import CRDT
 /// Each log occupies a *slot*, an index into `logs`. The slot is freed once the log is retired and none of its entries
 /// is remembered. The log's `Tip` is kept forever as part of the causal context (ReplicatedLog+Context.swift).
 @usableFromInline package struct ReplicatedLog: Sendable {
-    /// The metadata of one entry: its log, sequence number, time, and location in a slab.
+    /// The metadata of one entry: its log, sequence number and timestamp, and where its bytes are stored.
     @usableFromInline package struct Record: BitwiseCopyable, Sendable {
-        /// The slot of its log.
+        /// The index of the entry's log in `logs`.
         package let slot: Int32
-        /// The entry's size in bytes; zero for a record that has only a sequence number and stamp.
+        /// The entry's size in bytes; zero for a record that has only a sequence number and timestamp.
         @usableFromInline package let length: UInt32
         /// The entry's number in its log, from 1.
         package let sequence: UInt64
-        /// The stamp's packed time.
+        /// The entry's hybrid timestamp.
         package let time: UInt64
         let slab: UInt32
         let offset: UInt32
     }
 
-    /// Limits on the entries that are kept. Slabs are dropped whole and only between inputs, so the logs can briefly
-    /// exceed them. The newest slab is never dropped.
+    /// Limits on the entries that are kept. Entries are dropped a whole block (`Slab`) at a time and only between
+    /// inputs, so the logs can briefly exceed the limits. The newest block is never dropped.
     package struct Retention: Equatable, Sendable {
         package var bytes: Int
         package var entries: Int
         package var ageMs: UInt64
-        /// How long the sequence numbers and stamps of dropped entries are remembered. This is the deduplication window
-        /// for event ids, which the API guarantees to be 10 minutes.
+        /// How long the sequence number and timestamp of an entry are kept, even if retention has dropped its body.
+        /// This is the deduplication window for event ids, which the API guarantees to be 10 minutes.
         package var memoryMs: UInt64 = 600_000
-        /// The maximum number of dropped entries that are remembered.
+        /// The maximum number of dropped entries whose sequence number and timestamp are kept for deduplication.
         package var remembered = 1 << 20
 
         package init(bytes: Int = 1 << 30, entries: Int = .max, ageMs: UInt64 = .max) {
@@ -49,16 +49,17 @@ import CRDT
         }
     }
 
-    /// The index and running hash of one node's log. Its entries are stored in the shared slabs.
+    /// The index and running hash of one node's log. The bytes of its entries are in `slabs`, which all logs share.
     @usableFromInline struct Log: Sendable {
         @usableFromInline var replica: ReplicaID
-        /// Positions by sequence number; `positions.end` is the next sequence number.
+        /// Maps each entry's sequence number to its position in the combined order of all logs. `positions.end` is the
+        /// next sequence number.
         @usableFromInline var positions = ChunkedQueue<Int>(start: 1)
         /// The running hash at the last entry.
         var hash = RunningHash.empty
-        /// The running hash just before the oldest entry held.
+        /// The running hash just before the oldest entry still stored.
         var floorHash = RunningHash.empty
-        /// The packed time up to which the state includes every entry (`Tip.time`).
+        /// The hybrid timestamp up to which the state includes every entry (`Tip.time`).
         var time: UInt64 = 0
         /// The running hash at every 32nd entry, so that `hash(of:at:)` rehashes at most 31 entries.
         var marks = ChunkedQueue<UInt64>(start: 1)
@@ -66,16 +67,17 @@ import CRDT
         var timeline = Timeline()
         /// The ranges of sequence numbers that are placeholders, in ascending order.
         var holes: [ClosedRange<UInt64>] = []
-        /// The number of records that belong to this log, including those of dropped entries.
+        /// The number of elements of `ReplicatedLog.records` that belong to this log, including those whose body was
+        /// dropped.
         var records = 0
-        /// The sequence number at which the log was retired; zero if it is active.
+        /// The sequence number at which the log was declared ended (`Retirement`); zero if it is active.
         var retiredAt: UInt64 = 0
-        /// This log's term in the sum `digest`.
+        /// This log's contribution to `ReplicatedLog.digest`, which is a sum over all logs.
         var share: UInt64 = 0
 
         @inlinable var head: UInt64 { UInt64(positions.end - 1) }
-        /// Whether the version vector lists this log. A log that ends at its retirement is omitted, because the
-        /// retirement entry implies it.
+        /// Whether the version vector lists this log. An empty log is omitted. So is a log that was declared ended at
+        /// its current last entry, because a node that has the declaration (`Retirement`) has the whole log.
         var isNamed: Bool { head > 0 && head != retiredAt }
     }
 
@@ -83,19 +85,19 @@ import CRDT
     private struct Slab: Sendable {
         var bytes: [UInt8] = []
         var entries = 0
-        /// The packed time of the first entry.
+        /// The hybrid timestamp of the first entry.
         var opened: UInt64 = 0
         /// The wall time of the youngest entry, in milliseconds since the Unix epoch.
         var youngestMs: UInt64 = 0
-        /// The offset of the last request's first entry.
+        /// The byte offset at which the entries of the most recent atomic request begin.
         var requestStart = 0
     }
 
     private static let slabBytes = 1 << 20
     private static let markEvery: UInt64 = 32
 
-    // The logs by slot. Small accessors for this type are inlinable, because a non-inlined call from another module
-    // copies the whole struct.
+    // All logs. An index into this array is called a *slot*. Small accessors for this type are inlinable, because a
+    // non-inlined call from another module copies the whole struct.
     @usableFromInline var logs: ContiguousArray<Log> = []
     private var slots: [ReplicaID: Int] = [:]
     private var freeSlots: [Int] = []
@@ -105,43 +107,48 @@ import CRDT
     private var changed: [Int] = []
     private var isChanged: ContiguousArray<Bool> = []
     var retirements = Retirements()
-    /// The tips of retired logs that have released their slots.
+    /// The last sequence number, time and hash of each log that has ended and was removed from `logs`.
     var ended: [ReplicaID: Tip] = [:]
-    /// The tips from a merged snapshot, for logs whose entries are in the state but may not have been appended yet.
+    /// How far a merged snapshot includes each log. These entries are in the state, but may not have been appended yet.
     var covered: [ReplicaID: Tip] = [:]
     /// Maps each log to the node that wrote it, if their ids differ.
     var nodes: [ReplicaID: ReplicaID] = [:]
-    /// How far each log's stamps run ahead of wall time.
+    /// How far each log's timestamps run ahead of wall time.
     package internal(set) var leads = Leads()
-    /// The offset of this node's stamp clock from its wall clock, in milliseconds (see `Leads`).
+    /// How far this node's timestamps run ahead of its wall clock, in milliseconds (see `Leads`).
     var leadMs: UInt64 { leads.own.leadMs }
     /// Whether age-based retention is active. It is suspended while the wall clock may be ahead.
     var expiresByAge = true
-    /// The packed time up to which every roster member has read the logs. Later entries are remembered even after they
-    /// are dropped, up to `Retention.remembered`, because a member may still deliver duplicates of their events.
+    /// The hybrid timestamp up to which every cluster member has applied all entries. For later entries, the sequence
+    /// number and timestamp are kept even after the body is dropped (up to `Retention.remembered` of them), because a
+    /// member may still deliver duplicates of their events.
     var stableTime = UInt64.max
 
     /// The id of this node's own log.
     package private(set) var me: ReplicaID
-    /// The slot of this node's own log.
+    /// The index of this node's own log in `logs`.
     package private(set) var mine = 0
     package let retention: Retention
-    /// The position of the oldest entry held.
+    /// The position of the oldest entry still stored.
     @usableFromInline package private(set) var start = 0
-    /// Bytes of entries held.
+    /// The total size of the stored entries, in bytes.
     package private(set) var heldBytes = 0
-    /// Increases when a log gains or releases a slot, or receives its first entry.
+    /// Increases when a log is added to or removed from `logs`, or receives its first entry.
     package private(set) var logChanges = 0
     package private(set) var heldEntries = 0
     /// Entries dropped by the retention.
     package private(set) var dropped = 0
-    /// The number of records that were evicted before `Retention.memoryMs` had passed, because there were too many.
+    /// The number of deduplication records that were evicted before `Retention.memoryMs` had passed, because there were
+    /// too many.
     package private(set) var forgottenEarly = 0
-    /// How far this node has read each log, without retired logs. Peers receive this vector.
+    /// This node's version vector, as peers receive it: the last applied sequence number of each log. Logs that have
+    /// ended are omitted.
     package private(set) var vector = VersionVector()
-    /// An order-independent hash over the head and running hash of every listed log. Equal digests mean equal logs.
+    /// An order-independent hash over the last sequence number and running hash of every log in `vector`. Nodes with
+    /// equal digests have equal logs.
     package private(set) var digest: UInt64 = 0
-    /// The stamp time at which the next `applyRetention` runs; nil if none is scheduled.
+    /// The clock reading, in milliseconds, by which the next `applyRetention` judges the age of entries; nil if there
+    /// is nothing for it to do.
     private var retentionDueMs: UInt64?
     /// A scratch buffer for the dependencies of the entry being written.
     private var dependencies: [VersionVector.Entry] = []
@@ -152,13 +159,14 @@ import CRDT
         mine = slot(of: me)
     }
 
-    /// The position of the oldest entry whose number and stamp are remembered.
+    /// The position of the oldest entry whose sequence number and timestamp are still known. Its body may have been
+    /// dropped.
     @inlinable package var remembered: Int { records.start }
     /// One past the position of the newest entry.
     @inlinable package var end: Int { records.end }
-    /// The number of slots, free ones included.
+    /// The length of `logs`, including unused elements.
     package var slotCount: Int { logs.count }
-    /// The number of slots in use.
+    /// The number of logs in `logs`, not counting unused elements.
     package var logCount: Int { slots.count }
 
     /// The record at a position, which must be in `remembered..<end`.
@@ -167,40 +175,41 @@ import CRDT
     @inlinable @inline(__always) package func holds(_ position: Int) -> Bool {
         position >= start && records[position].length > 0
     }
-    /// Whether the entry at a position can be sent to peers: it is held, and not below its log's floor. An entry below
-    /// the floor can still be held if a snapshot made the log skip ahead.
+    /// Whether the entry at a position can be sent to peers. Its body must still be stored, and it must not precede a
+    /// gap that arose when a snapshot made its log skip ahead.
     package func isServed(_ position: Int) -> Bool {
         holds(position) && records[position].sequence >= floor(of: Int(records[position].slot))
     }
     /// Whether the entry at a position belongs to the same request as the one before it in its log. The entry must be
-    /// held.
+    /// stored.
     package func joinsPrevious(_ position: Int) -> Bool { read(position) { LogEntry.joinsPrevious($0) } }
-    /// The replica whose log uses a slot.
+    /// The id of the log at this index of `logs`.
     @inlinable package func replica(in slot: Int) -> ReplicaID { logs[slot].replica }
-    /// The sequence number of the last applied entry of the log in a slot.
+    /// The sequence number of the last applied entry of the log at this index of `logs`.
     @inlinable package func head(of slot: Int) -> UInt64 { logs[slot].head }
     /// The sequence number of the last applied entry of a log; zero for an unknown log.
     package func head(of replica: ReplicaID) -> UInt64 {
         slots[replica].map { logs[$0].head } ?? ended[replica]?.sequence ?? 0
     }
-    /// Whether the version vector lists the log in a slot.
+    /// Whether the version vector lists the log at this index of `logs`.
     func isNamed(_ slot: Int) -> Bool { logs[slot].isNamed }
-    /// The running hash at the head of the log in a slot.
+    /// The running hash of a log, from its first entry through its last.
     package func hash(of slot: Int) -> UInt64 { logs[slot].hash }
-    /// The sequence number of the oldest stored entry of the log in a slot; one past the head if none is stored.
+    /// The sequence number of a log's oldest stored entry; one past its last entry if none is stored.
     package func floor(of slot: Int) -> UInt64 { UInt64(logs[slot].positions.start) }
-    /// The sequence number from which the log in a slot is stored without holes. A peer that lacks earlier entries
-    /// needs a snapshot.
+    /// The sequence number from which all entries of a log are stored, with none lost in between. A peer that lacks
+    /// earlier entries needs a snapshot.
     func firstUnbroken(of slot: Int) -> UInt64 { max(floor(of: slot), (logs[slot].holes.last?.upperBound ?? 0) + 1) }
-    /// The running hash just before `floor(of:)`.
+    /// The running hash of a log just before its oldest stored entry.
     package func floorHash(of slot: Int) -> UInt64 { logs[slot].floorHash }
-    /// The position of an entry; nil if it is not held.
+    /// The position of an entry; nil if it is not stored.
     package func position(slot: Int, sequence: UInt64) -> Int? {
         let positions = logs[slot].positions
         return sequence >= UInt64(positions.start) && sequence < UInt64(positions.end) ? positions[Int(sequence)] : nil
     }
 
-    /// The running hash of a log at one of its entries; nil below the floor and beyond the head.
+    /// The running hash of a log at one of its entries; nil if that entry is too old to be stored or has not arrived
+    /// yet.
     package func hash(of slot: Int, at sequence: UInt64) -> UInt64? {
         let log = logs[slot]
         if sequence == log.head || log.hash == RunningHash.forked { return log.hash }
@@ -218,8 +227,8 @@ import CRDT
         return hash
     }
 
-    /// A lower bound for the packed times of all entries of a log after `sequence`. Exact if that entry is still
-    /// remembered. Searches the records of all dropped entries.
+    /// A lower bound for the hybrid timestamps of all entries of a log after `sequence`. It is the timestamp of entry
+    /// `sequence` if that is still known. Finding it may scan the records of all dropped entries.
     package func time(of replica: ReplicaID, at sequence: UInt64) -> UInt64 {
         guard let slot = slots[replica] else {
             return ended[replica].map { $0.sequence <= sequence ? $0.time : 0 } ?? 0
@@ -227,7 +236,7 @@ import CRDT
         return rememberedTime(slot, sequence) ?? logs[slot].timeline.time(at: sequence)
     }
 
-    /// An upper bound for the packed time of an entry that was read. Exact if the entry is still remembered.
+    /// An upper bound for the hybrid timestamp of an applied entry. It is exact if the entry's record is still kept.
     func latestTime(of replica: ReplicaID, at sequence: UInt64) -> UInt64 {
         guard let slot = slots[replica] else { return ended[replica]?.time ?? 0 }
         return rememberedTime(slot, sequence) ?? logs[slot].time
@@ -242,7 +251,8 @@ import CRDT
         return nil
     }
 
-    /// The first held entry of a log with a packed time of at least `time`; one past the head if there is none.
+    /// The sequence number of a log's first stored entry with a hybrid timestamp of at least `time`; one past its last
+    /// entry if there is none.
     package func first(of replica: ReplicaID, from time: UInt64) -> UInt64 {
         guard let slot = slots[replica] else { return 1 }
         let positions = logs[slot].positions
@@ -254,10 +264,10 @@ import CRDT
         return UInt64(low)
     }
 
-    /// The slot of a log; nil if it has none.
+    /// The index of a log in `logs`; nil if it is not there.
     package func knownSlot(of replica: ReplicaID) -> Int? { slots[replica] }
 
-    /// The slot of a log, which is created if it has none.
+    /// Returns the index of a log in `logs`, and adds the log if necessary.
     mutating func slot(of replica: ReplicaID) -> Int {
         if let slot = slots[replica] { return slot }
         logChanges += 1
@@ -279,7 +289,7 @@ import CRDT
         return logs.count - 1
     }
 
-    /// Passes the bytes of an entry, which must be held, to a closure.
+    /// Passes the bytes of an entry, which must be stored, to a closure.
     @inline(__always)
     package func read<R, E: Error>(_ position: Int, _ body: (RawSpan) throws(E) -> R) throws(E) -> R {
         let record = records[position]
@@ -305,7 +315,8 @@ import CRDT
         let start = beginEntry(
             atMost: body.byteCount + by.utf8.count + 32 + changed.count * 18, time: time, joinsPrevious: joinsPrevious)
         if changed.count > 1 { changed.sort() }
-        // Retired logs need no dependency: this entry depends on their retirements.
+        // List the logs that have advanced as dependencies. A log that has ended is left out, because this entry
+        // already depends on the entry that declared its end.
         if !dependencies.isEmpty { dependencies.removeAll(keepingCapacity: true) }
         for slot in changed where logs[slot].isNamed {
             dependencies.append(VersionVector.Entry(replica: logs[slot].replica, sequence: logs[slot].head))
@@ -353,11 +364,12 @@ import CRDT
         }
         me = replica
         logChanges += 1
-        // The first entry of the new log depends on everything read so far, including the old log.
+        // The first entry of the new log depends on everything applied so far, including the old log.
         for slot in logs.indices where logs[slot].isNamed { noteChange(slot) }
     }
 
-    /// Adds a record without a body, for an entry that a snapshot's sender has already dropped. Returns its position.
+    /// Records only the sequence number and timestamp of an entry whose body the sender of a snapshot has already
+    /// dropped. Returns its position.
     mutating func remember(slot: Int, sequence: UInt64, time: UInt64) -> Int {
         logs[slot].records += 1
         return records.append(
@@ -379,18 +391,18 @@ import CRDT
         updateVector(slot)
     }
 
-    /// Returns the offset for the next entry in the last slab, and opens a new slab if needed.
+    /// Returns the offset for the next entry in the last storage block (`Slab`), and opens a new block if needed.
     ///
-    /// All entries of a request share one slab. Slabs are dropped whole, so retention never keeps part of a request,
-    /// and every floor is a request boundary. To allow that, a slab may exceed its size by
-    /// `Cluster.maximumRequestBytes`.
+    /// All entries of an atomic request share one block. Retention drops whole blocks, so it never keeps only part of a
+    /// request. To allow that, a block may exceed its size by `Cluster.maximumRequestBytes`.
     private mutating func beginEntry(atMost bytes: Int, time: UInt64, joinsPrevious: Bool) -> Int {
         // Use a computed size instead of the array's capacity, which depends on the allocator and is not deterministic.
         let size = min(Self.slabBytes, retention.bytes / 16)
         if let last = slabs.indices.last {
             let used = slabs[last].bytes.count
             if joinsPrevious, used < Self.slabBytes + Cluster.maximumRequestBytes { return used }
-            // Growing a slab copies it. So start a request here only if one as large as the previous request would fit.
+            // A request must stay in one block, and growing a block copies it. So start a request in this block only if
+            // one as large as the previous request would fit.
             let expected = max(bytes, min(used - slabs[last].requestStart, used / 4))
             if size - used >= expected, !isFull(slabs[last], time) {
                 slabs[last].requestStart = used
@@ -405,7 +417,8 @@ import CRDT
         return 0
     }
 
-    /// Whether a slab spans so much time or so many entries that dropping it would overshoot the retention.
+    /// Whether a storage block already spans an eighth of the age limit or entry limit. Blocks are dropped whole, so a
+    /// larger one would make retention too coarse.
     private func isFull(_ slab: Slab, _ time: UInt64) -> Bool {
         slab.entries >= max(1, retention.entries / 8) || (time >> 16) > (slab.opened >> 16) + retention.ageMs / 8
     }
@@ -457,18 +470,19 @@ import CRDT
 
     // MARK: - Retention
 
-    /// Makes the next `applyRetention` run at this stamp time.
+    /// Makes the next call of `applyRetention` check the limits, with `clockMs` as the current time.
     mutating func scheduleRetention(clockMs: UInt64) { retentionDueMs = max(retentionDueMs ?? 0, clockMs) }
 
-    /// Applies the retention limits if a slab was opened or `scheduleRetention` was called since the last time. Call it
-    /// only between inputs, because the caller may still be reading the entries of the current one.
+    /// Applies the retention limits if a new storage block was opened or `scheduleRetention` was called since the last
+    /// time. Call it only between inputs, because the caller may still be reading the entries of the current one.
     mutating func applyRetention() {
         guard let clockMs = retentionDueMs else { return }
         retentionDueMs = nil
         trim(clockMs: clockMs)
     }
 
-    /// Applies the retention at this stamp time, in milliseconds.
+    /// Drops the entries that exceed the retention limits. `clockMs` is the current time on the clock that timestamps
+    /// writes.
     mutating func trim(clockMs: UInt64) {
         while slabs.count > 1, isOverdue(slabs[0], clockMs) { dropOldestSlab() }
         forget(clockMs: clockMs)
@@ -476,8 +490,8 @@ import CRDT
 
     private func isOverdue(_ slab: Slab, _ clockMs: UInt64) -> Bool {
         if heldBytes > retention.bytes || heldEntries > retention.entries { return true }
-        // The entries must be old by both wall time and stamp time, because a writer's clock may be behind or may have
-        // pushed the stamps ahead.
+        // A block expires only if it is old by both the wall time and the hybrid timestamps of its entries. Either
+        // alone can mislead: a writer's wall clock may be behind, and a fast clock pushes the timestamps ahead.
         return expiresByAge && retention.ageMs < .max
             && max(slab.youngestMs + leadMs, slab.opened >> 16) + retention.ageMs < clockMs
     }
@@ -493,7 +507,8 @@ import CRDT
 
     private mutating func dropOldestSlab() {
         let end = firstPosition(after: firstSlab)
-        // Iterate newest first, so that each log's floor and floor hash are updated only once.
+        // Iterate newest first, so that each log's oldest stored sequence number and the hash before it are updated
+        // only once.
         for position in (start..<end).reversed() {
             let record = records[position]
             let slot = Int(record.slot)
@@ -512,12 +527,14 @@ import CRDT
         firstSlab += 1
     }
 
-    /// Forgets records of dropped entries that are too old or too many.
+    /// Removes the deduplication records (sequence number and timestamp) of dropped entries once they are too old or
+    /// too many.
     private mutating func forget(clockMs: UInt64) {
         var position = records.start
         while position < start {
             let record = records[position]
-            // A fast clock advances the stamps of all nodes, so require the record to be old by wall time as well.
+            // Require the record to be old by wall time as well as by its hybrid timestamp. One node with a fast clock
+            // makes the hybrid clocks of all nodes jump ahead, which would otherwise expire records early.
             let stamp = HybridTimestamp(time: record.time, replica: logs[Int(record.slot)].replica)
             let isOld =
                 expiresByAge && max(leads.wallMs(of: stamp) + leadMs, stamp.milliseconds) + retention.memoryMs < clockMs
@@ -539,7 +556,7 @@ import CRDT
         updateVector(slot)
     }
 
-    /// Frees the slot of a retired log when none of its entries is remembered.
+    /// Removes a log that has ended from `logs`, once no record of its entries remains.
     mutating func free(_ slot: Int) {
         let log = logs[slot]
         guard slot != mine, log.records == 0, log.head > 0, !log.isNamed, covered[log.replica] == nil else { return }
@@ -558,7 +575,7 @@ import CRDT
 /// The hash of a log up to an entry. The values `unknown` and `forked` are sentinels, which later entries do not
 /// change.
 enum RunningHash {
-    /// Entries are missing, so the state may lack their effects.
+    /// The hash cannot be computed because entries were lost. The state may lack their effects.
     static let unknown: UInt64 = 0
     /// Two processes have written different entries under the same numbers.
     static let forked: UInt64 = 1
@@ -588,7 +605,8 @@ extension ReplicatedLog {
             recordCount += logs[slot].records
             shares &+= logs[slot].share
             if isChanged[slot] { flagged += 1 }
-            // Free slots have the id 0, but a hostile peer can also use that id for a log.
+            // Skip unused elements of `logs`. They have the id 0, but so may a log from a hostile peer, so check
+            // `slots` too.
             guard logs[slot].replica.rawValue != 0 || slots[logs[slot].replica] == slot else { continue }
             used += 1
             if vector[logs[slot].replica] > 0 { named += 1 }
@@ -615,7 +633,8 @@ extension ReplicatedLog {
             "the hash marks of \(replica) end at \(logs[slot].marks.end), its head is \(head)")
         let lastHole = logs[slot].holes.last?.upperBound ?? 0
         precondition(lastHole <= head, "\(replica) has a hole at \(lastHole), after its head \(head)")
-        // A freed log that gets a slot again enters the vector only with its next entry.
+        // An ended log that was removed from `logs` and added again may be missing from the vector until its next entry
+        // arrives.
         let listed = vector[replica]
         precondition(
             listed == (logs[slot].isNamed ? head : 0) || listed == 0 && floor > head,

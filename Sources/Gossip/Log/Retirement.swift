@@ -32,14 +32,15 @@ struct Retirement: Hashable, Sendable {
 
 /// All retirements that ever happened, in causal order.
 struct Retirements: Sendable {
-    /// The maximum number of retirements that count as unstable. It limits the size of cursors while a member is
-    /// absent.
+    /// A client's cursor keeps listing an ended log until all members know that it has ended. This is the maximum
+    /// number of such logs, which limits the size of cursors while a member is absent.
     static let maximumUnstable = 64
 
     private(set) var all: [Retirement] = []
-    /// The indices in `all` of each log's retirements. A log has several if it continued after the first.
+    /// The indices in `all` of each log's retirements. A log is retired more than once if further entries turned up
+    /// after the first time.
     private var indexes: [ReplicaID: [Int]] = [:]
-    /// Every known member has read the retirements before this index.
+    /// Every known member has applied the retirements before this index.
     var stable = 0
 
     var logCount: Int { indexes.count }
@@ -61,15 +62,16 @@ struct Retirements: Sendable {
 }
 
 extension ReplicatedLog {
-    /// Whether this node has read an entry of a log.
+    /// Whether this node has applied an entry of a log.
     package func hasRead(_ replica: ReplicaID, _ sequence: UInt64) -> Bool { head(of: replica) >= sequence }
 
-    /// Whether this node has read everything that `vector` lists.
+    /// Whether this node has applied everything that `vector` lists.
     package func hasRead(_ vector: VersionVector) -> Bool {
         self.vector.covers(vector) || vector.entries.allSatisfy { hasRead($0.replica, $0.sequence) }
     }
 
-    /// How far a node with this vector has read a log, which the vector need not name if it is retired.
+    /// The last sequence number of a log that a node with this version vector has applied. This also works for ended
+    /// logs, which vectors omit.
     package func head(of replica: ReplicaID, in vector: VersionVector) -> UInt64 {
         var head = vector[replica]
         guard retirements.logCount > 0 else { return head }
@@ -79,7 +81,8 @@ extension ReplicatedLog {
         return head
     }
 
-    /// Whether a vector covers an entry, either directly or through a chain of retirements.
+    /// Whether a node with this version vector has applied an entry. If the entry's log has ended, the vector may show
+    /// that only indirectly, by including the entry that retired the log.
     private func covers(_ vector: VersionVector, _ entry: VersionVector.Entry) -> Bool {
         var (open, seen) = ([entry], Set<VersionVector.Entry>())
         while let entry = open.popLast() {
@@ -91,12 +94,12 @@ extension ReplicatedLog {
         return false
     }
 
-    /// Whether a node with this vector has read everything that `other` lists.
+    /// Whether a node with this vector has applied everything that `other` lists.
     package func covers(_ vector: VersionVector, _ other: VersionVector) -> Bool {
         other.entries.allSatisfy { covers(vector, $0) }
     }
 
-    /// A vector together with all the retired logs that it implies.
+    /// Returns the version vector with the ended logs added that it omits but implies.
     package func expanded(_ vector: VersionVector) -> VersionVector {
         guard retirements.logCount > 0 else { return vector }
         var heads: [ReplicaID: UInt64] = vector.entries.reduce(into: [:]) { $0[$1.replica] = $1.sequence }
@@ -108,11 +111,13 @@ extension ReplicatedLog {
 }
 
 extension Replication {
-    /// The number of repair delays to wait before retiring the log of an unknown writer. The writer may be a new member
-    /// whose entries arrived before the rumor of its join.
+    /// How long a log's writer must be gone or unknown before the log is declared ended, in multiples of
+    /// `Profile.repairDelayMs`. An unknown writer may be a new member whose entries arrived before the rumor of its
+    /// join.
     private static let retirementDelays: UInt64 = 5
 
-    /// Removes retired logs from the peers' vectors when every member of the roster has read their retirements.
+    /// Removes an ended log from the stored version vectors of peers, once every cluster member has applied the entry
+    /// that declared its end.
     mutating func advanceRetirements(_ others: Others) {
         while log.retirements.stable < log.retirements.all.count {
             let at = log.retirements.stable
@@ -135,8 +140,9 @@ extension Replication {
         }
     }
 
-    /// Retires logs whose writers are gone for good, when all present members have read them to the same end. The
-    /// member with the lowest id writes the retirements. Each node retires its own earlier logs.
+    /// Declares logs ended whose writers are permanently gone, once all running members have applied them up to the
+    /// same entry. The member with the lowest id does this for other nodes' logs, and each node does it for its own
+    /// earlier logs.
     mutating func retireGone(_ others: Others, now: Instant, into effects: inout [Effect]) {
         let isLowest = others.present.allSatisfy { node < $0 }
         var gone: [ReplicaID: Instant] = [:]
@@ -150,11 +156,11 @@ extension Replication {
             let since = goneSince[replica] ?? now
             gone[replica] = since
             guard now.milliseconds(since: since) >= profile.repairDelayMs * Self.retirementDelays else { continue }
-            // The writer's last entries may still be in the reorder buffer.
+            // Do not retire the log while further entries of it are waiting in the reorder buffer.
             guard let slot = log.knownSlot(of: replica), reorderBuffer.entry(slot: slot, sequence: head + 1) == nil
             else { continue }
-            // A survey does not normally trigger another one. If this log ends with a survey, force one so that its end
-            // becomes stable.
+            // In a large cluster, only a `Survey` shows that all members have applied this log's last entry. If that
+            // entry is itself a survey, it triggers no further one, so count it as a write.
             if isRelaying { survey.lastWrite = max(survey.lastWrite, log.latestTime(of: replica, at: head)) }
             let agree =
                 writer == node

@@ -15,6 +15,6 @@ struct Timeline: Sendable {
         marks.removeAll { [stride] in $0.sequence % stride != 0 }
     }
 
-    /// A lower bound for the packed times of all entries after `sequence`; zero if unknown.
+    /// A lower bound for the hybrid timestamps of all entries after `sequence`; zero if unknown.
     func time(at sequence: UInt64) -> UInt64 { marks.last { $0.sequence <= sequence }?.time ?? 0 }
 }

@@ -21,9 +21,11 @@ enum Message: Equatable, Sendable {
     case welcome(you: Address, Membership.Summary)
     /// Carries rumors only.
     case gossip
-    /// Asks the receiver to confirm that it has stored the roster with this hash (see `RollCall`).
+    /// From a joining node: asks the receiver to confirm that it has stored the member list with this hash (see
+    /// `RollCall`).
     case rollCall(roster: UInt64)
-    /// Confirms a `rollCall`. A member with a different roster does not respond.
+    /// The response to `rollCall`: the sender has stored the same member list. A member with a different list does not
+    /// respond.
     case recorded(roster: UInt64)
 }
 
@@ -80,11 +82,12 @@ struct Datagram: Equatable, Sendable {
     }
 
     var sender: ReplicaID
-    /// The sender's `Incarnation.epoch`.
+    /// The sender's restart count (`Incarnation.epoch`).
     var epoch: UInt64
     /// The sender's `Member.nonce`, which identifies its current process.
     var start: UInt64
-    /// The receiver's `Membership.cookie` if the sender knows it, and otherwise the sender's `Membership.echo`.
+    /// The secret token that authenticates this datagram to its receiver (`Membership.cookie`). If the sender does not
+    /// know it, it sends its own `Membership.echo` instead.
     var cookie: UInt64 = 0
     /// The versions that the sender supports.
     var protocols = Frame.protocols

@@ -31,7 +31,7 @@ package struct MemberDirectory: Sendable {
 
     package init() {}
 
-    /// Adds a member that is not listed yet, with its `Membership.cookie`.
+    /// Adds a member that is not listed yet. `cookie` is the secret token that datagrams to it must carry.
     package mutating func add(_ member: Member, cookie: UInt64) {
         let at = position(of: member.replica)
         ids.insert(member.replica, at: at)

@@ -15,8 +15,8 @@ struct MemberTable: RandomAccessCollection, Sendable {
         var forgetAt: Instant
         /// Whether the last probe succeeded only over the TCP link.
         var isUDPBlocked = false
-        /// The member's `Membership.cookie`, learned from a handshake or a rumor; 0 if it is unknown for the member's
-        /// current process.
+        /// The secret token that datagrams to this member must carry (`Membership.cookie`), learned from a handshake or
+        /// a rumor; 0 if it is unknown for the member's current process.
         var cookie: UInt64 = 0
         /// Whether the member has shown that it is reachable at its address, with a handshake or by acknowledging a
         /// ping. Source addresses can be forged, so responses to unverified members are limited in size
@@ -169,7 +169,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
     /// Converts a table index to a directory index, skipping this node.
     private func listed(_ at: Int) -> Int { at < mine ? at : at + 1 }
 
-    /// Adds a member to the census (`sign` is 1) or subtracts it (-1).
+    /// Adds a member to the cached counts in `census` (`sign` is 1) or subtracts it (-1).
     private mutating func tally(_ at: Int, _ sign: Int) {
         if directory.entries[listed(at)].protocols != directory.entries[mine].protocols { census.foreign += sign }
         guard observedStates[at].isPresent else { return }
@@ -178,7 +178,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
         census.lives &+= UInt64(truncatingIfNeeded: sign) &* observedStates[at].incarnation.memberHash(of: replica(at))
     }
 
-    /// Traps if the directory or the census contradicts the beliefs (`Cluster.checkInvariants`).
+    /// Traps if the directory or the cached counts contradict the members' states (`Cluster.checkInvariants`).
     func checkInvariants(me: ReplicaID) {
         directory.checkInvariants()
         precondition(directory.ids.count == count + 1, "\(directory.ids.count) members are listed for \(count) beliefs")

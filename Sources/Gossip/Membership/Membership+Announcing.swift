@@ -17,7 +17,8 @@ extension Membership {
         if isUnverifiedDue {
             dead += absentMembers.map(\.gossip)
             nextVisit = now.advanced(milliseconds: profile.visitIntervalMs)
-            // Skip seeds that have responded before. Their death is already logged.
+            // Diagnose only seeds that have never responded. If one has responded before, its failure is already logged
+            // as the death of a member.
             for seed in seeds
             where announceRounds > 0 && !seed.isMe && seed.address != me.gossip && seed.respondedBy == nil
                 && !isPresent(at: seed.address)

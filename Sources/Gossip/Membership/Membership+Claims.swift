@@ -29,14 +29,14 @@ extension Membership {
         defer { learnCookie(of: rumor) }
         switch claim.state {
         case .suspect where source == .table, .dead where source == .table && known.isPresent:
-            // Ignore accusations in tables. If one is true, a rumor or this node's own probes will confirm it. If it is
-            // false, the member refutes it when the accusing peer announces itself.
+            // Ignore a suspect or dead state in a peer's member table, which may be stale. If it is true, a rumor or
+            // this node's own probes will confirm it. If it is false, the member refutes it when that peer contacts it.
             break
         case .suspect:
             accuse(claim, by: rumor.accuser, now: now, into: &effects)
         case .alive where source == .gossip && known.state >= .left && known.supersedes(claim):
-            // Spread the departure again. A delayed datagram can introduce the member to nodes that ignored its
-            // departure because they did not know it yet.
+            // The sender believes that a departed member is alive, so gossip the departure again. Nodes that did not
+            // know the member ignored its departure, and may have learned of it since from a delayed datagram.
             rumors.add(known.replica, accuser: records[at].accuser)
         case .alive, .dead, .left, .removed:
             guard claim.supersedes(known) else { break }
@@ -47,7 +47,7 @@ extension Membership {
     /// Members from a peer's table are gossiped only while the rumor queue is shorter than this.
     private static let tableRumors = 256
 
-    /// Handles a claim about an unknown member.
+    /// Handles a report about a member that is not in the member table.
     private mutating func discover(_ rumor: Rumor, _ source: Source, now: Instant, into effects: inout Effects) {
         var claim = rumor.member
         claim.since = now
@@ -81,8 +81,8 @@ extension Membership {
         if suspected { accuse(rumor.member, by: rumor.accuser, now: now, into: &effects) }
     }
 
-    /// Adopts a member's cookie from a rumor. This lets members without a direct link authenticate their datagrams to
-    /// each other.
+    /// Learns from a rumor the secret token (cookie) that datagrams to a member must carry. This lets members without a
+    /// direct link authenticate their datagrams to each other.
     private mutating func learnCookie(of rumor: Rumor) {
         guard rumor.cookie != 0, let at = index(of: rumor.member.replica), records[at].cookie == 0,
             records[at].member.nonce == rumor.member.nonce
@@ -128,7 +128,7 @@ extension Membership {
         return members
     }
 
-    /// Accepts a claim that supersedes the known state, and spreads it.
+    /// Stores a newer state of a member in the table, and gossips it.
     mutating func adopt(
         _ claim: Member, accuser: ReplicaID, ageMs: UInt64 = 0, now: Instant, into effects: inout Effects
     ) {
@@ -224,11 +224,13 @@ extension Membership {
         let epoch = claim.incarnation.epoch
         if epoch > me.incarnation.epoch || epoch == me.incarnation.epoch && claim.nonce != me.nonce {
             let isReported = reportClone(epoch: epoch, nonce: claim.nonce, at: claim.gossip, now: now, into: &effects)
-            // A different nonce at this node's own address must be a previous process. If two live nodes advertise one
-            // address, the rate limit on clone reports keeps them from racing through epochs.
+            // Another process with this node's id and address must be a predecessor, which this node has replaced. If
+            // it is in fact still running, each would keep raising its epoch above the other's, so do this only as
+            // often as the rate limit on clone reports allows.
             let isReplaced = isReported && claim.gossip == me.gossip && claim.nonce != me.nonce
             if claim.state >= .dead || isReplaced, epoch < .max {
-                // The clone is gone, but peers keep its record and notices until this node moves to a later epoch.
+                // The other process with this node's id is gone, but peers keep its state until a higher epoch
+                // overrides it. So move to the next epoch.
                 counters.refutations += 1
                 return advanceEpoch(epoch: epoch, "a copy of this node ran in that epoch", into: &effects)
             }
@@ -237,7 +239,8 @@ extension Membership {
             // The claim is about an earlier start of this node. Gossip the current incarnation.
             return gossipSelf()
         }
-        // This node can refute only claims about its own epoch.
+        // Refute only a claim that this node is not alive, and only if it is about the current epoch and has not been
+        // refuted already.
         guard claim.incarnation.epoch == me.incarnation.epoch, claim.state != .alive,
             claim.incarnation >= me.incarnation
         else { return }
@@ -254,7 +257,8 @@ extension Membership {
         effects.list.append(.log(.info, "refuting a rumor that this node is \(claim.state)"))
     }
 
-    /// Moves this node to the epoch after `epoch`, which supersedes all claims up to that epoch.
+    /// Sets this node's epoch (its restart count) to `epoch` + 1, so that its state overrides all rumors about it up to
+    /// that epoch.
     mutating func advanceEpoch(epoch: UInt64, _ why: String, into effects: inout Effects) {
         guard phase == .present, epoch >= me.incarnation.epoch, epoch < .max else { return }
         me.incarnation = Incarnation(epoch: epoch + 1)
@@ -278,8 +282,8 @@ extension Membership {
         return true
     }
 
-    /// Handles a successful handshake, which shows that the peer is alive. If the table disagrees, the peer is sent the
-    /// accusation to refute.
+    /// Handles a successful handshake, which shows that the peer is alive. If the member table lists the peer as
+    /// suspect or dead, it is sent that rumor so that it can refute it.
     mutating func meet(_ peer: Member, now: Instant, into effects: inout Effects) {
         if peer.replica == me.replica {
             guard peer.nonce != me.nonce, peer.incarnation.epoch >= me.incarnation.epoch else { return }
@@ -398,7 +402,7 @@ extension Membership {
     mutating func learnTable(_ bytes: RawSpan, now: Instant, into effects: inout Effects) {
         var cursor = ByteCursor(bytes)
         do {
-            // The maximum frame size limits this loop.
+            // The loop needs no limit of its own, because the table came in one frame, whose size is limited.
             while cursor.remaining > 0 {
                 learn(try Rumor(&cursor, bytes), .table, now: now, into: &effects)
             }

@@ -45,7 +45,7 @@ extension Membership {
         effects.list.append(.datagram(to: address, start..<effects.bytes.count))
     }
 
-    /// The cookie of the node at this address, or `echo` if it is unknown.
+    /// The secret token that authenticates datagrams to the node at this address, or `echo` if it is unknown.
     private func cookie(for address: Address) -> UInt64 {
         if let responding, responding.from == address { return responding.cookie }
         let there = records.all(at: address).filter { $0.cookie != 0 }
@@ -136,8 +136,8 @@ extension Membership {
             let isSameStart = sender?.member.nonce == datagram.start
             let isAuthenticated = datagram.cookie == cookie
             let isKnown = isAuthenticated && isSameStart && sender?.isVerified ?? false && sender?.member.gossip == from
-            // Use the sender's cookie in responses only if the datagram is authenticated. Otherwise anyone could obtain
-            // it by forging the sender's id.
+            // Include the sender's secret token (cookie) in responses only if its datagram was authenticated. Otherwise
+            // anyone could obtain the token by forging the sender's id.
             responding = (
                 from, datagram.protocols, isAuthenticated ? sender?.cookie ?? 0 : 0,
                 isKnown ? .max : bytes.byteCount * limits.amplificationFactor
@@ -158,8 +158,8 @@ extension Membership {
         responding = nil
     }
 
-    /// Handles a datagram that lacks this node's cookie. Its rumors are ignored. Pings and announcements get a
-    /// response, and the node may open a link to identify the sender.
+    /// Handles a datagram that lacks this node's secret token (`cookie`) and may therefore be forged. Its rumors are
+    /// ignored. Pings and announcements get a response, and the node may open a link to identify the sender.
     private mutating func handleUnauthenticated(
         _ datagram: Datagram, from: Address, isLinked: Bool, now: Instant, into effects: inout Effects
     ) {
@@ -206,7 +206,7 @@ extension Membership {
             if isOutdated(rumor.member) { outdated.append(rumor.member.replica) }
         }
         let isUnknownSender = index(of: sender).map { records[$0].member.incarnation.epoch < datagram.epoch } ?? true
-        // If two processes share an id, accept summaries only from the one in the table.
+        // If two processes share an id, accept the log digest and clock reading only from the one in the member table.
         let isSameStart = index(of: sender).map { records[$0].member.nonce == datagram.start } ?? false
         if let (about, theirs) = datagram.message.summary(from: sender), isSameStart, index(of: about) != nil {
             let ageMs = datagram.message.answers.flatMap { probeAgeMs(sequence: $0, of: about, now: now) }
@@ -215,7 +215,8 @@ extension Membership {
         if !isUnknownSender, let theirs = datagram.message.table {
             compareTables(theirs, with: from, now: now, into: &effects)
         }
-        // Send the address check first, because the response may use up the amplification budget.
+        // Send the ping that verifies the sender's address first. The bytes sent to an unverified address are limited
+        // to prevent amplification attacks, and the response might use them all.
         checkAddress(of: sender, datagram.message, now: now, into: &effects)
         let correction = correction(of: datagram, outdated: outdated, now: now)
         var isCorrected = correction.isEmpty
@@ -264,8 +265,8 @@ extension Membership {
         seeds.contains { $0.address == address } || index(of: sender).map { records[$0].isVerified } ?? false
     }
 
-    /// Returns the rumors that correct the sender's view: an accusation for it to refute, a clone under its id, and
-    /// newer states for up to four members in its outdated rumors.
+    /// Returns the rumors that correct the sender's view: a suspicion or death of the sender for it to refute, another
+    /// process under its id, and the current state of up to four members about which it sent outdated rumors.
     private func correction(of datagram: Datagram, outdated: [ReplicaID], now: Instant) -> [Rumor] {
         var rumors: [Rumor] = []
         if let at = index(of: datagram.sender) {
@@ -282,14 +283,15 @@ extension Membership {
         return rumors
     }
 
-    /// Whether a claim accuses an incarnation that has already been refuted. Without a correction, its sender would
-    /// eventually declare the member dead.
+    /// Whether a rumor reports a member as not alive under an incarnation that the member has since refuted. Unless it
+    /// is corrected, the rumor's sender would eventually declare the member dead.
     private func isOutdated(_ claim: Member) -> Bool {
         guard claim.state != .alive, let known = member(claim.replica) else { return false }
         return claim.incarnation < known.incarnation
     }
 
-    /// Sends corrections in a separate datagram, at most once per member and gossip interval.
+    /// Sends rumors that correct a member's outdated view in a separate datagram, at most once per member and gossip
+    /// interval.
     private mutating func correct(
         _ sender: ReplicaID, with correction: [Rumor], now: Instant, into effects: inout Effects
     ) {
@@ -337,7 +339,7 @@ extension Membership {
 }
 
 extension Message {
-    /// The summary in this message and the member it is about.
+    /// The log digest and clock reading in this message, and the member that they describe.
     fileprivate func summary(from sender: ReplicaID) -> (ReplicaID, Membership.Summary)? {
         switch self {
         case .ping(_, _, _, let summary), .announce(_, _, let summary), .welcome(_, let summary): (sender, summary)

@@ -22,7 +22,8 @@ extension Membership {
     /// The state of another member, without copying its record.
     func state(of replica: ReplicaID) -> MemberState? { index(of: replica).map { records.observedStates[$0].state } }
 
-    /// Checks that the probe ring holds exactly the present members. It compares sums of ids to avoid building a set.
+    /// Checks that the probe order (`ring`) contains exactly the alive and suspect members. It compares sums of ids to
+    /// avoid building a set.
     private func checkProbes() {
         var difference = ring.order.reduce(0) { $0 &+ $1.rawValue }
         for at in records.indices where records.observedStates[at].isPresent {

@@ -143,8 +143,9 @@ extension Membership {
 
     private mutating func failProbe(_ failed: Probe, now: Instant, into effects: inout Effects) {
         counters.probesFailed += 1
-        // Lifeguard, IV-A: each helper that did not even send a nack suggests a local problem. Without helpers, the
-        // failed probe itself counts as one symptom.
+        // A failed probe may be this node's own fault (Lifeguard, IV-A). Each member that was asked for an indirect
+        // probe and did not even send a nack counts as one symptom of that. If none was asked, the failure itself
+        // counts as one.
         localHealth.worsen(by: failed.helperCount == 0 ? 1 : failed.helperCount - failed.nacks.count)
         guard let at = index(of: failed.target) else { return }
         accuse(records[at].member, by: me.replica, now: now, into: &effects)

@@ -39,9 +39,11 @@ package struct Membership: Sendable {
         /// The node at this address discarded the last datagram and sent a challenge (`DatagramSeal`), so a pending
         /// ping must be repeated.
         case unread(at: Address)
-        /// The handshake with this peer has succeeded. `cookie` is the peer's secret, which datagrams to it must carry.
+        /// The handshake with this peer has succeeded. `cookie` is the peer's secret token, which datagrams to it must
+        /// carry.
         case linked(Member, cookie: UInt64 = 0)
-        /// A clone of this node with the given epoch is giving up the id. This node must move to a later epoch.
+        /// Another process that ran under this node's id, with the given epoch (restart count), is giving up the id.
+        /// This node must move to a higher epoch to override that process's state.
         case outlived(epoch: UInt64)
         /// A connection to this address led back to this node.
         case own(Address)
@@ -51,7 +53,8 @@ package struct Membership: Sendable {
         case remove(ReplicaID)
         /// This node has become a voter, or its health has changed.
         case declare(isPending: Bool, isImpaired: Bool)
-        /// Sends a roll call for the roster with this hash to a member, or confirms one (`RollCall`).
+        /// Asks a member to confirm that it has stored the member list with this hash, or with `isResponse` sends that
+        /// confirmation (`RollCall`).
         case roll(ReplicaID, roster: UInt64, isResponse: Bool)
         /// Starts a graceful leave, which ends with `Effect.left`.
         case leave
@@ -64,7 +67,8 @@ package struct Membership: Sendable {
         /// A direct probe has timed out. Ping this peer over its link, if there is one, and report any frame from it
         /// with `Input.frame`.
         case pingOverLink(ReplicaID)
-        /// A member has sent or confirmed a roll call (`Input.roll`).
+        /// A joining node asks for confirmation of its member list, or with `isResponse` a member has confirmed this
+        /// node's (`RollCall`).
         case roll(ReplicaID, roster: UInt64, isResponse: Bool)
         /// A member's state or attributes changed (`was` is nil for a new member), or this node's own incarnation or
         /// address did.
@@ -81,8 +85,8 @@ package struct Membership: Sendable {
         case visit(Address)
         /// An unauthenticated node may be at this address. Open a link to it, so that the handshake identifies it.
         case meet(Address)
-        /// A peer's summary. `ageMs` is the round-trip time, which limits its age; nil if it did not come in response
-        /// to the current probe.
+        /// A peer's log digest and clock reading. `ageMs` is the round-trip time, so the reading is at most that old;
+        /// nil if it did not come in response to the current probe.
         case summary(of: ReplicaID, Summary, ageMs: UInt64?)
         /// Another process runs under this node's id, from a copied data directory. Repeated until one of the two takes
         /// a new id.
@@ -189,8 +193,9 @@ package struct Membership: Sendable {
     struct Seed: Sendable {
         let address: Address
         var respondedBy: ReplicaID?
-        /// The sender of the last unauthenticated response from this address. A seed that advertises another address
-        /// responds without the cookie. Such a response can be forged, so only `finding` uses this.
+        /// The sender of the last unauthenticated response from this address. A seed that advertises a different
+        /// address responds without this node's secret token. Such a response can be forged, so it is used only to
+        /// report how a member was found (`finding`).
         var claimedBy: ReplicaID?
         /// Whether the seed is this node itself.
         var isMe = false
@@ -214,16 +219,19 @@ package struct Membership: Sendable {
     /// the member table only if it carries this value. With 0, every datagram is trusted, which is how `SWIM` runs
     /// without links.
     package let cookie: UInt64
-    /// The value sent in place of a cookie when the receiver's cookie is unknown. If the datagram loops back, this node
-    /// recognises it by this value. It is a hash of the cookie, so the cookie itself is not sent.
+    /// The value that this node puts in a datagram when it does not know the receiver's secret token (`cookie`). If the
+    /// datagram loops back, this node recognises it by this value. It is a hash of this node's own token, which is thus
+    /// not revealed.
     var echo: UInt64 { XXH64.avalanche(cookie) ^ cookie }
     var rng: SeededRandom
     var records: MemberTable
-    /// Roster members whose records have expired from `records`. There are at most `Limits.gone`.
+    /// Members that have been down so long that they expired from `records`, but still belong to the cluster
+    /// (`Roster`). There are at most `Limits.gone`.
     var absent: [ReplicaID: Member] = [:]
     /// Names that several running nodes use. This is common, because nodes on one host have the same default name.
     var sharedNames: Set<String> = []
-    /// Members that were sent a correction during the last gossip interval.
+    /// Members that were sent a correction of their outdated rumors during the last gossip interval. Used for rate
+    /// limiting.
     var corrected: [(replica: ReplicaID, at: Instant)] = []
     var seeds: [Seed]
     var rumors = RumorQueue()
@@ -258,14 +266,15 @@ package struct Membership: Sendable {
     var lastClone: Instant?
     /// The minimum number of probe intervals between two reports of a clone.
     static let cloneVisits: UInt64 = 5
-    /// Set while a datagram is being handled: its source address, the sender's versions and cookie, and the bytes that
-    /// responses may still use.
+    /// Set while a datagram is being handled: its source address, the sender's protocol versions and secret token, and
+    /// the bytes that responses may still use.
     var responding: (from: Address, protocols: Versions, cookie: UInt64, budget: Int)?
     /// The maximum datagram size, reduced by the encryption overhead if there is any.
     var datagramBytes = Datagram.sizeLimit
     /// The size limit of the datagram that is being encoded.
     var sizeLimit = Datagram.sizeLimit
-    /// Whether the datagram that is being encoded goes to an authenticated member, and may therefore include cookies.
+    /// Whether the datagram that is being encoded goes to an authenticated member, so that its rumors may include the
+    /// members' secret tokens (`cookie`).
     var includesCookies = false
     var logThrottle = LogThrottle<ReplicaID>()
     /// When unresponsive seeds and unverified dead members are next contacted.
@@ -273,7 +282,7 @@ package struct Membership: Sendable {
 
     /// Creates the membership of a starting node. If the address of `me` is unspecific, it is completed from peers'
     /// observations. A zero nonce is replaced by a random one. The first `tick` announces the node to the seeds and the
-    /// remembered members, which count as dead until they respond.
+    /// members stored before a restart (`remembered`), which count as dead until they respond.
     package init(
         me: Member, seeds: [Address], remembered: [Member] = [], cluster: String, cookie: UInt64 = 0, profile: Profile,
         limits: Limits = Limits(), rng: SeededRandom,
@@ -304,7 +313,7 @@ package struct Membership: Sendable {
     }
 
     /// Handles one input and appends its effects. `bytes` is the input's payload, and `summary` is this node's current
-    /// summary.
+    /// log digest and clock reading.
     package mutating func handle(
         _ input: Input, _ bytes: RawSpan, summary: Summary, now: Instant, into effects: inout Effects
     ) {
@@ -457,7 +466,8 @@ extension Membership {
         records.indices.filter { records.observedStates[$0].isPresent }.map { records.replica($0) }
     }
 
-    /// The other members, classified for garbage collection and log retirement.
+    /// The other members, grouped by whether their entries may still arrive and whether they may still write.
+    /// Replication uses this to decide which data it can garbage-collect.
     var others: Replication.Others {
         var (known, writing): ([ReplicaID], [ReplicaID]) = ([], [])
         for at in records.indices where records.observedStates[at].state != .removed {

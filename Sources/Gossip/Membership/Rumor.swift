@@ -31,7 +31,8 @@ struct Rumor: Equatable, Sendable {
     var accuser: ReplicaID
     /// Milliseconds since the member died or left; zero if it is present.
     var ageMs: UInt64 = 0
-    /// The member's `Membership.cookie`; 0 if the sender does not know it or withholds it.
+    /// The secret token that datagrams to the member must carry (`Membership.cookie`); 0 if the sender does not know it
+    /// or withholds it.
     var cookie: UInt64 = 0
 
     func encode(into out: inout [UInt8]) {

@@ -65,8 +65,8 @@ struct RumorQueue: Sendable {
 
     private mutating func remove(_ at: Int, level: Int) {
         levels[level].remove(at: at)
-        // Release the storage. A burst of rumors passes through every level, and would otherwise leave its capacity
-        // allocated in each.
+        // Free the array of an empty level. A burst of rumors passes through every level, and would otherwise leave its
+        // capacity allocated in each.
         if levels[level].isEmpty { levels[level] = [] }
     }
 

@@ -22,44 +22,47 @@ package enum Frame {
         /// The range of types that belong to the engine.
         static let ofNode: ClosedRange<UInt8> = 16...63
 
-        /// The first frame of each side: its identity, its protocol versions, and how far it has read (`Hello`).
+        /// The first frame of each side: its identity, its protocol versions, and its version vector (`Hello`).
         package static let hello = FrameType(rawValue: 1)
         /// A table of members, as `Membership.encodeTable` writes it.
         package static let table = FrameType(rawValue: 2)
         /// Entries of logs.
         package static let entries = FrameType(rawValue: 3)
-        /// A report of the sender's version vector, with a stamp floor: all later entries from it have higher stamps.
-        /// It lists the logs that changed since the last report or, with a flag, all logs and their running hashes.
+        /// A report of the sender's version vector, with a lower bound for the timestamps of its future entries. It
+        /// lists the logs that changed since the last report or, with a flag, all logs and their running hashes.
         package static let have = FrameType(rawValue: 4)
         /// Requests missing entries. Contains a flag that asks for a snapshot instead, the sender's version vector, and
         /// a second vector for the contiguous entries in its reorder buffer.
         package static let want = FrameType(rawValue: 5)
-        /// Ends a repair. Contains the sender's full version vector.
+        /// Ends the transfer of missing entries that `want` requested. Contains the sender's full version vector.
         package static let done = FrameType(rawValue: 6)
         /// A liveness probe, used when datagrams get no response.
         package static let ping = FrameType(rawValue: 7)
         /// The response to `ping`.
         package static let pong = FrameType(rawValue: 8)
-        /// Requests a report as soon as the receiver has read the entries in the enclosed version vector.
+        /// Requests a report as soon as the receiver has applied the entries in the enclosed version vector.
         package static let confirm = FrameType(rawValue: 10)
         /// A chunk of a snapshot: state that can be merged.
         package static let snapshot = FrameType(rawValue: 11)
         /// Hashes of the sender's state to compare with the receiver's.
         package static let stateHashes = FrameType(rawValue: 12)
-        /// Ends a snapshot. Holds its causal context (`Heads`).
+        /// Ends a snapshot, and states how far the snapshot includes each log (`Heads`).
         package static let heads = FrameType(rawValue: 14)
-        /// The sender's datagram salt and counter, and its cluster keys. Sent only on encrypted links.
+        /// The sender's cluster keys, and the salt and replay counter of its encrypted datagrams. Sent only on
+        /// encrypted links.
         package static let keys = FrameType(rawValue: 13)
         /// Lists logs whose new entries the receiver should stop pushing (Plumtree's PRUNE; `Replication.relay`).
         package static let prune = FrameType(rawValue: 64)
-        /// Aggregated responses to a survey, on their way to its initiator (`Survey`).
+        /// Members' responses to a `Survey`, which determines what a large cluster can garbage-collect. They are
+        /// aggregated on their way back to its initiator.
         package static let answers = FrameType(rawValue: 65)
         /// Two bytes: the sender's `Mesh.Purpose` for the link, and whether it uses a partial mesh. Only in large
         /// clusters.
         package static let purpose = FrameType(rawValue: 66)
         /// Ephemeral state that a node broadcasts about itself (`Notices`).
         package static let notice = FrameType(rawValue: 67)
-        /// The sender's position in each series of notices, so that the receiver can send the missing ones.
+        /// How much of each node's broadcast ephemeral state (`Notices`) the sender has, so that the receiver can send
+        /// the rest.
         package static let noticeCounts = FrameType(rawValue: 68)
     }
 
@@ -111,11 +114,11 @@ package struct Hello: Sendable {
     package var cluster: String
     /// The sender: replica, versions, addresses, incarnation, nonce, and whether it is durable, pending or impaired.
     package var member: Member
-    /// The sender's `Membership.cookie`.
+    /// The secret token that datagrams to the sender must carry (`Membership.cookie`).
     package var cookie: UInt64 = 0
     /// The sender's wall clock, in milliseconds.
     package var clockMs: UInt64 = 0
-    /// The highest packed time that the sender has issued or seen.
+    /// The highest hybrid timestamp that the sender has issued or seen.
     package var lastTime: UInt64 = 0
     /// The sender's connection counter. It lets both ends agree on which of two connections is newer.
     package var serial: UInt64 = 0
@@ -129,7 +132,7 @@ package struct Hello: Sendable {
     package var ownLog: ReplicaID?
     /// The last sequence number of the sender's own log.
     package var head: UInt64 = 0
-    /// How far the sender has read each log.
+    /// How far the sender has applied each log.
     package var vector = VersionVector()
     /// The running hash of each log in `vector`, in the same order.
     package var hashes: [UInt64] = []

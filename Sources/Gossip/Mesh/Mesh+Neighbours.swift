@@ -16,9 +16,9 @@ extension Mesh {
     /// Why one end needs a link. Each case includes the traffic of the previous one.
     package enum Purpose: UInt8, Comparable, Sendable {
         case nothing
-        /// Engine frames and reports.
+        /// The link carries the engine's messages to this peer, and reports of version vectors.
         case frames
-        /// Also the new entries of all logs. This makes the two ends neighbours.
+        /// The link also relays the new entries of all logs. This makes the two ends neighbours.
         case entries
 
         package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
@@ -35,12 +35,14 @@ extension Mesh {
     mutating func setFull(_ isFull: Bool, now: Instant) {
         guard isFull != self.isFull else { return }
         self.isFull = isFull
-        // The caller repopulates the targets, with all members or with chosen neighbours.
+        // Clear the list of peers to connect to. The caller refills it, with all members or with a few chosen
+        // neighbours.
         targets = []
         nextChoice = now
     }
 
-    /// How many more neighbours this node must choose to have `count`; 0 until `nextChoice`.
+    /// How many more neighbours this node must choose to have `count`. Returns 0 before the time `nextChoice`, which
+    /// rate-limits the selection.
     func lackingNeighbours(of count: Int, now: Instant) -> Int {
         guard !isFull, !isLeaving, now >= nextChoice else { return 0 }
         return max(0, count - targets.count(where: \.isNeighbour))

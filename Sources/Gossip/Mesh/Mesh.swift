@@ -29,15 +29,15 @@ package struct Mesh: Sendable {
     /// The fields of a hello that the mesh cannot derive itself.
     package struct Greeting: Sendable {
         package var member: Member
-        /// This node's `Membership.cookie`.
+        /// The secret token that datagrams to this node must carry (`Membership.cookie`).
         package var cookie: UInt64 = 0
-        /// Its wall clock, in milliseconds.
+        /// This node's wall clock, in milliseconds.
         package var clockMs: UInt64
-        /// The highest packed time that this node has issued or seen.
+        /// The highest hybrid timestamp that this node has issued or seen.
         package var lastTime: UInt64
-        /// When its process started, by its wall clock, in milliseconds.
+        /// When this process started, by its wall clock, in milliseconds.
         package var startedMs: UInt64
-        /// The number of members that exchange entries with it, itself included.
+        /// The number of members that exchange entries with this node, itself included.
         package var members: Int
     }
 
@@ -74,7 +74,7 @@ package struct Mesh: Sendable {
         let openedAt: Instant
         let sent: Hello
         var handshake = Handshake.awaitingHello
-        /// The peer's purpose for the link; nil if it has declared none, as in a full mesh.
+        /// The kind of traffic for which the peer needs the link; nil if it has declared none, as in a full mesh.
         var theirs: Purpose?
         /// Whether the peer uses a partial mesh.
         var hasNeighbours = false
@@ -92,7 +92,8 @@ package struct Mesh: Sendable {
         var dialled: Address?
         /// Whether the peer's address is verified. Unverified addresses may be forged, so they are dialled less often.
         var isVerified = false
-        /// In a partial mesh, a target is a chosen neighbour, or is needed because the engine has frames for it.
+        /// Why a partial mesh links to this peer: this node chose it as a neighbour for relaying entries
+        /// (`isNeighbour`), or the engine has frames for it (`isNeeded`).
         var isNeighbour = false
         var isNeeded = false
         /// Whether the link is temporary (`borrow`).
@@ -140,7 +141,7 @@ package struct Mesh: Sendable {
     private var seedLogThrottle = LogThrottle<Address>()
     /// Recent one-off connection attempts, kept for rate limiting.
     private var visits: [Visit] = []
-    /// The maximum number of addresses visited in one `Profile.visitIntervalMs`.
+    /// The maximum number of one-off connection attempts to unidentified addresses in one `Profile.visitIntervalMs`.
     private static let maximumVisits = 256
 
     package init(
@@ -187,7 +188,7 @@ package struct Mesh: Sendable {
         return Due(at: due)
     }
 
-    /// Updates the targets after a member's state or address has changed.
+    /// Updates the list of peers to connect to after a member's state or address has changed.
     package mutating func changed(
         _ member: Member, isVerified: Bool = true, now: Instant, into effects: inout [Effect]
     ) {
@@ -196,7 +197,8 @@ package struct Mesh: Sendable {
         // An incompatible peer would refuse the link. Its entries arrive through other members.
         guard member.isPresent, protocols.overlaps(member.protocols) else {
             if let at { targets.remove(at: at) }
-            // A member that left closes its links itself, when its peers have read its last entries.
+            // Close the link only if the member is dead. A member that left closes its links itself, once its peers
+            // have applied its last entries.
             if member.state == .dead, let link = link(to: member.replica) { close(link, now: now, into: &effects) }
             return
         }
@@ -214,9 +216,8 @@ package struct Mesh: Sendable {
         }
     }
 
-    /// Dials an address once, to diagnose an unresponsive seed or to identify the sender of a datagram. After a visit
-    /// without a hello, the address is not visited again for `Profile.visitIntervalMs`, or for one dial interval if
-    /// `isExpected`.
+    /// Dials an address once, to diagnose an unresponsive seed or to identify the sender of a datagram. If no handshake
+    /// results, the address is not tried again for `Profile.visitIntervalMs`, or for one dial interval if `isExpected`.
     package mutating func visit(
         _ address: Address, isSeed: Bool, isExpected: Bool = false, now: Instant, into effects: inout [Effect]
     ) {
@@ -224,8 +225,8 @@ package struct Mesh: Sendable {
             now.milliseconds(since: $0.at)
                 >= (isExpected && $0.address == address ? profile.dialIntervalMs : profile.visitIntervalMs)
         }
-        // Visits are tracked separately for seeds, because a seed that was down at its last visit may have started
-        // since.
+        // Skip an address that was tried recently or is already linked. Attempts to reach a seed are counted
+        // separately, because a seed that was down at the last attempt may have started since.
         guard !isLeaving, visits.count < Self.maximumVisits,
             !visits.contains(where: { $0.address == address && $0.isSeed == isSeed }),
             !links.contains(where: { $0.dialled == address || $0.established?.address == address }),
@@ -307,8 +308,8 @@ package struct Mesh: Sendable {
         backOff(now: now, isAffected)
     }
 
-    /// Schedules the next dial of the matching targets. The delay protects a peer that refuses links from a flood, and
-    /// again lets the lower id dial first.
+    /// Schedules the next connection attempt to the matching peers. The delay avoids flooding a peer that refuses
+    /// links. It is shorter at the node with the lower id, so that the two ends do not dial at once.
     private mutating func backOff(now: Instant, _ matches: (Target) -> Bool) {
         for i in targets.indices where matches(targets[i]) {
             targets[i].dialled = nil
@@ -345,7 +346,8 @@ package struct Mesh: Sendable {
                 shouldLog ? .warning : .debug, now: now, into: &effects)
         }
         guard peer != me else {
-            // The seeds may include this node itself. Another nonce means a copied data directory.
+            // The peer has this node's id. Either this node dialled itself, because it is one of its own seeds, or, if
+            // the nonce differs, the peer runs from a copy of its data directory.
             if let address = links[at].dialled {
                 targets.removeAll { $0.address == address }
                 effects.append(.own(address))

@@ -17,7 +17,7 @@ package struct EntryWriter {
 
     var isEmpty: Bool { replica == nil }
 
-    /// Appends a held entry and the following entries of the same request. Returns the last sequence number written.
+    /// Appends a stored entry and the following entries of the same request. Returns the last sequence number written.
     mutating func append(
         requestAt first: UInt64, slot: Int, of log: borrowing ReplicatedLog, into out: inout [UInt8]
     ) -> UInt64 {
@@ -32,7 +32,7 @@ package struct EntryWriter {
         return sequence - 1
     }
 
-    /// Appends the entry at a position, which the log must hold.
+    /// Appends the entry at a position, which must still be stored.
     package mutating func append(_ position: Int, of log: borrowing ReplicatedLog, into out: inout [UInt8]) {
         let record = log.record(at: position)
         let writer = log.replica(in: Int(record.slot))

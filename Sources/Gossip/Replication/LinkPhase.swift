@@ -18,7 +18,8 @@ import CRDT
 /// except `repairing`, where the repair includes them. So `Link.pushed` belongs to no single phase.
 enum LinkPhase: Sendable {
     case streaming
-    /// `next` is the next sequence number to send of the log in each slot.
+    /// Missing entries are being sent to the peer. `next` is the next sequence number to send for each log, indexed
+    /// like `ReplicatedLog.logs`.
     case repairing(next: [UInt64])
     /// The snapshot cannot start yet, because this node is merging or is already sending the maximum number. `base` is
     /// the peer's vector at the time of its request, including retired logs.

@@ -6,7 +6,7 @@ struct ReorderBuffer: Sendable {
     private static let overheadBytes = 128
 
     private var entries: [Int: [UInt64: [UInt8]]] = [:]
-    /// For each slot, the cached result of `contiguous`.
+    /// For each log, the cached result of `contiguous`.
     private var runs: [Int: UInt64] = [:]
     /// Bytes of the waiting entries, with overhead.
     private(set) var heldBytes = 0
@@ -17,7 +17,7 @@ struct ReorderBuffer: Sendable {
 
     var isEmpty: Bool { entries.isEmpty }
 
-    /// The slots with waiting entries, in order.
+    /// The logs that have buffered entries, as ascending indices into `ReplicatedLog.logs`.
     var slots: [Int] { entries.keys.sorted() }
 
     /// Buffers all entries of one request from `frame`, or none if they would exceed the limit.
@@ -72,10 +72,11 @@ struct ReorderBuffer: Sendable {
         for number in (entries[slot] ?? [:]).keys where number <= sequence { remove(slot: slot, sequence: number) }
     }
 
-    /// Removes all buffered entries of a slot.
+    /// Removes all buffered entries of a log.
     mutating func forget(slot: Int) { remove(slot: slot, through: .max) }
 
-    /// Traps if the byte count or the runs contradict the entries (`Cluster.checkInvariants`).
+    /// Traps if the byte count or the cached results of `contiguous` contradict the entries
+    /// (`Cluster.checkInvariants`).
     func checkInvariants(slotCount: Int) {
         var count = 0
         for (slot, waiting) in entries {

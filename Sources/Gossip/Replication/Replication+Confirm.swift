@@ -4,13 +4,13 @@ import CRDT
 /// "Push").
 ///
 /// Normally, peers report their version vectors once per probe interval. A node that waits for copies lists the entries
-/// in a `confirm` frame. The peer then sends a report (`have`) whenever one of these logs advances, until it has read
-/// the listed entries.
+/// in a `confirm` frame. The peer then sends a report (`have`) whenever one of these logs advances, until it has
+/// applied the listed entries.
 ///
 /// Only reports over a link count. A durable node sends frames only after syncing its disk, so its report implies
 /// durability. Because of causal delivery, a report also covers all dependencies of the entry.
 extension Replication {
-    /// A peer that has reported an entry as read.
+    /// A peer that has reported an entry as applied.
     package struct Reader: Equatable, Sendable {
         package let peer: ReplicaID
         /// Whether the peer has the entry on its disk.
@@ -25,13 +25,13 @@ extension Replication {
         var byDurable = VersionVector()
     }
 
-    /// The maximum number of logs for which one peer gets immediate reports. Other logs are reported once per probe
-    /// interval.
+    /// The maximum number of logs for which a peer can request immediate acknowledgement of entries. Progress in
+    /// further logs is reported only once per probe interval.
     static let maximumConfirmLogs = 1_024
 
     // MARK: - Requesting reports
 
-    /// Requests a report from linked peers as soon as they have read these entries. Skips peers that have already
+    /// Requests a report from linked peers as soon as they have applied these entries. Skips peers that have already
     /// reported them.
     package mutating func requestConfirmation(
         for wanted: VersionVector, durableOnly: Bool, into effects: inout [Effect], _ out: inout [UInt8]
@@ -67,7 +67,7 @@ extension Replication {
 
     // MARK: - Sending requested reports
 
-    /// Records a peer's request for an immediate report.
+    /// Records a peer's request to be notified as soon as this node has applied certain entries.
     mutating func receiveConfirm(_ cursor: inout ByteCursor, _ bytes: RawSpan, of i: Int) throws(DecodeError) {
         for entry in try VersionVector(&cursor, bytes).entries
         where links[i].toConfirm.entries.count < Self.maximumConfirmLogs || links[i].toConfirm[entry.replica] > 0 {
@@ -94,14 +94,14 @@ extension Replication {
 
     // MARK: - Reports of peers
 
-    /// The peers that have reported reading all of these entries, sorted by id.
+    /// The peers that have reported that they have applied all of these entries, sorted by id.
     package func readers(of wanted: VersionVector) -> [Reader] {
         var found: [Reader] = []
         eachReport { reader, vector in if log.covers(vector, wanted) { found.append(reader) } }
         return found.sorted { $0.peer < $1.peer }
     }
 
-    /// How far each peer has read a log, by its reports; in no particular order.
+    /// How far each peer has applied a log, by its reports; in no particular order.
     package func heads(of replica: ReplicaID) -> [(reader: Reader, head: UInt64)] {
         var found: [(Reader, UInt64)] = []
         eachReport { reader, vector in found.append((reader, log.head(of: replica, in: vector))) }
@@ -119,7 +119,7 @@ extension Replication {
         }
     }
 
-    /// Keeps the last report of a peer before its link closes.
+    /// Saves the version vector that a peer last reported, before its link closes.
     mutating func keepLastReport(_ i: Int) {
         reportCount &+= 1
         lastSeen[links[i].peer] = links[i].vector
@@ -127,10 +127,10 @@ extension Replication {
         lastReported[links[i].peer] = links[i].vector
     }
 
-    /// How far a peer has read, by its last report; nil if it was never linked.
+    /// The version vector that a peer last reported; nil if it was never linked.
     package func lastRead(by peer: ReplicaID) -> VersionVector? { vector(of: peer) ?? lastSeen[peer] }
 
-    /// Removes the reports of peers that are no longer known members.
+    /// Removes the saved version vectors of peers that are no longer known members.
     mutating func forgetLastReports(but known: [ReplicaID]) {
         if !lastSeen.isEmpty { lastSeen = lastSeen.filter { known.contains($0.key) } }
         guard !lastReported.isEmpty else { return }

@@ -14,8 +14,9 @@ extension ReplicatedLog {
         logs.contains { $0.hash == RunningHash.unknown } || ended.values.contains { $0.hash == RunningHash.unknown }
     }
 
-    /// Marks a log as forked. Its stamps no longer indicate which writes a node has applied, so joins must keep all of
-    /// its writes.
+    /// Marks a log as forked: two processes wrote different entries under the same sequence numbers. A timestamp then
+    /// no longer shows which of its writes a node has applied, so its time is reset to zero, and CRDT merges keep all
+    /// of its writes.
     mutating func markForked(_ slot: Int) {
         (logs[slot].hash, logs[slot].time) = (RunningHash.forked, 0)
         updateVector(slot)
@@ -27,7 +28,7 @@ extension ReplicatedLog {
 /// A log is *forked* if two processes wrote different entries under the same sequence numbers. A node starts a new log
 /// whenever it restarts, so only cloning a running process can cause this.
 extension Replication {
-    /// Compares a peer's running hashes with the copies here.
+    /// Compares the running hashes of a peer's logs with the local ones, to detect forked logs and lost entries.
     mutating func checkHashes(
         _ vector: VersionVector, _ hashes: [UInt64], of i: Int, now: Instant, into effects: inout [Effect]
     ) {
@@ -47,9 +48,9 @@ extension Replication {
         }
     }
 
-    /// Requests a snapshot, at most once per link, if this node may have lost a retirement entry. The symptom is that
-    /// it has holes, and lists a log that the peer's full vector omits. A repair cannot deliver a lost entry, so the
-    /// digests would otherwise differ forever.
+    /// Requests a snapshot, at most once per link, if this node may have lost the entry that declared a log ended. The
+    /// symptom is that it has lost some entries, and still lists a log that the peer's full vector omits. Only a
+    /// snapshot can make up for a lost entry, so the two nodes' digests would otherwise differ forever.
     mutating func checkHoles(_ vector: VersionVector, of i: Int, now: Instant) {
         guard !links[i].didRequestStateForHoles, log.hasHoles, log.hasRead(vector),
             log.vector.entries.contains(where: { $0.replica != log.me && vector[$0.replica] == 0 })

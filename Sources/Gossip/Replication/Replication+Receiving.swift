@@ -45,11 +45,12 @@ extension Replication {
                 entry = next
             }
             if isRelaying { links[i].vector.advance(entry.replica, to: entry.sequence) }
-            // Accept placeholders only from snapshots, because the sender's state may include the effects of the lost
-            // entry.
+            // Ignore placeholders for lost entries here. The sender's state may include the effects of the lost entry,
+            // so a placeholder is accepted only together with that state, in a snapshot.
             guard let first = request.first, first.header.kind != .lost else { continue }
             let slot = try slot(ofPeers: entry.replica)
-            // Only a clone of this process can have written more of its log.
+            // The peer has entries of this node's own log that this node never wrote. Only a clone of this process can
+            // have written them, so the log is forked.
             guard slot != log.mine else { return fork(slot, seenAt: i, into: &effects) }
             var canApply = first.sequence == head + 1 && !isMerging
             for entry in request where canApply {
@@ -70,15 +71,15 @@ extension Replication {
         }
     }
 
-    /// Returns the slot for a log from a peer, allocating one if needed. Throws if there would be more unretired logs
-    /// than a version vector can list.
+    /// Returns the index in `ReplicatedLog.logs` of a log that a peer has sent, and adds the log if it is new. Throws
+    /// if there would be more active logs than a version vector can list.
     mutating func slot(ofPeers replica: ReplicaID) throws(DecodeError) -> Int {
         if let slot = log.knownSlot(of: replica) { return slot }
         guard log.logCount < VersionVector.maximumEntries + log.retirements.logCount - log.ended.count else {
             throw .tooLong(limit: VersionVector.maximumEntries)
         }
         let slot = log.slot(of: replica)
-        // Another log may have used the slot before.
+        // Indices are reused, so clear any state that an earlier log has left at this one.
         reorderBuffer.forget(slot: slot)
         for i in links.indices {
             if case .repairing(var next) = links[i].phase, slot < next.count {
@@ -100,8 +101,8 @@ extension Replication {
         return position
     }
 
-    /// Processes a newly appended entry if it is one of this module's bookkeeping kinds, such as a survey or a
-    /// retirement.
+    /// Processes a newly appended entry if it is one of this module's bookkeeping kinds, such as `EntryKind.survey` or
+    /// `EntryKind.retirement`.
     mutating func interpret(_ kind: EntryKind, _ body: RawSpan, at position: Int) {
         let record = log.record(at: position)
         if kind != .survey { survey.lastWrite = max(survey.lastWrite, record.time) }
@@ -123,7 +124,7 @@ extension Replication {
         }
     }
 
-    /// Whether this node has read all entries that an entry depends on, apart from those of its own log.
+    /// Whether this node has applied all entries that an entry depends on, apart from those of its own log.
     func hasDependencies(_ header: LogEntry, _ entry: RawSpan) -> Bool {
         var cursor = ByteCursor(header.dependencies)
         for _ in 0..<header.dependencyCount {
@@ -148,7 +149,8 @@ extension Replication {
     /// Applies the next request of a log if it is buffered and its dependencies are satisfied. Returns whether it did.
     private mutating func applyWaitingRequest(_ slot: Int) -> Bool {
         guard log.replica(in: slot).rawValue != 0 else {
-            // The log was retired and has lost its slot. If the entries are still missing, a repair brings them again.
+            // The log has ended and was removed from memory, so discard its buffered entries. If they are still needed,
+            // anti-entropy fetches them again.
             reorderBuffer.forget(slot: slot)
             return false
         }

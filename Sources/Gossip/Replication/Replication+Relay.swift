@@ -26,7 +26,7 @@ extension Replication {
                     position += 1
                     continue
                 }
-                // The entries of a request have consecutive positions.
+                // Send an atomic request as a whole. Its entries have consecutive positions.
                 repeat {
                     writer.append(position, of: log, into: &out)
                     position += 1
@@ -52,15 +52,16 @@ extension Replication {
         for i in links.indices { relay(i, into: &effects, &out) }
     }
 
-    /// Prunes a link from a log's tree, because it delivered a duplicate.
+    /// Stops relaying a log over a link that has delivered a duplicate of one of its entries (Plumtree's PRUNE).
     mutating func noteDuplicate(_ slot: Int, from i: Int) {
-        // Duplicates are expected during a repair, which also delivers entries that are in flight.
+        // Do not prune during anti-entropy. Duplicates are expected then, because it also fetches entries that are
+        // already in flight.
         guard isRelaying, links[i].isNeighbour, !isRepairing, links[i].lazy.insert(slot) else { return }
         counters.pruned += 1
         pruned.append(log.replica(in: slot))
     }
 
-    /// Sends the pending prune requests to a neighbour.
+    /// Sends a neighbour the list of logs that it should stop pushing to this node.
     mutating func sendPruned(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard !pruned.isEmpty else { return }
         let start = Frame.begin(.prune, into: &out)
@@ -82,7 +83,7 @@ extension Replication {
         self.isRelaying = isRelaying
         relayed = log.end
         for i in links.indices {
-            // Entries that the switch leaves unsent are recovered by repairs.
+            // Start pushing from the current end of the logs. Anti-entropy delivers any entries that this skips.
             (links[i].relayed, links[i].pushed) = (log.end, log.head(of: log.mine))
             links[i].lazy = SlotSet()
         }

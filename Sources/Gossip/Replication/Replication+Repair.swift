@@ -2,8 +2,8 @@ import CRDT
 
 /// Anti-entropy: detects missing entries and fetches them from any peer that has them.
 extension Replication {
-    /// Whether a vector lists entries that need a repair. Contiguous entries in the reorder buffer do not, unless one
-    /// of their dependencies is missing.
+    /// Whether a peer's version vector lists entries that this node must fetch. Entries that are already in the reorder
+    /// buffer without a gap do not count, unless one of their dependencies is missing.
     mutating func lacks(_ vector: VersionVector) -> Bool {
         // Fast path.
         if log.vector.covers(vector) { return false }
@@ -15,14 +15,14 @@ extension Replication {
         return isWaiting && lacksDependency()
     }
 
-    /// Whether all entries of a log from its head through `sequence` are in the reorder buffer.
+    /// Whether all unapplied entries of a log up to `sequence` are in the reorder buffer.
     private mutating func hasWaiting(_ replica: ReplicaID, through sequence: UInt64) -> Bool {
         guard !reorderBuffer.isEmpty, let slot = log.knownSlot(of: replica) else { return false }
         return reorderBuffer.contiguous(slot: slot, after: log.head(of: slot)) >= sequence
     }
 
-    /// Whether a buffered entry has a dependency that is neither applied nor buffered. That dependency may be in a
-    /// retired log, which no vector lists.
+    /// Whether a buffered entry has a dependency that is neither applied nor buffered. Comparing version vectors may
+    /// not reveal this, because they omit logs that have ended.
     private mutating func lacksDependency() -> Bool {
         for slot in reorderBuffer.slots {
             for cause in missingDependencies(slot) where !hasWaiting(cause.replica, through: cause.sequence) {
@@ -63,7 +63,7 @@ extension Replication {
         orphanedSince = orphaned
     }
 
-    /// Whether a linked peer has read an entry of a log.
+    /// Whether a linked peer has applied an entry of a log.
     func isHeldByPeer(_ replica: ReplicaID, _ sequence: UInt64) -> Bool {
         links.contains { log.head(of: replica, in: $0.vector) >= sequence }
     }
@@ -96,8 +96,8 @@ extension Replication {
                 if let slot = log.knownSlot(of: entry.replica) { links[i].lazy.remove(slot) }
             }
         }
-        // Send buffered entries as a separate vector. In the main vector, a buffered retirement would imply that the
-        // retired log was read.
+        // List the buffered entries in a separate vector, so that the peer does not resend them. They cannot go in the
+        // main vector: if one of them declares a log ended, the peer would conclude that this node has all of that log.
         var waiting = VersionVector()
         for slot in reorderBuffer.slots {
             waiting.advance(log.replica(in: slot), to: reorderBuffer.contiguous(slot: slot, after: log.head(of: slot)))
@@ -136,10 +136,10 @@ extension Replication {
         guard openRequests == 0, case .repairing(var next) = links[i].phase else { return }
         while next.count < log.slotCount { next.append(log.floor(of: next.count)) }
         while links[i].unsentBytes < Self.unsentLimitBytes {
-            // The slots with entries left to send.
+            // The logs that have entries left to send.
             var lacking = next.indices.filter { next[$0] <= log.head(of: $0) }
             if lacking.contains(where: { next[$0] < log.firstUnbroken(of: $0) }) {
-                // The log has dropped the next entry to send.
+                // The next entry to send is no longer stored, so send a snapshot instead.
                 var theirs = VersionVector()
                 for slot in next.indices { theirs.advance(log.replica(in: slot), to: next[slot] - 1) }
                 return beginSnapshot(i, for: theirs, now: now, into: &effects)

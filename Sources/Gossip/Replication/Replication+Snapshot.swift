@@ -8,8 +8,8 @@ enum OutgoingSnapshot {
     static let maximum = 2
 }
 
-/// Sends a snapshot to a peer that needs entries which retention has dropped. The state and the held entries go first,
-/// in chunks, followed by the causal context. New entries are still pushed meanwhile, and the peer buffers them.
+/// Sends a snapshot to a peer that needs entries which retention has dropped. The state and the stored entries go
+/// first, in chunks, followed by the causal context. New entries are still pushed meanwhile, and the peer buffers them.
 extension Replication {
     mutating func beginSnapshot(
         _ i: Int, for theirs: VersionVector, now: Instant, into effects: inout [Effect]

@@ -18,7 +18,8 @@ extension Replication {
         return position
     }
 
-    /// Writes a bookkeeping entry, such as a survey or a retirement. It is sent with the next entry or the next `push`.
+    /// Writes a bookkeeping entry, such as `EntryKind.survey` or `EntryKind.retirement`. It is sent with the next entry
+    /// or the next `push`.
     mutating func write(own kind: EntryKind, time: UInt64, body: [UInt8]) {
         let position = log.write(kind, time: time, body: body.span.bytes)
         isReportDue = true
@@ -31,7 +32,7 @@ extension Replication {
         for i in links.indices { links[i].pushed = 0 }
     }
 
-    /// Begins a request, which may be nested in another.
+    /// Begins an atomic request, whose entries peers apply all together or not at all. Requests can be nested.
     mutating func beginRequest() { openRequests += 1 }
 
     /// Ends a request, and sends its entries if it is the outermost one. Returns whether the caller must flush effects
@@ -48,18 +49,20 @@ extension Replication {
         return hasWritten || !effects.isEmpty
     }
 
-    /// Requests whose entries are sent together.
+    /// A batch of atomic requests whose entries are sent to peers together.
     struct Burst: Sendable {
-        /// Retention is suspended until the logs reach this size, which is 1 MiB more than when the burst began.
+        /// No entries are dropped during the batch until the logs reach this size, which is 1 MiB more than when it
+        /// began.
         let maximumHeldBytes: Int
     }
 
     mutating func beginBurst() { burst = Burst(maximumHeldBytes: log.heldBytes + 1 << 20) }
 
-    /// Whether retention is suspended, so that a burst's entries are not dropped before they are sent.
+    /// Whether dropping old entries is suspended, so that those of the current batch of requests are not dropped before
+    /// they are sent.
     var postponesRetention: Bool { burst.map { log.heldBytes < $0.maximumHeldBytes } ?? false }
 
-    /// Sends the entries of all requests of a burst.
+    /// Ends a batch of requests, and sends all of their entries to the peers.
     mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         burst = nil
         for i in links.indices { sendNewEntries(i, now: now, into: &effects, &out) }

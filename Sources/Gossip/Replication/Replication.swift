@@ -1,13 +1,13 @@
 import CRDT
 
-/// Replicates the logs over the links, and tracks how far each peer has read.
+/// Replicates the logs over the links, and tracks each peer's progress.
 ///
 /// - **Push.** Each local entry is sent to every linked peer immediately. In a large cluster, neighbours relay it
 ///   (`relay`).
 /// - **Repair.** Two nodes compare version vectors when a link opens, when one reports entries that the other lacks,
 ///   and when probes carry different digests. A node requests missing entries from one peer at a time, and receives
 ///   them in the order in which that peer applied them.
-/// - **Causal delivery.** An entry is applied only after everything that its writer had read. Until then it waits in
+/// - **Causal delivery.** An entry is applied only after everything that its writer had seen. Until then it waits in
 ///   the reorder buffer.
 /// - **Snapshot.** A peer that needs entries which retention has dropped receives a frozen copy of the state with its
 ///   causal context, and joins that with its own state.
@@ -36,11 +36,13 @@ package struct Replication: Sendable {
         /// This peer has the same logs as this node, so its state should be equal too. Compare the states to verify
         /// that.
         case compare(LinkID)
-        /// Write a survey with this result, and expect responses from these members.
+        /// Write a `Survey` entry, which asks these members how far they have written and announces the result of
+        /// earlier surveys.
         case survey(Survey.Result, [ReplicaID])
-        /// Write a retirement for this log at this sequence number.
+        /// Write an entry which declares that this log has ended at this sequence number (`Retirement`).
         case retire(ReplicaID, last: UInt64)
-        /// This log was found to be forked. If it is this node's own, the node must begin another one.
+        /// Two processes have written different entries to this log under the same sequence numbers. If it is this
+        /// node's own log, the node must begin another one.
         case forked(ReplicaID)
         /// A diagnostic message for operators.
         case log(Severity, String)
@@ -54,7 +56,7 @@ package struct Replication: Sendable {
         package var duplicates = 0
         /// Entries that arrived before their dependencies.
         package var waited = 0
-        /// Repairs requested.
+        /// Requests for missing entries that this node has sent.
         package var repairs = 0
         /// Frames refused.
         package var badFrames = 0
@@ -62,17 +64,17 @@ package struct Replication: Sendable {
         package var snapshots = 0
         /// Snapshots received to their end.
         package var adoptions = 0
-        /// Forked logs found.
+        /// Logs in which two processes were found to have written different entries under the same sequence numbers.
         package var forks = 0
         /// Entries that this node has permanently lost.
         package var lost = 0
-        /// Logs retired.
+        /// Logs that were declared ended (`Retirement`).
         package var retirements = 0
         /// Malformed bodies of retirement, writer and survey entries.
         package var malformed = 0
         /// Frames of entries that were ignored because the disk was not accepting writes.
         package var unread = 0
-        /// Prune requests sent, counted per log.
+        /// Requests to a neighbour to stop pushing a log (Plumtree's PRUNE), counted per log.
         package var pruned = 0
     }
 
@@ -81,9 +83,10 @@ package struct Replication: Sendable {
     struct Link: Sendable {
         let id: LinkID
         let peer: ReplicaID
-        /// How far the peer has read, by its reports.
+        /// The peer's version vector, according to its reports.
         var vector: VersionVector
-        /// The sequence number up to which this node's own log has been sent, or is left to a repair.
+        /// The sequence number up to which this node's own log has been pushed to the peer, or was skipped and left to
+        /// anti-entropy.
         var pushed: UInt64
         /// The state for relaying: whether the peer is a neighbour, the log position relayed so far, and the logs that
         /// are pruned from this link.
@@ -99,11 +102,12 @@ package struct Replication: Sendable {
         var ahead: (vector: VersionVector, since: Instant)?
         /// The time since which the peer's probes have carried a digest that differs from this node's.
         var differsSince: Instant?
-        /// The digest for which the two states were last compared.
+        /// The digest of the logs at the time when this node last compared its state with the peer's.
         var compared: UInt64 = 0
-        /// Entries for which the peer has requested an immediate report.
+        /// Entries that the peer wants acknowledged as soon as this node has applied them.
         var toConfirm = VersionVector()
-        /// When the outstanding poll was sent. `completedPoll` is when the last completed one was sent.
+        /// When this node sent its outstanding request for the peer's current version vector. `completedPoll` is when
+        /// it sent the last such request that got a response.
         var openPoll: Instant?
         var completedPoll: Instant?
         /// Whether the states must be compared again, because this node has merged a snapshot since the last
@@ -137,11 +141,13 @@ package struct Replication: Sendable {
     static let unsentLimitBytes = 4 << 20
     /// The target size of a frame of entries. Small frames let other traffic through during a repair.
     static let repairFrameBytes = 128 << 10
-    /// The maintenance interval is one probe interval, plus one more for every this many members.
+    /// The interval between garbage collection passes is one probe interval, plus one more for every this many members.
     private static let membersPerPause = 256
-    /// The number of repair delays without progress after which a repair is aborted and another peer is tried.
+    /// A transfer of missing entries is aborted, and another peer is tried, after no progress for this multiple of
+    /// `Profile.repairDelayMs`.
     static let repairTimeoutDelays: UInt64 = 5
-    /// The same timeout for a snapshot. It is longer, because aborting discards everything received so far.
+    /// A snapshot transfer is aborted after no progress for this multiple of `Profile.repairDelayMs`. It is longer than
+    /// the timeout for entries, because aborting discards everything received so far.
     static let snapshotTimeoutDelays: UInt64 = 30
 
     /// This node's member id. Its log has the same id until the first restart.
@@ -157,20 +163,22 @@ package struct Replication: Sendable {
     package var isReading = true
     /// Whether the caller is merging a snapshot. Incoming entries are buffered meanwhile, and no new snapshot is sent.
     package internal(set) var isMerging = false
-    /// For each slot whose buffered entries depend on entries that no peer has, the time when that was first noticed.
+    /// For each log whose buffered entries depend on entries that no peer has, the time when that was first noticed.
     var orphanedSince: [Int: Instant] = [:]
-    /// The number of repair delays after which orphaned entries are dropped. Until then, their dependencies may still
-    /// turn up in a retired log, which no vector lists.
+    /// Buffered entries whose dependencies no peer seems to have are dropped after this multiple of
+    /// `Profile.repairDelayMs`. The wait is needed because a peer may have them in an ended log, which version vectors
+    /// omit.
     static let orphanDelays: UInt64 = 10
     var incoming = IncomingRepair.idle
     /// Whether this node relays other nodes' entries. `relayed` is the log position reached.
     package internal(set) var isRelaying = false
     var relayed = 0
-    /// The logs to prune from the link whose frame is being handled.
+    /// The logs of which the current frame contained duplicates. Its sender will be asked to stop pushing them.
     var pruned: [ReplicaID] = []
-    /// Tracks stability in a large cluster.
+    /// In a large cluster, determines which entries all members have applied.
     var survey = Survey()
-    /// Whether this node or a peer uses a partial mesh, and therefore depends on surveys.
+    /// Whether this node or a peer uses a partial mesh. It then has no direct reports from most members, and needs
+    /// `Survey` to learn which entries all of them have applied.
     var needsSurveys = false
     private var nextReport: Instant
     private var nextMaintenance: Instant
@@ -178,29 +186,29 @@ package struct Replication: Sendable {
     /// Whether any peer has an outstanding confirmation request.
     var hasConfirmRequests = false
     var awaited = Awaited()
-    /// The last reports of durable peers without a link.
+    /// The version vector that each disconnected peer with a disk last reported.
     var lastReported: [ReplicaID: VersionVector] = [:]
-    /// The last reports of all peers without a link.
+    /// The version vector that each disconnected peer last reported, with or without a disk.
     var lastSeen: [ReplicaID: VersionVector] = [:]
-    /// Rises when a peer reports more, and when a link opens or closes.
+    /// Increases when a peer reports newly applied entries, and when a link opens or closes.
     package internal(set) var reportCount: UInt64 = 0
-    /// The number of open requests. They are nested.
+    /// The nesting depth of open atomic requests (`beginRequest`).
     var openRequests = 0
     /// Whether the current request has written an entry. If so, its later entries are marked `joinsPrevious`.
     var hasWrittenInRequest = false
-    /// The current burst, during which new entries are not sent yet.
+    /// The current batch of requests, if any. New entries are sent only when it ends.
     var burst: Burst?
     /// A scratch buffer for the request that is being received. Empty between calls.
     var received: [ReceivedEntry] = []
     /// The first peer linked since the start, and its version vector at that time.
     private var firstPeer: (id: ReplicaID, vector: VersionVector)?
-    /// For each log that is a candidate for retirement, the time when its writer was first found to be gone.
+    /// For each log that may soon be declared ended, the time when its writer was first found to be gone.
     var goneSince: [ReplicaID: Instant] = [:]
 
     package struct Settings: Sendable {
         package var retention: ReplicatedLog.Retention
-        /// How far a peer's stamp may be ahead before this node offsets its own stamp clock (see `Leads`), in
-        /// milliseconds.
+        /// How far a peer's timestamp may be ahead, in milliseconds. Beyond that, this node adds an offset to the clock
+        /// that timestamps its own writes (see `Leads`).
         package var maxSkewMs: UInt64
         /// The time for which late operations on signals are accepted, in milliseconds.
         package var operationsMs: UInt64
@@ -239,7 +247,7 @@ package struct Replication: Sendable {
     package var waitingBytes: Int { reorderBuffer.heldBytes }
     /// Entries dropped because the reorder buffer was full.
     package var waitingDropped: Int { reorderBuffer.dropped }
-    /// Whether a linked peer has reported entries that this node has not read.
+    /// Whether a linked peer has reported entries that this node has not applied.
     package var isBehindPeer: Bool { links.contains { !log.hasRead($0.vector) } }
 
     /// Whether this node has applied all entries that its peers had when their links opened; nil if it has no link.
@@ -254,11 +262,11 @@ package struct Replication: Sendable {
     package var isRepairing: Bool { incoming.link != nil }
     /// The number of retired logs.
     package var retiredCount: Int { log.retirements.logCount }
-    /// How far a linked peer has read, by its reports; nil without a link.
+    /// A linked peer's version vector, according to its reports; nil without a link.
     package func vector(of peer: ReplicaID) -> VersionVector? { links.first { $0.peer == peer }?.vector }
 
     /// The logs that these members may have written: each member's first log, its logs in the version vector, and the
-    /// log in its hello.
+    /// log that it named in its handshake.
     package func logs(of members: [Member]) -> [ReplicaID] {
         let nodes = Set(members.map(\.replica))
         return members.map(\.replica) + log.vector.entries.map(\.replica).filter { nodes.contains(log.node(of: $0)) }
@@ -296,9 +304,10 @@ package struct Replication: Sendable {
         links.sort { $0.id < $1.id }
         if !isRelaying { stability.meet(hello.member.replica) }
         guard let i = index(of: id) else { return }
-        // This node may have begun another log since its hello, which has the head of the old one.
+        // If this node has switched to a new log since it sent its handshake, push the new log from its start.
         if sent.ownLog != log.me { links[i].pushed = 0 }
-        // A first peer without entries may be a new node too, so prefer a later peer.
+        // Remember the first peer's version vector, which `isJoining` waits for. If that peer had no entries, it may be
+        // a new node too, so a later peer replaces it.
         if firstPeer == nil || firstPeer?.vector.entries.isEmpty == true && log.end == 0 {
             firstPeer = (links[i].peer, hello.vector)
         }
@@ -312,10 +321,10 @@ package struct Replication: Sendable {
         noteAhead(i, now: now)
     }
 
-    /// Whether this node can request a repair now.
+    /// Whether this node can request missing entries from a peer now.
     var canRequestRepair: Bool { !isRepairing && isReading && !isMerging }
 
-    /// Whether all linked peers have read all entries of this node.
+    /// Whether all linked peers have applied all entries of this node.
     package var isReadByAll: Bool {
         let own = VersionVector(
             log.vector.entries.reduce(into: [:]) {
@@ -324,7 +333,7 @@ package struct Replication: Sendable {
         return links.allSatisfy { log.covers($0.vector, own) }
     }
 
-    /// Sends a full report to every linked peer, which responds with its own report.
+    /// Sends this node's full version vector to every linked peer, which responds with its own.
     package mutating func exchangeReports(clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
         for i in links.indices { sendReport(i, whole: true, clock, into: &effects, &out) }
     }
@@ -353,8 +362,8 @@ package struct Replication: Sendable {
         }
     }
 
-    /// Handles the digest and wall clock from a peer's probe. Equal digests count as a report. Digests that keep
-    /// differing trigger an exchange of version vectors.
+    /// Handles the log digest and wall clock from a peer's probe. An equal digest shows that the peer has the same
+    /// version vector as this node. Digests that keep differing trigger an exchange of version vectors.
     package mutating func receiveDigest(
         digest: UInt64, clockMs theirs: UInt64, of peer: ReplicaID, clock: StampFloor, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
@@ -437,7 +446,8 @@ package struct Replication: Sendable {
         drainReorderBuffer()
         relayNewEntries(into: &effects, &out)
         sendRequestedReports(clock, into: &effects, &out)
-        // Entries that were applied immediately are no sign that the peer is ahead.
+        // Check whether the peer has entries that this node lacks. That is unnecessary if the frame carried entries
+        // that could all be applied at once.
         guard let i = index(of: id), type != .entries || !reorderBuffer.isEmpty || links[i].ahead != nil else { return }
         noteAhead(i, now: now)
     }
@@ -452,7 +462,7 @@ package struct Replication: Sendable {
         incoming = incoming.isSnapshot ? .snapshot(id, progress: now) : .entries(id, progress: now)
     }
 
-    /// The other members, classified for stability and retirement.
+    /// The other members, grouped for deciding which data can be garbage-collected and which logs have ended.
     package struct Others: Sendable {
         /// Members whose entries may still arrive, directly or through another peer. Members that left stay in it for a
         /// while.
@@ -471,8 +481,8 @@ package struct Replication: Sendable {
         }
     }
 
-    /// Whether the next `tick` will run maintenance (garbage collection and log retirement), for which it needs
-    /// `Others`.
+    /// Whether the next `tick` will run maintenance (garbage collection, and detecting logs that have ended), for which
+    /// it needs `Others`.
     package func isMaintenanceDue(_ now: Instant) -> Bool { log.end > 0 && now >= nextMaintenance }
 
     /// Runs the timers that are due. Pass `others` only if `isMaintenanceDue`, because building it is expensive in a
@@ -487,8 +497,8 @@ package struct Replication: Sendable {
             effects.append(.gaveUp(link))
         }
         startWaitingSnapshots(now: now, into: &effects)
-        // Repair from the peer that has been ahead for longest. This rotates past a peer that cannot supply the
-        // entries.
+        // Fetch missing entries from the peer that has been ahead of this node for longest. If it cannot supply them,
+        // another peer gets the next turn.
         var longest: (link: Int, since: Instant)?
         for i in links.indices where !links[i].isQuiet {
             advanceSnapshot(i, now: now, into: &effects)
@@ -570,12 +580,13 @@ package struct Replication: Sendable {
         return isCurrent
     }
 
-    /// Whether to send reports even when idle. This is needed when stamps run ahead of wall time, because the wall
-    /// clock in probes is then too low to serve as a stamp floor.
+    /// Whether to send reports to peers even when nothing has changed. Peers normally infer a lower bound for this
+    /// node's future timestamps from the wall clock in its probes. If its timestamps run ahead of its wall clock, that
+    /// bound is too low, and only reports carry the right one.
     private var reportsTime: Bool { log.leadMs > 0 && !isRelaying }
 
-    /// Reports to a peer how far this node has read: the changes since the last report, or with `whole` everything. The
-    /// peer responds to a full report with its own, and compares the running hashes.
+    /// Sends this node's version vector to a peer: the changes since the last report, or with `whole` everything.
+    /// The peer responds to a full report with its own, and compares the running hashes.
     mutating func sendReport(
         _ i: Int, whole: Bool, evenIfSame: Bool = false, flags: ReportFlags = [], _ clock: StampFloor,
         into effects: inout [Effect],

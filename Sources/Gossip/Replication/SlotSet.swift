@@ -1,4 +1,4 @@
-/// A bit set of log slots.
+/// A set of logs, stored as a bit set of their indices in `ReplicatedLog.logs`.
 struct SlotSet: Sendable {
     private var words: [UInt64] = []
 
@@ -6,7 +6,7 @@ struct SlotSet: Sendable {
 
     func contains(_ slot: Int) -> Bool { slot >> 6 < words.count && words[slot >> 6] >> UInt64(slot & 63) & 1 == 1 }
 
-    /// Returns whether the slot is new.
+    /// Adds a log's index, and returns whether it was not in the set before.
     @discardableResult mutating func insert(_ slot: Int) -> Bool {
         guard !contains(slot) else { return false }
         while words.count <= slot >> 6 { words.append(0) }

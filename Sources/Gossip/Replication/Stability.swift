@@ -1,19 +1,19 @@
 import CRDT
 
-/// Tracks which entries every member has read, so that tombstones and old operations can be garbage-collected.
+/// Tracks which entries every member has applied, so that tombstones and old operations can be garbage-collected.
 ///
 /// Each peer reports its version vector and a *stamp floor*: everything that it sends beyond that vector has a higher
-/// stamp. Once this node has read that vector, no entry at or below the floor can still arrive from the peer. This node
-/// is *complete* up to the lowest floor of all known members, including itself. A *cut* is that time together with this
-/// node's vector. A cut is *stable* once every known member has read its vector, because every member then has all
-/// entries up to its time.
+/// timestamp. Once this node has applied that vector, no entry at or below the floor can still arrive from the peer.
+/// This node is *complete* up to the lowest floor of all known members, including itself. A *cut* is that time together
+/// with this node's vector. A cut is *stable* once every known member has applied its vector, because every member then
+/// has all entries up to its time.
 ///
 /// This is causal stability (Baquero, Almeida, Shoker: "Making Operation-Based CRDTs Operation-Based", DAIS 2014,
-/// section 5), expressed in stamps.
+/// section 5), expressed in timestamps.
 struct Stability: Sendable {
-    /// A time, and a vector that includes everything stamped up to it.
+    /// A point in history: a timestamp, and a version vector that includes every entry up to that timestamp.
     struct Cut: Equatable, Sendable {
-        /// A packed time.
+        /// A hybrid timestamp: milliseconds in the upper 48 bits, and a logical counter in the lower 16.
         let time: UInt64
         /// Includes all entries stamped up to `time`, and perhaps some later ones.
         var vector: VersionVector
@@ -21,36 +21,39 @@ struct Stability: Sendable {
 
     /// The last report of one member.
     private struct Peer: Sendable {
-        /// How far the member has read.
+        /// The member's version vector.
         var vector = VersionVector()
         /// A report that takes effect once this node has applied all entries in its vector.
         var claimed: Cut?
-        /// The vector of the latest report, if this node had not read it when it arrived.
+        /// The version vector in the member's latest report, if it listed entries that this node had not applied when
+        /// the report arrived.
         var unread: VersionVector?
-        /// A packed time. All entries that can still arrive from this member have later stamps.
+        /// A hybrid timestamp. All entries that can still arrive from this member have later timestamps.
         var stampFloor: UInt64 = 0
     }
 
-    /// The cuts for one kind of data (`Replication.Purpose`), oldest first. `windowMs` is the minimum age for
-    /// collection.
+    /// The points in history up to which one kind of data (`Replication.Purpose`) may later be garbage-collected,
+    /// oldest first. `windowMs` is the minimum age for collection.
     private struct Ring: Sendable {
         let windowMs: UInt64
         var cuts: [Cut] = []
-        /// The number of stable cuts.
+        /// The number of leading elements of `cuts` whose entries every known member has applied.
         var stable = 0
     }
 
-    /// A group of members that were recently forgotten. A remaining member may hold entries of theirs that it has not
-    /// reported yet, so cuts cannot advance past their stamp floor until every known member has reported again.
+    /// A group of members that were recently dropped from the known members. A remaining member may have entries of
+    /// theirs that it has not reported yet. So garbage collection cannot advance past `stampFloor` until every known
+    /// member has reported again.
     private struct Departure: Sendable {
-        /// Their lowest stamp floor.
+        /// All entries of these members that can still arrive have timestamps above this one.
         var stampFloor: UInt64
-        /// The packed time that all members' stamp floors must reach to end this restriction. The next `advance` sets
-        /// it to the current time.
+        /// The restriction ends once every known member has reported that its future entries are later than this hybrid
+        /// timestamp. The next `advance` sets it to the current time.
         var time = UInt64.max
     }
 
-    /// The number of cuts per window. More cuts let data be collected closer to its minimum age.
+    /// How many points in history (`Cut`) are recorded per `Ring.windowMs`. More of them let data be collected closer
+    /// to its minimum age.
     private static let cutsPerWindow: UInt64 = 16
     private static let maximumCuts = 24
 
@@ -58,16 +61,17 @@ struct Stability: Sendable {
     /// The members passed to the last `advance`.
     private var known: Set<ReplicaID> = []
     private var rings: [Ring]
-    /// The pending departures, at most two. Later ones are merged into the second, so that constant churn cannot keep
-    /// the first from completing.
+    /// The groups of departed members that still hold back garbage collection, at most two. Later departures are merged
+    /// into the second, so that constant churn cannot keep the first from completing.
     private var departures: [Departure] = []
-    /// Whether the cuts leave out a member of the roster.
+    /// Whether some cluster member has been absent for so long that garbage collection no longer waits for it.
     private(set) var hasAbsent = false
-    /// The latest stable time for which this node has also applied everything in the members' reports. It then has all
-    /// writes that were concurrent with the entries up to that time.
+    /// The latest hybrid timestamp up to which all members have applied every entry, and for which this node has also
+    /// applied everything in their reports. It then has all writes that were concurrent with those entries.
     private(set) var settledTime: UInt64 = 0
 
-    /// The packed time of the latest cut that is stable for the whole roster; nil if there is none now.
+    /// The latest recorded hybrid timestamp up to which every cluster member has applied all entries; nil if there is
+    /// none, or if a member is absent.
     var stableTime: UInt64? {
         hasAbsent ? nil : rings.compactMap { $0.stable > 0 ? $0.cuts[$0.stable - 1].time : nil }.max()
     }
@@ -76,11 +80,11 @@ struct Stability: Sendable {
         rings = [Ring(windowMs: operationsMs), Ring(windowMs: tombstonesMs)]
     }
 
-    /// How far a member has read, by its reports.
+    /// A member's version vector, according to its reports.
     func vector(of peer: ReplicaID) -> VersionVector? { peers[peer]?.vector }
 
-    /// Records a peer's report: it has applied `vector`, and all entries that it sends beyond that have stamps after
-    /// `time`.
+    /// Records a peer's report: it has applied `vector`, and all entries that it sends beyond that have timestamps
+    /// after `time`.
     mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64, log: borrowing ReplicatedLog) {
         var state = peers[peer] ?? Peer()
         state.vector.merge(vector)
@@ -94,19 +98,20 @@ struct Stability: Sendable {
         peers[peer] = state
     }
 
-    /// Marks the unused cuts as unstable again when a new member appears. Otherwise this node would collect data that
-    /// was stable only while it was alone, before the member's older entries arrive.
+    /// Suspends garbage collection when a new member appears, by marking all recorded cuts as not yet stable. Otherwise
+    /// this node could collect data before the new member's older entries arrive.
     mutating func meet(_ peer: ReplicaID) {
         guard !known.contains(peer) else { return }
         for i in rings.indices { rings[i].stable = 0 }
     }
 
-    /// Records whether some roster member is missing from the known members. When the last such member returns, all
-    /// cuts are discarded, because its entries may be older than they are. Returns true in that case.
+    /// Records whether some cluster member is absent and no longer waited for. When the last such member returns, all
+    /// recorded progress (`Cut`) is discarded, because the member may bring older entries. Returns true in that case.
     mutating func note(hasAbsent: Bool) -> Bool {
         guard exchange(&self.hasAbsent, with: hasAbsent), !hasAbsent else { return false }
         rings = rings.map { Ring(windowMs: $0.windowMs) }
-        // The member may have been removed instead of returning, so treat this as a departure too.
+        // The member may have been removed instead of returning, and others may still have unreported entries of it. So
+        // also wait until every member has reported again.
         noteDeparture(stampFloor: 0)
         return true
     }
@@ -116,8 +121,9 @@ struct Stability: Sendable {
         departures.append(Departure(stampFloor: min(stampFloor, joined)))
     }
 
-    /// Records new cuts, and determines which are stable. `known` lists all other members that may still send entries.
-    /// `ownFloor` is this node's stamp floor, and `clockMs` its stamp clock.
+    /// Records the current point in history as a `Cut`, and determines which earlier ones all members have reached.
+    /// `known` lists all other members that may still send entries. `ownFloor` is a lower bound for this node's future
+    /// timestamps, and `clockMs` is the clock that it takes them from.
     mutating func advance(known: [ReplicaID], ownFloor: UInt64, clockMs: UInt64, log: borrowing ReplicatedLog) {
         if let floor = self.known.subtracting(known).map({ peers[$0]?.stampFloor ?? 0 }).min() {
             noteDeparture(stampFloor: floor)
@@ -143,8 +149,8 @@ struct Stability: Sendable {
             take(complete, i, log)
             while rings[i].stable < rings[i].cuts.count {
                 let cut = rings[i].cuts[rings[i].stable]
-                // A member that joined after the cut was taken may still bring older entries, so check `complete`
-                // again.
+                // A cut is stable if every known member has applied its entries and no older entry can still arrive.
+                // The latter held when the cut was recorded, but a member may have joined since.
                 guard cut.time <= complete,
                     known.allSatisfy({ log.covers(peers[$0]?.vector ?? VersionVector(), cut.vector) })
                 else { break }
@@ -164,8 +170,8 @@ struct Stability: Sendable {
         rings[i].cuts.append(Cut(time: complete, vector: log.vector))
     }
 
-    /// Drops every second cut when the ring is full, which happens if a member lags for long. This only delays
-    /// collection.
+    /// Drops every second recorded point in history when the list is full, which happens if a member lags for long.
+    /// This only delays garbage collection.
     private mutating func thinCuts(_ i: Int) {
         guard rings[i].cuts.count == Self.maximumCuts else { return }
         let stable = rings[i].cuts[..<rings[i].stable].enumerated().filter { $0.offset % 2 == 1 }.map(\.element)
@@ -174,13 +180,14 @@ struct Stability: Sendable {
         rings[i].stable = stable.count
     }
 
-    /// Adds a cut that a `Survey` has already found to be stable.
+    /// Records a point in history that, according to a `Survey`, all members have already reached.
     mutating func settle(_ cut: Cut) {
         for i in rings.indices {
             rings[i].cuts.removeSubrange(rings[i].stable...)
             thinCuts(i)
             rings[i].cuts.append(cut)
-            // Always keep the newest cut, because there may be no other for a long time.
+            // If the last cuts are too close together, drop the second newest. The newest must stay, because there may
+            // be no later one for a long time.
             let last = rings[i].cuts.count - 1
             if last >= 2, cut.time <= rings[i].cuts[last - 2].time + spacing(i) { rings[i].cuts.remove(at: last - 1) }
             rings[i].stable = rings[i].cuts.count
@@ -189,7 +196,8 @@ struct Stability: Sendable {
 
     private func spacing(_ i: Int) -> UInt64 { (rings[i].windowMs / Self.cutsPerWindow) << 16 }
 
-    /// Removes and returns the latest stable cut that is old enough for this kind of data to be collected.
+    /// Removes and returns the latest point in history that all members have reached and that is old enough for this
+    /// kind of data to be garbage-collected.
     mutating func collectable(_ purpose: Replication.Purpose, clockMs: UInt64) -> Cut? {
         let ring = rings[purpose.rawValue]
         let limit = clockMs > ring.windowMs ? (clockMs - ring.windowMs) << 16 : 0
@@ -213,21 +221,22 @@ struct Stability: Sendable {
 }
 
 extension Replication {
-    /// The kinds of data that are garbage-collected once they are stable.
+    /// The kinds of data that are garbage-collected once every member has applied them.
     package enum Purpose: Int, CaseIterable, Sendable {
-        /// Operations on signals, which fold into a checkpoint.
+        /// Individual operations on signals. Collecting them replaces them with a checkpoint of their combined effect.
         case operations
         /// Tombstones of removed documents and fields.
         case tombstones
     }
 
-    /// Records a peer's report. Large clusters use surveys instead.
+    /// Records a peer's version vector and the lower bound for its future timestamps, for garbage collection. Large
+    /// clusters use `Survey` instead.
     mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64) {
         if !isRelaying { stability.claim(peer, vector, time: time, log: log) }
     }
 
-    /// Returns a packed time up to which this kind of data can be collected; nil if it has not advanced since the last
-    /// call.
+    /// Returns a hybrid timestamp up to which this kind of data can be collected; nil if it has not advanced since the
+    /// last call.
     mutating func collectable(_ purpose: Purpose, clockMs: UInt64) -> UInt64? {
         guard let cut = stability.collectable(purpose, clockMs: clockMs) else { return nil }
         return cut.time

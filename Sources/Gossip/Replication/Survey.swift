@@ -18,13 +18,13 @@ package struct Survey: Sendable {
     /// A survey that this node has initiated.
     struct Round: Sendable {
         let sequence: UInt64
-        /// The packed time of the survey entry. A node that has applied it has all entries stamped up to `covers`.
+        /// The hybrid timestamp of the survey entry. A node that has applied it has all entries stamped up to `covers`.
         let time: UInt64
         let covers: UInt64
     }
 
-    /// The body of a survey. It announces that all members have read the initiator's entry `sequence`, and therefore
-    /// every entry up to the packed `time`.
+    /// The body of a survey. It announces that all members have applied the initiator's entry `sequence`, and therefore
+    /// every entry up to the timestamp `time`.
     package struct Result: Equatable, Sendable {
         var time: UInt64 = 0
         var sequence: UInt64 = 0
@@ -63,19 +63,20 @@ package struct Survey: Sendable {
     /// The members that were expected to respond to the last survey.
     private var lastKnown: [ReplicaID] = []
 
-    /// The last survey that this node has read. Responses go back over `returnLink`, on which it arrived.
+    /// The last survey entry that this node has applied. Responses go back over `returnLink`, on which it arrived.
     private(set) var last: VersionVector.Entry?
     private(set) var returnLink: LinkID?
     /// The links on which recent surveys arrived. Some of these surveys may still be in the reorder buffer.
     private var returnLinks: [(survey: VersionVector.Entry, link: LinkID)] = []
-    /// The responses to forward. Each value is a log's head plus one, so that an empty log is listed too.
+    /// The responses to forward to the survey's initiator. Each value is a log's last sequence number plus one, so that
+    /// an empty log is listed too.
     private(set) var passing = VersionVector()
 
-    /// A packed time: every known member has read everything that is stamped up to it.
+    /// A hybrid timestamp: every known member has applied everything that is stamped up to it.
     private(set) var settled: UInt64 = 0
-    /// Like `settled`, but for the whole roster. The initiator may have forgotten a member that this node still knows.
+    /// Like `settled`, but it advances only through surveys that left out no absent member.
     private(set) var settledForRoster: UInt64 = 0
-    /// The highest packed time of any entry other than a survey.
+    /// The highest hybrid timestamp of any entry other than a survey.
     var lastWrite: UInt64 = 0
 
     // MARK: - Initiating
@@ -132,7 +133,8 @@ package struct Survey: Sendable {
         if returnLinks.count > Self.maximumRounds { returnLinks.removeFirst() }
     }
 
-    /// Starts the response to a survey. `heads` lists this node's own logs, including the one with the node's id.
+    /// Starts this node's response to a survey. `heads` has the last sequence number of each of its own logs, including
+    /// the one with the node's id.
     mutating func read(_ survey: VersionVector.Entry, heads: [ReplicaID: UInt64]) {
         (last, passing) = (survey, VersionVector(heads.mapValues { $0 + 1 }))
         returnLink = returnLinks.first { $0.survey == survey }?.link
@@ -170,7 +172,7 @@ extension Replication {
         effects.append(.survey(result, others.known))
     }
 
-    /// Applies a survey that was written or read.
+    /// Processes a survey entry, whether this node wrote it or received it.
     mutating func noteSurvey(_ body: RawSpan, by survey: VersionVector.Entry) {
         guard let result = try? Survey.Result(body) else { return counters.malformed += 1 }
         if survey.replica != log.me {
@@ -180,8 +182,8 @@ extension Replication {
         }
         guard result.sequence > 0, result.time > self.survey.settled else { return }
         self.survey.settle(result)
-        // Nodes forget an absent member at different times. If this node still waits for one that the survey left out,
-        // it must not collect yet.
+        // Nodes stop waiting for an absent member at different times. If the survey left out a member that this node
+        // still waits for, its result must not trigger garbage collection here.
         guard !result.isPartial || stability.hasAbsent else { return }
         // A vector with only the survey entry is enough, because applying it implies applying all of its dependencies.
         var vector = VersionVector()
@@ -218,18 +220,18 @@ extension Replication {
         log.allLogs(of: node).allSatisfy { log.latestTime(of: $0, at: log.head(of: $0)) <= survey.settled }
     }
 
-    /// In a large cluster: whether this node has every entry that a known member wrote up to the stamp time
-    /// `throughMs`. Also true if nothing was written since the last settled survey.
+    /// In a large cluster: whether this node has every entry that a known member wrote up to `throughMs` on the hybrid
+    /// logical clock. Also true if all members are known to have applied every write that this node has.
     package func isSurveyed(throughMs: UInt64) -> Bool { survey.settled >= min(throughMs << 16, survey.lastWrite) }
 
-    /// Whether every member of the roster has read an entry, as far as this node can tell.
+    /// Whether every cluster member has applied an entry, as far as this node can tell.
     func isReadByRoster(_ entry: VersionVector.Entry, _ others: Others) -> Bool {
         guard !others.hasAbsent else { return false }
         guard isRelaying else { return isReadByAllMembers(entry, others.known) }
         return log.latestTime(of: entry.replica, at: entry.sequence) <= survey.settledForRoster
     }
 
-    /// Whether every known member has read an entry, as far as this node can tell.
+    /// Whether every known member has applied an entry, as far as this node can tell.
     func isReadByAllMembers(_ entry: VersionVector.Entry, _ known: [ReplicaID]) -> Bool {
         if isRelaying { return log.latestTime(of: entry.replica, at: entry.sequence) <= survey.settled }
         return known.allSatisfy { peer in
