@@ -363,6 +363,38 @@ def test_watch(three):
         assert watch.child.wait(5) in (0, 130, -signal.SIGINT)
 
 
+def test_events_follows_pages_that_end_early(make_cluster):
+    node = make_cluster(1).start()[0]
+    node.emit({"topic": "small.a", "type": "t", "source": "ada"})
+    for _ in range(20):
+        node.emit({"topic": "big", "type": "t", "source": "ada", "data": "x" * 900_000})
+    for pattern, count in ("small.>", 1), ("big", 20):
+        assert succeeded(hypha("events", "--node", node.url, "--topic", pattern)).count(" ada ") == count
+
+
+def test_commands_leave_a_frozen_node(make_cluster):
+    frozen, healthy = make_cluster(2).start()
+    nodes = f"{frozen.url},{healthy.url}"
+    with Terminal("watch", "--node", nodes, "--topic", "after") as watch:
+        poll(lambda: watch.errors, 20, "the watcher has subscribed")
+        frozen.child.send_signal(signal.SIGSTOP)
+        try:
+            mcp = subprocess.run([hypha_binary(), "mcp", "--node", nodes], input='{"jsonrpc":"2.0","id":1,"method":"ping"}\n',
+                                 capture_output=True, text=True, timeout=60, env=clean_environment())
+            assert "result" in json.loads(mcp.stdout), mcp
+            watch.line_with(healthy.emit({"topic": "after", "type": "t", "source": "ada"})["id"], 60)
+        finally:
+            frozen.kill()
+
+
+@pytest.mark.parametrize("line, message", [
+    ("context plans watch", "reserved"), ("tasks --post x", "--agent is missing"), ("bridge a:1 --topic a.>.b", "--topic: expected"),
+])
+def test_a_mistake_is_reported_before_any_request(line, message):
+    done = hypha(*line.split())
+    assert done.returncode == 2 and message in done.stderr, done.stderr
+
+
 # A cluster in one command
 
 

@@ -1,5 +1,6 @@
 """Input that was once accepted and then had no effect."""
 
+import json
 import subprocess
 
 import pytest
@@ -76,3 +77,14 @@ def test_a_flag_without_an_effect_is_refused(line):
     flag = [word for word in line.split() if word.startswith("--")][-1]
     result = subprocess.run([hypha_binary(), *line.split()], env=clean_environment(), capture_output=True, text=True, timeout=20)
     assert result.returncode == 2 and flag in result.stderr, result.stderr
+
+
+@pytest.mark.parametrize("headers, field", [
+    ("Hypha-Akc: majority", "hypha-akc"), ("Hypha-Ack: local\r\nhypha-ack: 9", "Hypha-Ack"),
+    ("Hypha-Agent: ada\r\nHypha-Agent: bob", "Hypha-Agent"), ("Idempotency-Key: a\r\nIdempotency-Key: b", "Idempotency-Key"),
+])
+def test_a_misspelt_or_repeated_header_is_refused(node, headers, field):
+    arguments = [word for line in headers.split("\r\n") for word in ("-H", line)]
+    body = '{"topic":"t","type":"t","source":"ada"}'
+    output = subprocess.check_output(["curl", "-s", "--noproxy", "*", f"{node.url}/api/events", "--json", body, *arguments])
+    assert json.loads(output).get("field") == field, output

@@ -1,5 +1,6 @@
 """Schemathesis sends valid and invalid requests for every operation in the OpenAPI document to three real nodes."""
 
+import html
 import re
 import subprocess
 import sys
@@ -44,6 +45,20 @@ def test_the_page_shows_one_operation_at_a_time_and_can_be_searched(three):
         assert visible("article") == ["overview"]
     finally:
         page.close()
+
+
+def test_no_example_of_the_page_is_invalid(make_cluster):
+    node = make_cluster(1).start()[0]
+    examples = [html.unescape(text) for text in re.findall(r">(curl [^<]*5000/api/[^<]*)", node.get("/docs").text)]
+    assert len(examples) > 100
+
+    def status(example: str) -> str:
+        # Streams and long polls are cut off. They have passed validation by then.
+        command = example.replace("http://127.0.0.1:5000", node.url) + " --noproxy '*' -m 1 -o /dev/null -w '%{http_code}'"
+        return subprocess.run(command, shell=True, capture_output=True, text=True).stdout
+
+    node.request("PUT", "/api/agents/ada", json={})
+    assert [example for example in examples if status(example) in ("", "400", "403", "415")] == []
 
 
 def test_lists_report_how_many_nodes_are_reachable(make_cluster):

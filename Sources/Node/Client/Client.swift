@@ -21,7 +21,8 @@ public struct Client: Sendable {
     public var agent: String?
     /// How long to keep retrying a request. With zero, each node is tried once.
     public var retryTimeout = Duration.seconds(60)
-    /// How long one attempt may take. It must exceed the `wait_ms` of a long poll.
+    /// How long one attempt may take. It must exceed the `wait_ms` of a long poll. An attempt at a node that has
+    /// stopped responding altogether ends after about 10 s.
     public var requestTimeout = Duration.seconds(90)
     /// Receives errors that the client handles itself, such as a lost connection. Use it for logging.
     public var onError: @Sendable (any Error) -> Void = { _ in }
@@ -73,7 +74,9 @@ public struct Client: Sendable {
         let clocks = shared.clocks.withLock { $0.entries }
         if !clocks.isEmpty { request.headers.append(("Hypha-Clock", clocks.map(\.token).joined(separator: ","))) }
         let deadline = ContinuousClock.now + requestTimeout
-        let response = try await Response(start(request, at: node, until: deadline), until: deadline)
+        let response = try await whileResponsive(node) { [request] in
+            try await Response(start(request, at: node, until: deadline), until: deadline)
+        }
         shared.clocks.withLock { $0.update(with: response, to: clocks, isRead: request.method == .get) }
         return response
     }
@@ -152,6 +155,33 @@ public struct Client: Sendable {
                     try await Task.sleep(until: min(deadline, .now + backoff.next()))
                 }
             }
+        }
+    }
+
+    /// Runs `work`, and cancels it with a timeout error if the node stops responding altogether.
+    ///
+    /// A long poll and a frozen node look the same on one connection. So while `work` takes long, the client requests
+    /// `/health` on another connection. A refused probe proves nothing, because a node that is shutting down still
+    /// finishes its requests.
+    package func whileResponsive<Value: Sendable>(
+        _ node: NodeURL, _ work: @escaping @Sendable () async throws -> Value
+    ) async throws -> Value {
+        try await withThrowingTaskGroup(of: Value.self) { group in
+            group.addTask(operation: work)
+            group.addTask {
+                let interval = max(pool.connectTimeout, .seconds(5))
+                while true {
+                    try await Task.sleep(for: interval)
+                    let began = ContinuousClock.now
+                    let probe = try? await start(Request(.get, "/health"), at: node, until: began + interval)
+                    if probe == nil, .now - began >= pool.connectTimeout {
+                        throw ConnectionError(.timedOut, node, "no response")
+                    }
+                }
+            }
+            defer { group.cancelAll() }
+            guard let value = try await group.next() else { throw CancellationError() }
+            return value
         }
     }
 

@@ -49,7 +49,7 @@ final class AgentRunner: Sendable {
         (self.program, self.around) = (program, around)
         var client = around.cluster
         client.agent = program.name
-        client.onError = { around.log(program.name, describe($0)) }
+        client.onError = { around.log(program.name, printable("\($0)")) }
         self.client = client
         state.withLock { ($0.capabilities, $0.description) = (program.capabilities, program.description) }
     }

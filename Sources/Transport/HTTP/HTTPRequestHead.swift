@@ -137,6 +137,25 @@ public struct HTTPRequestHead: Sendable {
         return found.isEmpty ? nil : found.joined(separator: ",")
     }
 
+    /// Returns the names of all headers that start with `prefix`, in lower case. Pass `prefix` in lower case.
+    package func names(startingWith prefix: StaticString, in bytes: RawSpan) -> [String] {
+        var found: [String] = []
+        bytes.withUnsafeBytes { all in
+            let base = all.baseAddress!.assumingMemoryBound(to: UInt8.self)
+            var at = lines.range.lowerBound
+            let end = min(lines.range.upperBound, all.count)
+            while at < end {
+                let line = ByteScan.find(10, base, at, end) ?? end
+                if ByteScan.equalsIgnoringCase(base, at..<min(line, at + prefix.utf8CodeUnitCount), prefix) {
+                    let colon = ByteScan.find(58, base, at, line) ?? line
+                    found.append(String(decoding: all[at..<colon], as: UTF8.self).lowercased())
+                }
+                at = line + 1
+            }
+        }
+        return found
+    }
+
     static func lengthBit(_ length: Int) -> UInt32 { 1 << UInt32(min(length, 31)) }
 
     @inline(__always)

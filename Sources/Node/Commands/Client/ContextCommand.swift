@@ -35,6 +35,11 @@ struct ContextCommand: AsyncCommand {
         ] + ClientOptions.flags(\.options)
     }
 
+    func check() throws(UsageError) {
+        guard ["history", "watch"].contains(key) else { return }
+        throw Self.usageError("history and watch are reserved names; choose another key")
+    }
+
     func execute() async throws {
         let path: Client.Path = "/api/context/\(namespace)"
         if namespace.isEmpty {

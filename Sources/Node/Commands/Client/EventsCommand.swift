@@ -46,8 +46,7 @@ struct EventsCommand: AsyncCommand {
             events = try await clock.client(options).items("/api/events?topic=%3E", limit: limit).items
         }
         let request = Client.Request(.get, id == nil ? path.query(["topic": topic, "limit": "\(limit)"]) : path)
-        let found = try await clock.send(request, options).json()
-        events += found.elements ?? [found]
+        events += try await options.client.items(from: clock.send(request, options), limit: limit)
         events = events.sorted { $0["stamp"]?.string ?? "" < $1["stamp"]?.string ?? "" }.suffix(limit)
         printOutput(events.map { options.json ? line($0) : eventText($0) + "\n" }.joined())
         if events.isEmpty, !options.json { printOutput("no events\n") }

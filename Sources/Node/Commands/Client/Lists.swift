@@ -37,6 +37,15 @@ extension ClientOptions {
 }
 
 extension Client {
+    /// The items of a response and of the pages after it, up to `limit`. A page can end early, and can even be empty.
+    func items(from first: Response, limit: Int = 1_000_000) async throws -> [JSONValue] {
+        let json = try first.json()
+        var items = json.elements ?? [json]
+        guard var rest = first.nextPage.map(list) else { return items }
+        while items.count < limit, let item = try await rest.next() { items.append(item) }
+        return items
+    }
+
     /// Fetches the pages of a list until it ends or `limit` items have arrived.
     ///
     /// - Parameter isOldestFirst: Whether later pages have older items, which then go first.

@@ -66,7 +66,9 @@ private actor MCPProxy {
         let task = Task {
             do { try await forward(message, key: key) } catch {
                 let reason = (error as? APIError)?.message ?? "\(error)"
-                if let id = message["id"], !Task.isCancelled { respond(to: id, code: -32_603, reason) }
+                // JSON-RPC 2.0, section 5.1: an invalid request, or an internal error.
+                let code = [400, 413].contains((error as? APIError)?.status) ? -32_600 : -32_603
+                if let id = message["id"], !Task.isCancelled { respond(to: id, code: code, reason) }
             }
             inFlight[key] = nil
         }
@@ -89,7 +91,9 @@ private actor MCPProxy {
         var request = Client.Request(.post, "/mcp", body: message, retry: .idempotent)
         request.headers = [("Accept", "application/json, text/event-stream"), ("Idempotency-Key", key)]
         try await client.withFailover(isIdempotent: true) { [client, request] node in
-            try await self.relay(client.start(request, at: node, until: .now + Self.requestTimeout))
+            try await client.whileResponsive(node) {
+                try await self.relay(client.start(request, at: node, until: .now + Self.requestTimeout))
+            }
         }
     }
 

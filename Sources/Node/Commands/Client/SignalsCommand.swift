@@ -48,7 +48,7 @@ struct SignalsCommand: AsyncCommand {
         ])
         let response = try await clock.send(.init(.get, path), options)
         let name = { (signal: JSONValue) in (signal["scope"]?.plain ?? "", signal["pattern"]?.plain ?? "") }
-        let sorted = try (response.json().elements ?? []).sorted { a, b in
+        let sorted = try await options.client.items(from: response).sorted { a, b in
             let (x, y) = (a["strength"]?.double ?? 0, b["strength"]?.double ?? 0)
             return x != y ? x > y : name(a) < name(b)
         }

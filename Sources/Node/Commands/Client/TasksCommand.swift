@@ -13,7 +13,7 @@ struct TasksCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "tasks", summary: "List tasks, newest first, show one, or post one.",
-        modes: ["[--status] [--skill] [--agent] [--limit]", "TASK", "--post [--skill] [--agent]"],
+        modes: ["[--status] [--skill] [--agent] [--limit]", "TASK", "--post --agent [--skill]"],
         examples: [
             ("tasks --status claimed", "list the tasks in progress"),
             ("tasks --post 'sum the ledger' --skill arithmetic --agent ada", "post a task as ada"),

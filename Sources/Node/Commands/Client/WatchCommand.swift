@@ -4,13 +4,15 @@ import JSON
 
 /// `hypha watch`: prints events as they happen. It exits on a signal, or if the node is unreachable at startup.
 struct WatchCommand: AsyncCommand {
-    var options = ClientOptions()
+    var nodes = [NodeURL.local]
+    var json = false
     var topic: String?
     var scope: String?
 
     static let page = HelpPage(
         name: "watch", summary: "Print events of the whole cluster as they happen, until Ctrl-C.",
-        detail: "If the connection is lost, the command reconnects and resumes after the last event that it printed.",
+        detail:
+            "If the connection is lost, the command resumes after the last event that it printed, at the next --node.",
         examples: [
             ("watch", "all events, with a topic or a scope"), ("watch --topic 'jobs.*'", "jobs.build, jobs.test, …"),
             ("watch --scope 'ui.>'", "ui.login, ui.login.form, …"),
@@ -22,18 +24,22 @@ struct WatchCommand: AsyncCommand {
                 "topic", "PATTERN", \.topic, "Matching topics: * is one segment, > the rest", variable: false,
                 Read.text),
             .value("scope", "PATTERN", \.scope, "Matching scopes", variable: false, Read.text),
-        ] + ClientOptions.flags(\.options)
+            nodesFlag(\.nodes, "Nodes to connect to, tried in this order"),
+            .toggle("json", \.json, "Print JSON, one value per line"),
+        ]
     }
 
     func execute() async throws {
-        var client = options.client
+        var client = Client.forUser(nodes, retryTimeout: .zero)
         client.onError = { printError("\(printable("\($0)")); reconnecting") }
         let subscription = try await client.subscribe(to: filters)
         let patterns = [topic, scope].compactMap { $0 }.joined(separator: " and ")
-        printError("watching \(patterns.isEmpty ? "all events" : patterns) at \(options.node)")
+        printError(
+            "watching \(patterns.isEmpty ? "all events" : patterns) at \(nodes.map(\.description).joined(separator: ", "))"
+        )
         for try await element in subscription {
             switch element {
-            case .event(let event, _): printOutput(options.json ? line(event.json) : eventText(event.json) + "\n")
+            case .event(let event, _): printOutput(json ? line(event.json) : eventText(event.json) + "\n")
             case .gap: printError("some events were missed, because the cluster no longer stores them")
             }
         }

@@ -1,6 +1,7 @@
 import HyphaClient
 import Bridge
 import CLISupport
+import JSON
 import Transport
 
 struct BridgeCommand: Command {
@@ -40,6 +41,12 @@ struct BridgeCommand: Command {
     }
 
     func check() throws(UsageError) {
+        for (flag, patterns) in [("topic", topics), ("scope", scopes)] {
+            guard let invalid = patterns.first(where: { AddressPattern(Array($0.utf8)) == nil }) else { continue }
+            throw Self.usageError(
+                "--\(flag): expected dot-separated segments, with * for one and a final > for the rest, not '\(invalid)'"
+            )
+        }
         guard topics.isEmpty, scopes.isEmpty else { return }
         throw Self.usageError("select the events to share with --topic or --scope, for example --topic 'jobs.>'")
     }

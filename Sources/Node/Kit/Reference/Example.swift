@@ -10,14 +10,16 @@ extension APIReference {
                 separator: shown(parameter.schema, parameter.name).plain)
         }
         let query = endpoint.parameters.filter { $0.place == .query && $0.isRequired }.map { parameter in
-            "\(parameter.name)=\(shown(parameter.schema, parameter.name).plain)"
+            "\(parameter.name)=" + shown(parameter.schema, parameter.name).plain.map { $0 == " " ? "+" : $0 }
         }
         let target = path + (query.isEmpty ? "" : "?" + query.joined(separator: "&"))
         let method = endpoint.method == .get ? "" : " -X \(endpoint.method.rawValue)"
         let stream = endpoint.statuses.contains { $0.mediaType == "text/event-stream" } ? " -N" : ""
         var line = "curl -s\(stream)\(method) 'http://127.0.0.1:5000\(target)'"
+        let isForOperators = endpoint.needs.contains { $0.verb == .manage }
+        if endpoint.tag.readsAgent, endpoint.method != .get, !isForOperators { line += " -H 'Hypha-Agent: ada'" }
         if let body = endpoint.body {
-            let json = String(decoding: shown(body.schema, "").encoded(), as: UTF8.self)
+            let json = endpoint.exampleBody ?? String(decoding: shown(body.schema, "").encoded(), as: UTF8.self)
             line += " \\\n  -H 'Content-Type: application/json' -d '\(json)'"
         }
         return line
@@ -55,6 +57,6 @@ extension APIReference {
         "scope": "ui.login", "pattern": "passkeys", "trace_id": "t1", "agent_id": "ada", "agent": "ada",
         "sender": "ada",
         "receiver": "bob", "source": "ada", "topic": "jobs.build", "type": "build", "name": "builders",
-        "correlation_id": "job-1",
+        "correlation_id": "job-1", "grant": "write topic jobs.build", "grants": "write topic jobs.build",
     ]
 }

@@ -3,7 +3,8 @@ import JSON
 /// The route table as an HTML file that needs no other resources.
 ///
 /// Each group of routes, operation and schema is an `<article>`, and the style sheet shows only the one that the URL's
-/// fragment names. So each has a link, and navigation works without scripts. The only script is the search.
+/// fragment names. So each has a link, and navigation works without scripts. The only script adds the search, and
+/// puts the node's own address into the examples.
 extension APIReference {
     package var page: String {
         """
@@ -227,6 +228,9 @@ extension APIReference {
           const link = item.firstChild;
           return {item, link, text: document.getElementById(link.hash.slice(1)).textContent.toLowerCase()};
         });
+        for (const example of document.querySelectorAll("pre")) {
+          example.textContent = example.textContent.replace("http://127.0.0.1:5000", location.origin);
+        }
         function update() {
           const words = search.value.toLowerCase().split(" ").filter(Boolean);
           for (const {item, link, text} of items) {

@@ -102,6 +102,8 @@ package struct Operation: Sendable {
     package let traits: RequestTraits
     package let parameters: [Parameter]
     package var body: Body?
+    /// The JSON body of the example in the API reference. By default it is generated from the required fields.
+    package var exampleBody: String?
     package var statuses: [Status]
     package var idempotency: Idempotency
     /// Additional response headers, as names in `Reference.headers`. Those common to all routes of its kind need not be
@@ -143,7 +145,9 @@ package struct Operation: Sendable {
         let (schema, isEmpty) = (Output.jsonType.schema(.response), Output.self == NoContent.self)
         let mediaType = (Output.self as? any TextBody.Type)?.mediaType ?? "application/json"
         var all = statuses.map { (code: $0.key, about: $0.value) }
-        if !all.contains(where: { $0.code < 400 }) { all.append((isEmpty ? 204 : 200, summary + ".")) }
+        if !all.contains(where: { $0.code < 400 }) {
+            all.append(isEmpty ? (204, "Success, without a body.") : (200, "Success."))
+        }
         self.statuses = all.map { code, about in
             guard code < 400 else { return .error(code, about) }
             return Status(

@@ -66,6 +66,9 @@ package struct Route<Owner: Service>: Sendable {
         return route
     }
 
+    /// Sets the JSON body of the route's example, for a body that needs more than its required fields.
+    package func example(_ body: String) -> Self { with { $0.exampleBody = body } }
+
     /// Declares how a `POST` can be repeated safely.
     package func idempotent(_ kind: Operation.Idempotency) -> Self { with { $0.idempotency = kind } }
 

@@ -6,6 +6,26 @@ import Transport
 
 /// Parses the request headers that a node uses.
 extension HTTPRequestHead {
+    private static let knownHeaders = ["Hypha-Ack", "Hypha-Agent", "Hypha-Cache", "Hypha-Clock", "Hypha-Tenant"]
+
+    /// Refuses a misspelt `Hypha-…` header, and a second value for a header that takes one. Both would have no effect.
+    func checkOwnHeaders(_ bytes: RawSpan) throws(Refusal) {
+        var seen: [String] = []
+        for name in names(startingWith: "hypha-", in: bytes) + names(startingWith: "idempotency-key", in: bytes) {
+            guard let known = (Self.knownHeaders + ["Idempotency-Key"]).first(where: { $0.lowercased() == name }) else {
+                guard name.hasPrefix("hypha-") else { continue }
+                let message = "\(name.prefix(64)): unknown header; the known ones are "
+                throw Refusal(
+                    .invalidRequest, message + Self.knownHeaders.joined(separator: ", "), field: String(name.prefix(64))
+                )
+            }
+            guard !seen.contains(known) else {
+                throw Refusal(.invalidRequest, "\(known): the header is sent twice; send one value", field: known)
+            }
+            if known != "Hypha-Clock" { seen.append(known) }
+        }
+    }
+
     /// How many nodes must have a write before the response is sent: the query parameter `ack`, or else the header
     /// `Hypha-Ack`. A client may send the header with reads, too, where it has no effect.
     func ackLevel(_ bytes: RawSpan) throws(Refusal) -> AckLevel {
@@ -55,7 +75,7 @@ extension HTTPRequestHead {
         throw Refusal(
             .invalidRequest,
             "Hypha-Clock is invalid (\(problem)); send the value from a response unchanged, or several separated by "
-                + "commas, or leave the header out")
+                + "commas, or leave the header out", field: "Hypha-Clock")
     }
 
     /// The agent that `Hypha-Agent` or else `?agent=` names. A malformed one is refused, because a request without an

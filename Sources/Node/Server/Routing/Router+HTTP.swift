@@ -33,6 +33,7 @@ extension Router {
 
     /// Routes a request, and checks the parts of HTTP that the core does not see.
     func route(_ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal) -> Destination {
+        try head.checkOwnHeaders(bytes)
         var isCoded = false
         head.eachListItem(of: "content-encoding", in: bytes) {
             isCoded = isCoded || bytes.text($0).lowercased() != "identity"

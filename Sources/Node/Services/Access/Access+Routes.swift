@@ -47,7 +47,7 @@ extension Access {
             needs: manage, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown]
         ) { (access, path: TokenPath, tx) -> Response<NoContent> in
             guard let token = try Token(path.id, tx.documents) else {
-                throw NodeError.notFound("there is no token \(path.id.shown)")
+                throw NodeError.notFound("there is no token \(path.id.shown); `hypha token list` shows the ids")
             }
             return .noContent(stamp: token.revokedMs == nil ? try access.revoke(path.id, &tx) : nil)
         },
@@ -69,7 +69,7 @@ extension Access {
             tag: tag, needs: manage, traits: revoking, statuses: [204: "The role is removed.", 404: unknown]
         ) { (_, role: RolePath, tx) -> Response<NoContent> in
             guard tx.documents.exists(Role.document(role.name)) else {
-                throw NodeError.notFound("there is no role \(role.name.shown)")
+                throw NodeError.notFound("there is no role \(role.name.shown); `hypha role list` shows the roles")
             }
             let stamp = try tx.put(Role.document(role.name), [.remove])
             audit("role.removed", role, &tx)

@@ -90,7 +90,7 @@ extension Access {
 
     func remove(_ tenant: Tenant, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
         guard Tenant.all(tx.documents).contains(where: { $0.name == tenant.name }) else {
-            throw .notFound("there is no tenant \(tenant.name.shown)")
+            throw .notFound("there is no tenant \(tenant.name.shown); `hypha tenant list` shows the tenants")
         }
         let field = "removed.\(Self.generation(tenant.name, tx.documents))"
         let stamp = try tx.put(Self.tenantDocument(tenant.name), [.set(field: field, value: [])])

@@ -28,6 +28,7 @@ package struct Batch: Service {
                 422: "The batch takes more work than one request may use.",
             ], rawBody: NewBatch.self
         ) { (_, _: NoInput, body, tx) in .ok(try run(body, &tx)) }.with { $0.maximumBodyBytes = 4 << 20 }
+            .example(#"{"writes":[{"context":{"namespace":"plans","key":"goal","value":"ship"}}]}"#)
     ]
 
     package init() {}

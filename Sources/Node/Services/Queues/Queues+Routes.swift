@@ -53,14 +53,14 @@ extension Queues {
             needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup]
         ) { (queues, ack: Ack, tx) in .ok(try queues.receive(ack.events, of: ack.path.name, delayMs: nil, &tx)) }.with {
             $0.body?.isRequired = true
-        },
+        }.example(#"{"id":"0190b5e2-7c1a-4d3e-9f00-1234567890ab"}"#),
         Route(
             .post, "/api/groups/{name}/nack", "Return events for redelivery",
             about: "The events are redelivered to any consumer of the group, at once or after `delay_ms`.", tag: tag,
             needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup]
         ) { (queues, nack: Nack, tx) in
             .ok(try queues.receive(nack.events, of: nack.path.name, delayMs: nack.delayMs, &tx))
-        }.with { $0.body?.isRequired = true },
+        }.with { $0.body?.isRequired = true }.example(#"{"id":"0190b5e2-7c1a-4d3e-9f00-1234567890ab"}"#),
     ]
 
     package static let commands: [Command<Self>] = [

@@ -27,7 +27,8 @@ extension Workflows {
         route(LogReport.self, "Log a line about a task", "Secrets are removed, as with `POST /api/logs`."),
         route(
             OutputReport.self, "Publish output of a task",
-            "Events of type `chunk` on the topic `hypha.tasks.ID.output`, at most five a second for each task."),
+            "Events of type `chunk` on the topic `hypha.tasks.ID.output`, at most five a second for each task."
+        ).example(#"{"text":"half done"}"#),
         route(
             QuestionReport.self, "Ask a question about a task",
             "An event of type `question` on the topic `hypha.tasks.ID.output`. The answer is an event on `hypha.tasks.ID.input`."

@@ -31,13 +31,13 @@ extension Workflows {
             statuses: defined
         ) { (service: inout Self, request: NamedDefinition, tx) in
             try service.define(request.name, request.definition, &tx)
-        },
+        }.example(#"{"name":"builders","steps":[{"id":"build","agent_id":"ada"}]}"#),
         Route(
-            .put, "/api/workflows/{name}", "The same, with the name in the path", tag: tag, needs: [.write(.task)],
+            .put, "/api/workflows/{name}", "Define the workflow with this name", tag: tag, needs: [.write(.task)],
             statuses: defined
         ) {
             (service: inout Self, request: Define, tx) in try service.define(request.name, request.definition, &tx)
-        }.with { $0.body?.isRequired = true },
+        }.with { $0.body?.isRequired = true }.example(#"{"steps":[{"id":"build","agent_id":"ada"}]}"#),
         Route(
             .get, "/api/workflows/{name}", "Read a workflow", tag: tag, needs: [.read(.task, "{name}")],
             statuses: [404: unknown]
@@ -68,7 +68,8 @@ extension Workflows {
             try check(name: request.name)
             try tx.check(.write, .task, request.name)
             return try service.start(request.name, bringing: request.definition, request.start, &tx)
-        }.idempotent(.byID).with { $0.body?.isRequired = true },
+        }.idempotent(.byID).with { $0.body?.isRequired = true }.example(
+            #"{"steps":[{"id":"build","agent_id":"ada"}]}"#),
         Route(
             .post, "/api/agents/{agent_id}/execute", "Run one agent", tag: tag, needs: [.write(.task, unnamed)],
             traits: writesThenWaits, statuses: started

@@ -53,7 +53,8 @@ extension Workflows {
                 201: "The schedule is new.", 200: "The schedule is changed.", 404: "There is no such workflow.",
                 507: "There are too many schedules.",
             ]
-        ) { (service: inout Self, request: NamedSchedule, tx) in try service.set(request.schedule, request.name, &tx) },
+        ) { (service: inout Self, request: NamedSchedule, tx) in try service.set(request.schedule, request.name, &tx) }
+        .example(#"{"workflow":"builders","cron":"0 8 * * *"}"#),
         Route(
             .get, "/api/schedules/{name}", "Read a schedule", tag: tag, needs: [.read(.task)], statuses: [404: unknown]
         ) {
