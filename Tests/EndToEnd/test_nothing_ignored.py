@@ -62,6 +62,10 @@ def test_an_execution_publishes_its_events_whatever_its_id(node):
     assert {event["correlation_id"] for event in node.get("/api/events/topic/hypha.executions.w.a___").json()} == {"a..>"}
 
 
+def test_an_empty_filter_is_refused(node):
+    assert node.get("/api/agents?alive=").json()["field"] == "alive"
+
+
 def test_headers_are_checked_where_they_would_have_no_effect(node):
     assert node.get("/api/tasks", headers={"Hypha-Ack": "garbage"}).status_code == 400
     token = node.post("/api/access/tokens", {"subject": "ada"}).json()["token"]

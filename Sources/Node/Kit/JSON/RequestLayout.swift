@@ -78,6 +78,8 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
             do throws(NodeError) {
                 let json = given[place][part.name].map(part.fromText) ?? .null
                 if case .null = json {
+                    let isEmptyText = strictness == .strict && given[place][part.name] == ""
+                    if isEmptyText { throw .invalid("expected \(part.expected), found nothing") }
                     if part.isRequired { throw .invalid("required, \(part.expected)") }
                 } else {
                     try part.read?(json, strictness, &input)
