@@ -20,7 +20,8 @@ package struct DisciplinedClock: Equatable, Sendable {
     /// The maximum number of peers sampled. The oldest reading is dropped first.
     private static let maximumReadings = 64
 
-    /// Set in the time that a follower announces.
+    /// A flag in the time that a node sends to its peers. It is set if the node has adopted the time of other nodes
+    /// instead of using its own clock, so that the peers do not count that time as an independent vote.
     private static let followerBit: UInt64 = 1 << 48
 
     /// Added to monotonic milliseconds to give milliseconds since the Unix epoch.
@@ -47,7 +48,7 @@ package struct DisciplinedClock: Equatable, Sendable {
         UInt64(min(max(Int64(monotonicMs) + offsetMs, 0), (1 << 48) - 1))
     }
 
-    /// Whether this node uses its peers' time instead of its own.
+    /// Whether this node has adopted its peers' time because its own clock disagreed with theirs.
     package var isFollowing: Bool { offsetMs != ownOffsetMs }
 
     /// The time to send to peers: `milliseconds`, with bit 48 set if this node follows other clocks.
@@ -55,7 +56,7 @@ package struct DisciplinedClock: Equatable, Sendable {
         milliseconds(monotonicMs: monotonicMs) | (isFollowing ? Self.followerBit : 0)
     }
 
-    /// Removes the follower bit from a peer's announced time.
+    /// Returns the milliseconds in a time that a peer has sent, without the flag `followerBit`.
     package static func milliseconds(announced: UInt64) -> UInt64 { announced & ~followerBit }
 
     /// Records the time that a peer announced. Returns the correction in milliseconds if the offset changed.

@@ -5,12 +5,13 @@
 ///
 /// See Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014), section 3.
 public struct HybridTimestamp: Hashable, Comparable, BitwiseCopyable, Sendable, CustomStringConvertible {
-    /// The *packed time*: milliseconds in the upper 48 bits and the counter in the lower 16.
+    /// The hybrid clock time: milliseconds since the Unix epoch in the upper 48 bits, and a logical counter in the
+    /// lower 16.
     public let time: UInt64
     /// The replica that made the write. It breaks ties between equal times.
     public let replica: ReplicaID
 
-    /// Creates a stamp from a packed time, such as the result of ``HybridClock/next(physicalMilliseconds:)``.
+    /// Creates a stamp from a hybrid clock time, such as the result of ``HybridClock/next(physicalMilliseconds:)``.
     @inlinable public init(time: UInt64, replica: ReplicaID) {
         self.time = time
         self.replica = replica
@@ -21,7 +22,7 @@ public struct HybridTimestamp: Hashable, Comparable, BitwiseCopyable, Sendable, 
         self.init(time: milliseconds << 16 | UInt64(counter), replica: replica)
     }
 
-    /// The exclusive upper limit for packed times, in the year 6429. Rejecting later times from peers keeps a
+    /// The exclusive upper limit for hybrid clock times, in the year 6429. Rejecting later times from peers keeps a
     /// ``HybridClock`` from overflowing.
     public static let endOfTime: UInt64 = 1 << 63
 
@@ -31,13 +32,13 @@ public struct HybridTimestamp: Hashable, Comparable, BitwiseCopyable, Sendable, 
     /// The logical counter, which orders writes within one millisecond.
     @inlinable public var counter: UInt16 { UInt16(truncatingIfNeeded: time) }
 
-    /// Orders stamps by packed time, then by replica.
+    /// Orders stamps by hybrid clock time, then by replica.
     @inlinable public static func < (a: Self, b: Self) -> Bool {
         a.time != b.time ? a.time < b.time : a.replica < b.replica
     }
 
-    /// The packed time and the replica id as 16 hexadecimal digits each, joined by a hyphen. The texts sort in the same
-    /// order as the stamps.
+    /// The hybrid clock time and the replica id as 16 hexadecimal digits each, joined by a hyphen. The texts sort in
+    /// the same order as the stamps.
     public var description: String { "\(hexadecimal(time, digits: 16))-\(replica)" }
 
     /// Parses the format of ``description``. Returns nil if `text` is malformed.

@@ -209,8 +209,9 @@ struct ByteArena: Sendable {
     /// Evacuates the chunks with the most garbage, calling `moved` with the new address of each live block.
     mutating func compact(_ moved: (_ owner: UInt32, _ place: Place) -> Void) {
         isCompactionDue = false
-        // A third of the bytes are garbage on average, so evacuating three chunks frees as much as the one just
-        // allocated.
+        // Free up to four chunks. While the arena is fragmented, more than a third of its bytes are garbage, so the
+        // three worst chunks hold about one chunk's worth. That makes up for the chunk whose allocation triggered this
+        // call.
         for _ in 0..<4 where isFragmented {
             let fullest = chunks.indices.max { weight($0) < weight($1) }
             guard let fullest, weight(fullest) > 0 else { return }
@@ -218,8 +219,8 @@ struct ByteArena: Sendable {
         }
     }
 
-    /// Returns the bytes that evacuating a chunk would reclaim. A dedicated chunk never holds garbage, because it is
-    /// freed with its block.
+    /// Returns the bytes of garbage that compacting a chunk would reclaim, or 0 for the chunk that is still being
+    /// filled. The chunk of a single large block never holds garbage, because it is freed with that block.
     private func weight(_ number: Int) -> Int { number == filling ? 0 : chunks[number].garbage }
 
     private mutating func empty(_ number: Int, _ moved: (UInt32, Place) -> Void) {

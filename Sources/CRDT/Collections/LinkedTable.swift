@@ -1,12 +1,13 @@
-/// The null value for slot numbers in a `LinkedTable`.
+/// Stands for "no record" where the index (slot) of a record in a `LinkedTable` is expected.
 let noSlot = UInt32.max
 
 protocol Linked: BitwiseCopyable, Sendable {
     /// The hash of the record's key.
     var hash: UInt64 { get }
-    /// The next slot in the same bucket, or in the free list.
+    /// The index of the next record in the same hash bucket or, for a free record, in the free list.
     var next: UInt32 { get set }
-    /// Whether the `TombstoneQueue` has an entry for this slot. A record that reuses the slot inherits the flag.
+    /// Whether the queue of tombstones to garbage-collect has an entry for this record's index. A new record that
+    /// reuses the index inherits the flag.
     var isQueued: Bool { get set }
 }
 
@@ -24,7 +25,8 @@ struct LinkedTable<Record: Linked>: Sendable {
 
     private var records = ChunkedArray<Record>()
     private var heads = ChunkedArray<UInt32>()
-    /// The hash bits that select a bucket once the current round of splits is complete.
+    /// The mask that turns a hash into a bucket index. The table grows one bucket at a time, so the mask may also
+    /// select buckets that do not exist yet.
     private var mask: Int
     private var free = noSlot
     private(set) var count = 0
@@ -34,7 +36,7 @@ struct LinkedTable<Record: Linked>: Sendable {
         for _ in 0..<Self.minimumBuckets { heads.append(noSlot) }
     }
 
-    /// One past the highest slot ever used.
+    /// One past the highest record index ever used.
     var end: Int { records.count }
     var byteCount: Int { records.byteCount + heads.byteCount }
 
@@ -43,7 +45,7 @@ struct LinkedTable<Record: Linked>: Sendable {
         @inline(__always) _modify { yield &records[Int(slot)] }
     }
 
-    /// Returns the first slot in the bucket for `hash`, or `noSlot` if the bucket is empty.
+    /// Returns the index of the first record in the bucket for `hash`, or `noSlot` if the bucket is empty.
     @inline(__always) func first(_ hash: UInt64) -> UInt32 { heads[bucket(hash)] }
 
     mutating func insert(_ record: Record) -> UInt32 {

@@ -1,14 +1,14 @@
 /// Garbage collection of tombstones.
 extension DocumentMap {
-    /// Deletes the tombstones of fields and documents up to the packed time `time`, oldest first, and returns their
-    /// number.
+    /// Deletes the tombstones of fields and documents up to the hybrid clock time `time`, oldest first, and returns
+    /// their number.
     ///
     /// `time` must be causally stable: this replica must have applied every write stamped up to it. Collection then
     /// changes neither the readable state nor ``hash``. Afterwards, merge other replicas with a ``Join`` that has
     /// causal contexts, because ``merge(_:)`` can bring deleted data back.
     ///
     /// - Parameters:
-    ///   - time: The latest packed time to collect.
+    ///   - time: The latest hybrid clock time to collect.
     ///   - limit: The maximum number of tombstones to examine in this call.
     @discardableResult public mutating func collect(through time: UInt64, atMost limit: Int) -> Int {
         var forgotten = 0
@@ -20,13 +20,14 @@ extension DocumentMap {
         return forgotten
     }
 
-    /// Returns whether ``collect(through:atMost:)`` has tombstones to examine up to the packed time `time`.
+    /// Returns whether ``collect(through:atMost:)`` has tombstones to examine up to the hybrid clock time `time`.
     public func isCollectionDue(through time: UInt64) -> Bool { tombstones.first.map { $0.time <= time } ?? false }
 
     private mutating func collectField(_ at: UInt32, _ time: UInt64) -> Bool {
         let register = registers[at]
         registers[at].isQueued = false
-        // Since the tombstone was queued, the slot may have been freed, reused, written or removed again.
+        // The queue entry may be stale, so check that this record is still a tombstone and is old enough. Since it was
+        // queued, the record may have been freed, reused, overwritten or removed again.
         guard !register.isFree, register.isRemoved else { return false }
         guard register.stamp.time <= time else {
             registers[at].isQueued = true
@@ -47,15 +48,15 @@ extension DocumentMap {
             tombstones.insert(TombstoneQueue.Entry(time: document.removed.time, slot: slot, isDocument: true))
             return false
         }
-        // The writes that the tombstone covered are already deleted. Keep any later fields, because the write that
-        // re-creates the document may still arrive.
+        // Clear only the document's tombstone. The fields written before the removal are already deleted. Fields
+        // written after it must stay, because a write that re-creates the document may still arrive.
         documents[slot].removed = .never
         tombstoneCount -= 1
         freeIfUnknown(slot)
         return true
     }
 
-    /// Frees a document's slot if it has no fields, no creation and no tombstone.
+    /// Frees a document's record if nothing is left in it: no fields, no creation timestamp and no tombstone.
     mutating func freeIfUnknown(_ slot: UInt32) {
         let document = documents[slot]
         guard document.first == noSlot, document.created == .never, document.removed == .never else { return }

@@ -22,17 +22,19 @@ extension DocumentMap {
 
         let mine: CausalContext
         let theirs: CausalContext
-        /// The slots of the documents and fields for which the other replica has sent the same write.
+        /// The documents and fields for which the other replica has sent the same write as this replica stores.
+        /// `finish` keeps these writes.
         fileprivate var sharedDocuments = SlotSet(), sharedRegisters = SlotSet()
         /// The position of `finish`, which scans all registers and then all documents.
         fileprivate var next = 0
-        /// The number of values and creations dropped because the other replica had deleted them.
+        /// The number of local writes (field values and document creations) that were dropped because the other replica
+        /// had deleted them.
         public fileprivate(set) var dropped = 0
         /// The first `maximumConflicts` conflicts.
         public fileprivate(set) var conflicts: [Conflict] = []
 
-        /// Starts a join between replicas with these causal contexts. With empty contexts, the result is the union of
-        /// their writes.
+        /// Starts a merge. Each causal context summarizes the writes that one of the two replicas has applied. With
+        /// empty contexts no write counts as deleted, so the result is the union of both replicas' writes.
         public init(mine: CausalContext = .init(), theirs: CausalContext = .init()) {
             (self.mine, self.theirs) = (mine, theirs)
         }
@@ -150,7 +152,7 @@ extension DocumentMap {
     }
 }
 
-/// A bit set of slot numbers.
+/// A set of record indices, stored as a bitmap.
 private struct SlotSet: Sendable {
     private var words: [UInt64] = []
 

@@ -8,7 +8,7 @@
 /// | 2 | a removed field of that document: its name and stamp |
 /// | 3 | the owner of the next item, if that has one: 4 bytes |
 ///
-/// A stamp is 8 bytes of packed time followed by 8 bytes of replica id. All zeros means "never".
+/// A stamp is 8 bytes of hybrid clock time followed by 8 bytes of replica id. All zeros means "never".
 extension DocumentMap {
     /// The position of ``DocumentMap/encodeChunk(_:atMost:into:)`` in a map.
     ///
@@ -24,7 +24,8 @@ extension DocumentMap {
         public init() {}
     }
 
-    /// Limits the slots scanned per call, because many of them may be free.
+    /// The maximum number of document records that one call of `encodeChunk` examines. Free records produce no output,
+    /// so the byte limit alone would not limit the time of a call.
     private static let documentsPerChunk = 16_384
 
     /// Appends the next chunk of this map's state, including tombstones, and returns whether more chunks follow.
@@ -193,7 +194,7 @@ extension DocumentMap {
 }
 
 extension ByteCursor {
-    /// Reads a stamp: 8 bytes of packed time, 8 of replica.
+    /// Reads a stamp: 8 bytes of hybrid clock time, 8 of replica.
     fileprivate mutating func stamp(_ bytes: RawSpan) throws(DecodeError) -> HybridTimestamp {
         let time = try u64(bytes)
         return HybridTimestamp(time: time, replica: try replica(bytes))

@@ -21,7 +21,8 @@ extension DocumentMap {
     /// Returns the approximate memory in bytes used by the fields, documents and tombstones of `owner`.
     public func byteCount(of owner: Owner) -> Int { usage[owner.rawValue] ?? 0 }
 
-    /// Adds a register's size to its owner's usage, or subtracts it if `sign` is -1.
+    /// Adds the memory size of a field to the usage of the writer that it is charged to, or subtracts it if `sign` is
+    /// -1.
     mutating func account(register at: UInt32, sign: Int) {
         let register = registers[at]
         let valueBytes = register.isRemoved ? 0 : texts.value(register.text) { $0.byteCount }

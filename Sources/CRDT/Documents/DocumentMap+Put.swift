@@ -26,7 +26,8 @@ extension DocumentMap {
         case expire(field: String, written: HybridTimestamp)
     }
 
-    /// Encodes a put. Pass the result to ``apply(_:at:)`` on every replica, including the local one.
+    /// Encodes a put: a list of changes to one document that is applied atomically. Pass the result to ``apply(_:at:)``
+    /// on every replica, including the local one.
     ///
     /// - Precondition: There are at most ``maximumChanges`` changes. Names and values must be within
     ///   ``maximumNameBytes`` and ``maximumValueBytes``, or `apply` rejects the put.
@@ -57,7 +58,8 @@ extension DocumentMap {
         if let owner { out.append(littleEndian: owner.rawValue) }
     }
 
-    /// Decodes a put without applying it. The owner is not returned.
+    /// Decodes a list of changes to one document without applying it. The writer that is charged for the memory is not
+    /// returned.
     ///
     /// - Throws: ``DecodeError`` if the name or a change is malformed.
     public static func decode(_ put: RawSpan) throws(DecodeError) -> (document: String, changes: [Change]) {
@@ -81,7 +83,7 @@ extension DocumentMap {
         return (document, changes)
     }
 
-    /// Applies a put that was written by ``encode(_:_:by:into:)``.
+    /// Applies a put: an atomic list of changes to one document, as encoded by ``encode(_:_:by:into:)``.
     ///
     /// Puts commute and are idempotent, so they can be delivered in any order and more than once. Each put needs a
     /// unique stamp, which must be the same on every replica.

@@ -15,7 +15,7 @@
 /// tables grow one bucket at a time, and names and values live in an arena that is compacted incrementally. A write
 /// takes amortized constant time, except that removing a document is linear in the number of its fields.
 public struct DocumentMap: Mergeable, Sendable {
-    /// The maximum number of changes in one put.
+    /// The maximum number of changes in one atomic update (put) of a document.
     public static let maximumChanges = 4_096
     /// The maximum length of a document name or field name, in UTF-8 bytes.
     public static let maximumNameBytes = 4_096
@@ -26,7 +26,8 @@ public struct DocumentMap: Mergeable, Sendable {
     struct Document: Linked {
         /// XXH64 of the name.
         let hash: UInt64
-        /// The sum of the hash contributions of its fields that have a value.
+        /// The sum of the hashes of this document's fields, excluding removed ones. It goes into the hash of the whole
+        /// map.
         var sum: UInt64 = 0
         /// The stamp of the last creation, or `.never` if a removal followed it.
         var created = HybridTimestamp.never
@@ -38,11 +39,12 @@ public struct DocumentMap: Mergeable, Sendable {
         var first = noSlot
         var last = noSlot
         var isQueued = false
-        /// The owner of its last creation or removal; zero for none.
+        /// The writer whose memory quota is charged for this record: the one that last created or removed the document.
+        /// Zero for none.
         var owner: UInt32 = 0
 
         var exists: Bool { removed < created }
-        /// The document's term in the map's `hash`, which is a sum over all documents.
+        /// The amount that this document adds to the hash of the whole map, which is a sum over all existing documents.
         var contribution: UInt64 { exists ? sum &+ DocumentMap.contribution(hash, created) : 0 }
     }
 
@@ -57,9 +59,10 @@ public struct DocumentMap: Mergeable, Sendable {
         /// The neighbours in the document's list of fields.
         var following = noSlot
         var previous = noSlot
-        /// The owner of the last write; zero for none.
+        /// The writer whose memory quota is charged for this field: the one that last wrote it. Zero for none.
         var owner: UInt32 = 0
-        /// The document's slot in the lower 30 bits, then `isRemoved` and `isQueued`.
+        /// Three values in one word: the index of the field's document in the lower 30 bits, then the flags `isRemoved`
+        /// and `isQueued`.
         private var packed: UInt32
 
         init(hash: UInt64, document: UInt32, stamp: HybridTimestamp, previous: UInt32) {
@@ -71,7 +74,7 @@ public struct DocumentMap: Mergeable, Sendable {
         }
 
         private static let slotMask: UInt32 = 1 << 30 - 1
-        /// The slot of the document; all ones if the register's own slot is free.
+        /// The index of the document that this field belongs to, or all ones if this record is free.
         var document: UInt32 {
             get { packed & Self.slotMask }
             set { packed = packed & ~Self.slotMask | newValue & Self.slotMask }
@@ -92,9 +95,10 @@ public struct DocumentMap: Mergeable, Sendable {
     var registers = LinkedTable<Register>()
     var texts = ByteArena()
     var tombstones = TombstoneQueue()
-    /// The bytes charged to each owner.
+    /// The memory in bytes that is charged to each writer, for quotas.
     var usage: [UInt32: Int] = [:]
-    /// Converts stamps to wall time for readers. This is local state, which merging and comparison ignore.
+    /// Converts the hybrid timestamps of fields to wall-clock time when they are read. This is local state, which
+    /// merging and comparison ignore.
     package var leads = Leads()
 
     /// The number of documents that exist.
@@ -115,7 +119,7 @@ public struct DocumentMap: Mergeable, Sendable {
 
     // MARK: - Writing
 
-    /// Returns the slot of a document, allocating one if necessary. `hash` is the XXH64 of `name`.
+    /// Returns the index of a document's record, creating the record if necessary. `hash` is the XXH64 of `name`.
     mutating func slot(ofDocument name: RawSpan, _ hash: UInt64) -> UInt32 {
         let known = find(name, hash)
         if known != noSlot { return known }
@@ -255,8 +259,8 @@ public struct DocumentMap: Mergeable, Sendable {
 
     // MARK: - Finding
 
-    /// A flag in an arena block's owner field that marks the owner as a document instead of a register. Slot numbers
-    /// use only 30 bits.
+    /// Each block in the arena is tagged with the index of the record that it belongs to. This bit in the tag means
+    /// that the record is a document and not a field. It is free because indices use only 30 bits.
     private static let documentOwner: UInt32 = 1 << 31
 
     private mutating func compact() {
@@ -269,7 +273,7 @@ public struct DocumentMap: Mergeable, Sendable {
         }
     }
 
-    /// The slot of a document; `noSlot` if there is none.
+    /// Returns the index of a document's record, or `noSlot` if there is none.
     func find(_ name: RawSpan, _ hash: UInt64) -> UInt32 {
         var slot = documents.first(hash)
         while slot != noSlot {
@@ -280,7 +284,7 @@ public struct DocumentMap: Mergeable, Sendable {
         return slot
     }
 
-    /// The slot of a document's field; `noSlot` if it was never written.
+    /// Returns the index of a field's record, or `noSlot` if the document has no record for that field.
     func find(_ field: RawSpan, _ hash: UInt64, in document: UInt32) -> UInt32 {
         var slot = registers.first(hash)
         while slot != noSlot {
@@ -291,8 +295,8 @@ public struct DocumentMap: Mergeable, Sendable {
         return slot
     }
 
-    /// Returns a write's term in the map's hash. `key` is the hash of the field, or of the document name for a
-    /// creation.
+    /// Returns the amount that one write adds to the hash of the whole map. `key` is the hash of the field's name or,
+    /// if the write creates a document, of the document's name.
     private static func contribution(_ key: UInt64, _ stamp: HybridTimestamp) -> UInt64 {
         XXH64.avalanche(key ^ XXH64.avalanche(stamp.time ^ stamp.replica.rawValue &* 0x9e37_79b9_7f4a_7c15))
     }

@@ -1,11 +1,12 @@
-/// A min-heap of tombstones, ordered by packed time.
+/// A min-heap of tombstones, ordered by hybrid clock time.
 ///
-/// Each slot has at most one entry, which is not updated when the slot changes. The consumer must therefore check that
-/// the slot still holds a tombstone. In return the heap never outgrows the tables, and overwriting a tombstone does not
-/// have to search it.
+/// An entry refers to a document or field by its index (slot). Each slot has at most one entry, which is not updated
+/// when the record changes. The consumer must therefore check that the slot still holds a tombstone. In return the heap
+/// never outgrows the tables, and overwriting a tombstone does not have to search it.
 struct TombstoneQueue: Sendable {
     struct Entry: BitwiseCopyable, Sendable {
-        /// The packed time of the removal. The slot may have been removed again since.
+        /// The hybrid clock time of the removal that created this entry. It is not updated if the same document or
+        /// field is removed again later.
         let time: UInt64
         let slot: UInt32
         /// Whether `slot` refers to the table of documents instead of the table of registers.

@@ -6,8 +6,8 @@ extension Signal {
         enum Kind: UInt64, Sendable { case touch, reward, penalty, tune }
 
         let stamp: HybridTimestamp
-        /// The gain of a reward, the loss of a penalty, or the bits of the rates for `tune`. It needs no validation for
-        /// rewards and penalties, because their result is clamped.
+        /// The amount that a reward adds or a penalty subtracts. For `tune`, its bit pattern holds the encoded
+        /// `SignalRates` instead. Rewards and penalties need no range check, because the resulting strength is clamped.
         let amount: Double
         /// The kind in the top two bits and the IEEE 754 bits of the strength below them. A strength is in 0...1, so
         /// its sign bit and highest exponent bit are always zero.
@@ -52,7 +52,7 @@ extension Signal {
             return after >= Signal.removalThreshold ? after : 0
         }
 
-        /// The rates set by a `tune` operation.
+        /// The reward factor and decay factor that a `tune` operation sets for its signal.
         var rates: SignalRates { SignalRates(bits: amount.bitPattern) ?? SignalRates() }
 
         /// A deterministic tie-breaker, so that all nodes keep the same operation if a faulty peer has given two the
@@ -65,7 +65,8 @@ extension Signal {
             a.stamp == b.stamp && a.kind == b.kind && a.amount.bitPattern == b.amount.bitPattern
         }
 
-        /// Returns this operation's term in `SignalHashes`. `key` identifies the signal.
+        /// Returns the hash of this operation, which is added to the per-minute sums that nodes compare to detect
+        /// divergence. `key` identifies the signal.
         func hash(key: UInt64) -> UInt64 {
             let content = XXH64.avalanche(amount.bitPattern &+ kind.rawValue &* XXH64.p1)
             return XXH64.avalanche(

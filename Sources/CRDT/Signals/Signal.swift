@@ -60,15 +60,15 @@ package struct Signal: Mergeable, Sendable {
     /// The slowest allowed decay. At 0.995, a signal of full strength disappears after 919 ticks.
     package static let maximumLambda = 0.995
     package static let tickMs: UInt64 = 60_000
-    /// The maximum number of unfolded operations. Beyond it the oldest are folded early, which can make the value
-    /// approximate.
+    /// The maximum number of operations that a signal stores individually. Beyond it, the oldest are compacted into the
+    /// checkpoint before all nodes have received them, which can make the value approximate.
     package static let maximumOperations = 4_096
 
     /// The value of a signal at a given time.
     package struct Reading: Equatable, Sendable {
         /// The strength, from 0.01 to 1.
         package let strength: Double
-        /// The stamp time of the last operation, in milliseconds since the Unix epoch.
+        /// The milliseconds of the last operation's hybrid timestamp, since the Unix epoch.
         package let lastUpdatedMs: UInt64
     }
 
@@ -79,17 +79,18 @@ package struct Signal: Mergeable, Sendable {
         case inserted
         /// The operation precedes the checkpoint, so its effect was approximated and added to the checkpoint.
         case late
-        /// The operation was inserted and the signal exceeded `maximumOperations`, so its oldest operations were folded
-        /// early.
+        /// The operation was inserted and the signal exceeded `maximumOperations`, so its oldest operations were
+        /// compacted into the checkpoint ahead of time.
         case capped
     }
 
     /// The state of a signal after all operations up to `stamp`.
     struct Checkpoint: Equatable, Sendable {
         var stamp: HybridTimestamp
-        /// The strength right after the last folded operation; 0 if the signal was gone.
+        /// The strength right after the last operation that this checkpoint includes; 0 if the signal did not exist
+        /// then.
         var strength: Double
-        /// The rates in effect at `stamp`.
+        /// The signal's own reward and decay factors as of `stamp`.
         var rates = SignalRates()
     }
 
@@ -98,9 +99,10 @@ package struct Signal: Mergeable, Sendable {
     private(set) var checkpoint: Checkpoint?
     /// The operations after the checkpoint, sorted by stamp.
     private(set) var operations: [Operation] = []
-    /// The number of `tune` operations in `operations`.
+    /// The number of entries in `operations` that change the signal's reward or decay factor (`tune`).
     private var tunings = 0
-    /// The rates after the last operation, cached so that appending and reading need not replay the history.
+    /// The signal's own reward and decay factors after its last operation, cached so that appending and reading need
+    /// not replay the history.
     package private(set) var rates = SignalRates()
 
     /// A signal without operations. `lambda` must be above 0 and at most `maximumLambda`.
@@ -123,11 +125,11 @@ package struct Signal: Mergeable, Sendable {
 
     package var isEmpty: Bool { checkpoint == nil && operations.isEmpty }
 
-    /// The packed time at which this signal next needs garbage collection: the stamp of its oldest operation or, if it
-    /// has none, the time at which its checkpoint has faded. `UInt64.max` means never.
+    /// The hybrid clock time at which this signal next needs garbage collection: the stamp of its oldest operation or,
+    /// if it has none, the time at which its checkpoint has faded. `UInt64.max` means never.
     package var due: UInt64 { operations.first?.stamp.time ?? fadesAt ?? 0 }
 
-    /// The packed time at which the checkpoint decays below `removalThreshold`, or nil if there is no checkpoint.
+    /// The hybrid clock time at which the checkpoint decays below `removalThreshold`, or nil if there is no checkpoint.
     private var fadesAt: UInt64? {
         guard let checkpoint else { return nil }
         var strength = checkpoint.strength
@@ -141,7 +143,8 @@ package struct Signal: Mergeable, Sendable {
         return tick * Self.tickMs < 1 << 48 ? (tick * Self.tickMs) << 16 : .max
     }
 
-    /// Inserts an operation in stamp order. This is idempotent as long as the operation has not been folded.
+    /// Inserts an operation in timestamp order. Inserting it again has no effect, unless it has meanwhile been
+    /// compacted into the checkpoint.
     @discardableResult
     package mutating func insert(_ operation: SignalOperation, at stamp: HybridTimestamp) -> Insertion {
         if let folded = checkpoint, stamp <= folded.stamp {
@@ -164,8 +167,8 @@ package struct Signal: Mergeable, Sendable {
         return foldBeyondCap() ? .capped : .inserted
     }
 
-    /// Removes the operation of an event that turned out to be a duplicate. Returns false if it is missing or already
-    /// folded.
+    /// Removes the operation of an event that turned out to be a duplicate. Returns false if the operation is missing
+    /// or has already been compacted into the checkpoint.
     @discardableResult package mutating func remove(at stamp: HybridTimestamp) -> Bool {
         let at = firstIndex(from: stamp)
         guard at < operations.count, operations[at].stamp == stamp else { return false }
@@ -174,13 +177,14 @@ package struct Signal: Mergeable, Sendable {
         return true
     }
 
-    /// The operation with this stamp, if it is not folded.
+    /// Returns the operation with this timestamp, or nil if there is none or it has been compacted into the checkpoint.
     func operation(at stamp: HybridTimestamp) -> Operation? {
         let at = firstIndex(from: stamp)
         return at < operations.count && operations[at].stamp == stamp ? operations[at] : nil
     }
 
-    /// Returns the rates after the first `count` operations. Overrides are reset whenever the signal fades.
+    /// Returns the signal's own reward and decay factors after its first `count` operations. They revert to the
+    /// defaults whenever the strength decays below `removalThreshold`.
     private func rates(after count: Int) -> SignalRates {
         var rates = checkpoint?.rates ?? SignalRates()
         guard tunings > 0 || rates != SignalRates() else { return rates }
@@ -192,8 +196,8 @@ package struct Signal: Mergeable, Sendable {
         return rates
     }
 
-    /// Applies the decay from `then` until `operation`, and updates the rates. It does not apply the operation's
-    /// amount.
+    /// One step of replaying the history: decays `strength` from the time `then` to the time of `operation`, and
+    /// updates `then` and `rates`. The caller applies the operation's reward or penalty.
     private func advance(
         _ operation: Operation, _ strength: inout Double, _ then: inout UInt64, _ rates: inout SignalRates
     ) {
@@ -221,8 +225,8 @@ package struct Signal: Mergeable, Sendable {
             ? nil : Reading(strength: strength, lastUpdatedMs: last.stamp.milliseconds)
     }
 
-    /// Folds up to `limit` operations stamped at or before the packed time `time` into the checkpoint, and returns
-    /// their number. Readings at or after that time do not change.
+    /// Compacts up to `limit` operations stamped at or before the hybrid clock time `time` into the checkpoint, and
+    /// returns their number. Readings at or after that time do not change.
     @discardableResult package mutating func collapse(through time: UInt64, atMost limit: Int = .max) -> Int {
         let count = min(limit, self.count(through: time))
         guard count > 0 else { return 0 }
@@ -261,22 +265,22 @@ package struct Signal: Mergeable, Sendable {
         return self != before
     }
 
-    /// The number of operations stamped at or before a packed time.
+    /// The number of operations stamped at or before a hybrid clock time.
     func count(through time: UInt64) -> Int {
         time == .max ? operations.count : firstIndex(from: HybridTimestamp(time: time + 1, replica: ReplicaID(0)))
     }
 
-    /// Returns whether merging with `other` would lose local operations. That happens if they precede its checkpoint,
-    /// which replaces them, but the other replica had not applied them according to its causal `context`.
+    /// Returns whether merging with `other` would lose local operations. A merge replaces all operations before the
+    /// newer checkpoint with that checkpoint. If it comes from `other`, any of them that the other replica had not
+    /// applied (according to its causal `context`) are lost.
     func hasWrites(beside other: Signal, _ context: CausalContext) -> Bool {
         guard let theirs = other.checkpoint else { return false }
         if let own = checkpoint, own < theirs, !context.covers(own.stamp) { return true }
         return operations[..<countInside(theirs)].contains { !context.covers($0.stamp) }
     }
 
-    /// Returns whether the two signals disagree about their strength at `time`, up to which both replicas have folded
-    /// their history. If so, one checkpoint includes an operation that the other lacks, even if the stamps do not show
-    /// it.
+    /// Returns whether the two replicas of a signal compute different strengths at `time`, up to which both have
+    /// compacted their history into checkpoints. If so, one checkpoint includes an operation that the other lacks.
     func hasOtherHistory(than other: Signal, through time: UInt64) -> Bool {
         guard let own = checkpoint, let theirs = other.checkpoint, own < theirs || theirs < own,
             max(own.stamp.time, theirs.stamp.time) <= time
@@ -287,19 +291,20 @@ package struct Signal: Mergeable, Sendable {
         return a.checkpoint?.strength != b.checkpoint?.strength
     }
 
-    /// Returns the stamps of the local operations after the packed time `time` that the other replica has applied and
-    /// then removed. `context` is the other replica's causal context.
+    /// Returns the stamps of the local operations after the hybrid clock time `time` that the other replica has applied
+    /// and then removed. `context` is the other replica's causal context.
     func stamps(removedFrom other: Signal, _ context: CausalContext, after time: UInt64) -> [HybridTimestamp] {
         operations[max(count(through: time), countInside(other.checkpoint))...].map(\.stamp).filter {
             context.covers($0) && other.operation(at: $0) == nil
         }
     }
 
-    /// Drops the oldest part of the history if the other replica has already garbage-collected this signal as faded.
-    /// `context` and `target` are the other replica's causal context and `SignalMap.target`.
+    /// Drops the oldest part of the local history if the other replica has already deleted that part because the signal
+    /// had decayed away. `context` summarizes the writes that the other replica has applied, and `target` is the time
+    /// up to which it has compacted its history.
     ///
-    /// The deleted checkpoint would have won the merge. It may have included penalties that this replica never
-    /// received, so the local history cannot simply be left to fade.
+    /// Waiting for the local copy to decay too would not be enough. The other replica may have applied penalties that
+    /// this one never received, so the signal would live on here and the replicas would disagree.
     mutating func dropHistory(deletedFrom other: Signal, _ context: CausalContext, target: UInt64) {
         func isDeleted(_ stamp: HybridTimestamp) -> Bool {
             stamp.time <= target && context.covers(stamp) && other.operations.first.map { stamp < $0.stamp } ?? true
@@ -344,7 +349,8 @@ package struct Signal: Mergeable, Sendable {
         return strength
     }
 
-    /// Folds the oldest quarter of the operations if there are more than `maximumOperations`. Returns whether it did.
+    /// If there are more than `maximumOperations`, compacts the oldest quarter into the checkpoint. Returns whether it
+    /// did.
     @discardableResult private mutating func foldBeyondCap() -> Bool {
         guard operations.count > Self.maximumOperations else { return false }
         collapse(through: .max, atMost: operations.count - Self.maximumOperations * 3 / 4)

@@ -16,15 +16,16 @@ extension SignalMap {
         let mine: CausalContext
         let theirs: CausalContext
         var hasContexts: Bool { mine != CausalContext() || theirs != CausalContext() }
-        /// Each replica's `SignalMap.target` before the join; nil until the first chunk.
+        /// For each of the two replicas, the time up to which it was compacting its history when the merge began
+        /// (`SignalMap.target`). Nil until the first chunk arrives.
         var targets: (mine: UInt64, theirs: UInt64)?
         /// The keys of the signals that the other replica has sent.
         var received: Set<UInt64> = []
         /// The number of operations dropped because the other replica had removed them.
         package internal(set) var dropped = 0
 
-        /// Starts a join between replicas with these causal contexts. With empty contexts, the result is the union of
-        /// their operations.
+        /// Starts a merge. Each causal context summarizes the writes that one of the two replicas has applied. With
+        /// empty contexts no operation counts as deleted, so the result is the union of both replicas' operations.
         package init(mine: CausalContext = .init(), theirs: CausalContext = .init()) {
             (self.mine, self.theirs) = (mine, theirs)
         }
@@ -37,7 +38,8 @@ extension SignalMap {
         package init() {}
     }
 
-    /// The maximum number of slots scanned per call, because many may be free.
+    /// The maximum number of entries of `slots` that one call of `encodeChunk` examines. Free entries produce no
+    /// output, so the byte limit alone would not limit the time of a call.
     private static let slotsPerChunk = 16_384
 
     /// Appends the next chunk and returns whether more follow. A chunk has at most `limit` bytes, unless it holds a
@@ -68,7 +70,7 @@ extension SignalMap {
     /// Merges a chunk from another replica. Throws and leaves the map unchanged if the chunk is malformed.
     ///
     /// Each signal keeps the later checkpoint and the operations of both sides after it. The map also adopts the
-    /// sender's `target`, so the next `collapse` folds or deletes the same history as the sender did.
+    /// sender's `target`, so the next `collapse` compacts or deletes the same history as the sender did.
     ///
     /// An operation is lost if it precedes the winning checkpoint without being included in it. The causal contexts
     /// detect this case, which is counted in `approximations`.
@@ -100,8 +102,8 @@ extension SignalMap {
         return (target, signals)
     }
 
-    /// Completes a join. For the signals that the other replica did not send, this drops the history and operations
-    /// that it has deleted.
+    /// Completes a merge after the last chunk. A local signal that the other replica did not send may have been deleted
+    /// there, so this drops those of its operations that the other replica had applied and then deleted.
     package mutating func finish(_ join: inout Join) {
         let absent = Signal(lambda: lambda)
         var outdated: [StoredSignal] = []

@@ -1,8 +1,8 @@
-/// Order-independent hashes of the signal operations in each minute of stamp time. Nodes compare them to detect
-/// divergence.
+/// Order-independent hashes of the signal operations, one for each minute of their timestamps. Nodes compare them to
+/// detect divergence.
 ///
-/// Minutes with folded operations are excluded, because nodes may have folded up to different times. Each minute
-/// between the last fold and now takes about 50 bytes.
+/// Minutes whose operations have been compacted into checkpoints are excluded, because nodes may have compacted up to
+/// different times. Each remaining minute takes about 50 bytes.
 struct SignalHashes: Sendable {
     private struct Minute: Sendable {
         var count = 0
@@ -29,7 +29,7 @@ struct SignalHashes: Sendable {
         minutes[minute] = rest.count > 0 ? rest : nil
     }
 
-    /// Permanently drops all minutes up to and including the one that contains the packed time `time`.
+    /// Permanently drops all minutes up to and including the one that contains the hybrid clock time `time`.
     mutating func drop(through time: UInt64) {
         guard Self.minute(time) > lastFolded else { return }
         lastFolded = Self.minute(time)

@@ -1,8 +1,8 @@
 /// All signals of a node, keyed by scope and pattern. Both keys are UTF-8 bytes in their JSON-escaped form.
 ///
-/// `collapse` limits memory use: it folds the operations that every member has received into checkpoints, and deletes
-/// signals that have faded. Neither step changes a reading at or after `horizon`. The invariant is `horizon <= target
-/// <= foldedThrough`.
+/// `collapse` limits memory use: it compacts ("folds") the operations that every member has received into checkpoints,
+/// and deletes signals that have faded. Neither step changes a reading at or after `horizon`. The invariant is `horizon
+/// <= target <= foldedThrough`.
 package struct SignalMap: Sendable {
     /// A signal's keys and its value at the time of a query.
     package struct Entry: Sendable {
@@ -11,7 +11,7 @@ package struct SignalMap: Sendable {
         package let reading: Signal.Reading
     }
 
-    /// A signal with its keys, as stored in a slot.
+    /// An element of `slots`: a signal together with its scope and pattern.
     struct StoredSignal: Sendable {
         var signal: Signal
         let scope: [UInt8]
@@ -22,23 +22,24 @@ package struct SignalMap: Sendable {
 
     /// The default decay factor per tick for all signals.
     package let lambda: Double
-    /// The number of times that a value became approximate, because an operation arrived after later ones were folded
-    /// into a checkpoint, or because a signal exceeded `Signal.maximumOperations`. Normally zero.
+    /// The number of times that a value became approximate, because an operation arrived after later ones were
+    /// compacted into a checkpoint, or because a signal exceeded `Signal.maximumOperations`. Normally zero.
     package private(set) var approximations = 0
     /// The number of signals, including faded ones that are not deleted yet.
     package private(set) var count = 0
-    /// The number of operations that are not yet folded into checkpoints.
+    /// The number of operations that are not yet compacted into checkpoints.
     package private(set) var operationCount = 0
-    /// The packed time up to which `collapse` has folded all operations into checkpoints.
+    /// The hybrid clock time up to which `collapse` has compacted all operations into checkpoints.
     package private(set) var horizon: UInt64 = 0
-    /// The packed time up to which operations are to be folded into checkpoints. `collapse` works incrementally, so
-    /// `horizon` lags behind this until it is done. A merge can raise it to the other replica's value.
+    /// The hybrid clock time up to which operations are to be compacted into checkpoints. `collapse` works
+    /// incrementally, so `horizon` lags behind this until it is done. A merge can raise it to the other replica's
+    /// value.
     package private(set) var target: UInt64 = 0
-    /// An upper bound on the packed time of any folded operation. It exceeds `target` only if a signal was folded early
-    /// for having too many operations.
+    /// No operation after this hybrid clock time has been compacted into a checkpoint. It exceeds `target` only if a
+    /// signal had too many operations and was compacted ahead of time.
     package private(set) var foldedThrough: UInt64 = 0
 
-    /// The slot of each signal, by scope and pattern.
+    /// The index of each signal in `slots`, by scope and pattern.
     private var scopes = ByteMap<ByteMap<Int32>>()
     /// The signals, with nil for free slots. `queue` and `scopes` refer to them by index.
     private(set) var slots: [StoredSignal?] = []
@@ -57,13 +58,14 @@ package struct SignalMap: Sendable {
             + slots.count * (MemoryLayout<StoredSignal?>.stride + SignalQueue.bytesPerSignal)
     }
 
-    /// The earliest time that can be read, in milliseconds since the Unix epoch. Older history has been folded into
+    /// The earliest time that can be read, in milliseconds since the Unix epoch. Older history has been compacted into
     /// checkpoints.
     package var oldestReadableMs: UInt64 { foldedThrough >> 16 }
 
     // MARK: - Operations
 
-    /// Adds an operation to a signal. An operation at or before `target` is late and is counted in `approximations`.
+    /// Adds an operation to a signal. If history has already been compacted past its timestamp (see `target`), the
+    /// result may be inexact, which is counted in `approximations`.
     package mutating func insert(
         _ operation: SignalOperation, scope: RawSpan, pattern: RawSpan, at stamp: HybridTimestamp
     ) {
@@ -78,8 +80,9 @@ package struct SignalMap: Sendable {
         queue.set(slot, due: slots[slot]!.signal.due)
     }
 
-    /// Removes an operation. A folded operation cannot be removed and is counted in `approximations`, unless
-    /// `mayBeAbsent` indicates that it may never have been inserted.
+    /// Removes an operation from a signal. That is impossible once the operation has been compacted into a checkpoint,
+    /// and such a failure is counted in `approximations`. Pass `mayBeAbsent` to skip the counting if the operation may
+    /// never have been inserted.
     package mutating func remove(
         scope: RawSpan, pattern: RawSpan, at stamp: HybridTimestamp, mayBeAbsent: Bool = false
     ) {
@@ -105,7 +108,7 @@ package struct SignalMap: Sendable {
                 found.append((stored.scope, stored.pattern, operation.stamp))
             }
         }
-        // Look each signal up by its keys, because a removal may renumber the slots.
+        // Look each signal up again by scope and pattern, because a removal may change the indices of other signals.
         for (scope, pattern, stamp) in found {
             remove(scope: scope.span.bytes, pattern: pattern.span.bytes, at: stamp)
         }
@@ -127,8 +130,8 @@ package struct SignalMap: Sendable {
         slot(scope, pattern).flatMap { slots[$0]!.signal.reading(atMs: atMs) }
     }
 
-    /// Returns a signal's current rates, or nil if it does not exist at `atMs`, which must not be before
-    /// `oldestReadableMs`.
+    /// Returns a signal's own reward and decay factors, or nil if the signal does not exist at `atMs`. `atMs` must not
+    /// be before `oldestReadableMs`.
     package func rates(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> SignalRates? {
         guard let signal = slot(scope, pattern).map({ slots[$0]!.signal }), signal.reading(atMs: atMs) != nil else {
             return nil
@@ -197,15 +200,15 @@ package struct SignalMap: Sendable {
         }
     }
 
-    /// Returns a hash of the operations in each minute, in ascending order. Only minutes entirely after the packed time
-    /// `time` and after `foldedThrough` are included. To compare two nodes, pass the later of their `foldedThrough`
-    /// values.
+    /// Returns a hash of the operations in each minute, in ascending order. Only minutes entirely after the hybrid
+    /// clock time `time` and after `foldedThrough` are included. To compare two nodes, pass the later of their
+    /// `foldedThrough` values.
     package func hashes(after time: UInt64) -> [(minute: UInt64, hash: UInt64)] { minuteHashes.list(after: time) }
 
     // MARK: - Collapsing
 
-    /// Folds the operations up to the packed time `time` and deletes the signals that have faded by then. Returns
-    /// whether work remains; `horizon` advances once it is all done.
+    /// Compacts the operations up to the hybrid clock time `time` into checkpoints, and deletes the signals that have
+    /// decayed away by then. Returns whether work remains; `horizon` advances once it is all done.
     ///
     /// `time` must be causally stable: every member has received all operations up to it. One call handles at most
     /// `limit` operations and signals. The cost is O(log n) for each signal that is due, and nothing for the others.
@@ -221,10 +224,11 @@ package struct SignalMap: Sendable {
         return false
     }
 
-    /// Folds the due operations of one signal, and deletes the signal if only a faded checkpoint remains.
+    /// Compacts one signal's operations up to `target` into its checkpoint, and deletes the signal if no operations
+    /// remain and it has decayed below the removal threshold.
     ///
-    /// The deletion changes no reading. Strength only decreases between operations, so a faded checkpoint stays below
-    /// the threshold, and every operation treats such a signal as nonexistent.
+    /// Readers cannot notice the deletion. Such a signal only decays further, and a later operation treats it as
+    /// nonexistent anyway.
     @discardableResult private mutating func collapse(_ slot: Int, atMost limit: Int = .max) -> Int {
         let folded = slots[slot]!.signal.collapse(through: target, atMost: limit)
         operationCount -= folded
@@ -244,7 +248,8 @@ package struct SignalMap: Sendable {
 
     // MARK: - Joining
 
-    /// Raises `target` to that of a chunk's sender, so that this replica deletes the same history.
+    /// Raises `target`, the time up to which history is compacted, to the value of the replica that is being merged, so
+    /// that both discard the same history.
     mutating func adopt(target theirs: UInt64) {
         target = max(target, theirs)
         foldThrough(target)
@@ -257,8 +262,8 @@ package struct SignalMap: Sendable {
         let key = slots[slot]!.key
         operationCount -= joined.operationCount
         for operation in joined.operations { minuteHashes.remove(operation, key: key) }
-        // A checkpoint above both targets comes from a signal that was folded early. It may not include the other
-        // side's operations, so count an approximation.
+        // A checkpoint later than `target` was made ahead of time, because the signal had too many operations. It may
+        // lack older operations that only the other replica has, so count the result as approximate.
         for checkpoint in [joined.checkpoint, signal.checkpoint] {
             guard let checkpoint, checkpoint.stamp.time > target else { continue }
             if joined.countInside(checkpoint) + signal.countInside(checkpoint) > 0 { approximations += 1 }
@@ -326,11 +331,11 @@ package struct SignalMap: Sendable {
         if slots.count > Self.renumberThreshold, count < slots.count / 4 { renumber() }
     }
 
-    /// `renumber` runs only if there are more slots than this. Below that, it saves too little memory.
+    /// `renumber` compacts `slots` only if the array is longer than this. Below that, it would save too little memory.
     static let renumberThreshold = 1_024
 
-    /// Compacts the slots to release the memory of deleted signals. This runs only when three quarters of the slots are
-    /// free.
+    /// Rebuilds `slots` without its free entries, to release the memory of deleted signals. This runs only when three
+    /// quarters of the entries are free.
     private mutating func renumber() {
         let kept = slots.compactMap { $0 }
         (scopes, slots, freeSlots, queue) = (ByteMap(), [], [], SignalQueue())

@@ -1,4 +1,5 @@
-/// A priority queue of signal slots, ordered by the time at which each is due for garbage collection.
+/// A priority queue of signals, identified by their index (slot) in `SignalMap.slots` and ordered by the time at which
+/// each is due for garbage collection.
 ///
 /// It is an indexed binary heap (Sedgewick and Wayne, "Algorithms", 4th edition, section 2.4). Each slot occurs at most
 /// once, and changing its time costs O(log n).
@@ -11,12 +12,13 @@ struct SignalQueue: Sendable {
     static let bytesPerSignal = MemoryLayout<Entry>.stride + MemoryLayout<Int32>.stride
 
     private var heap: [Entry] = []
-    /// The position of each slot in the heap; -1 if it is not there.
+    /// For each signal index, its position in `heap`, or -1 if it is not queued.
     private var places: [Int32] = []
 
     var first: (due: UInt64, slot: Int)? { heap.first.map { ($0.due, Int($0.slot)) } }
 
-    /// Inserts a slot, or changes its due time if it is already queued.
+    /// Queues the signal with index `slot` for garbage collection at `due`, or changes its time if it is already
+    /// queued.
     mutating func set(_ slot: Int, due: UInt64) {
         while places.count <= slot { places.append(-1) }
         var place = Int(places[slot])

@@ -26,7 +26,7 @@ package struct BoundedCounter: Mergeable, Sendable {
 
     package init() {}
 
-    /// Restores a counter from stored slots.
+    /// Restores a counter from the stored totals of each replica.
     package init(_ slots: [ReplicaID: Slot]) { self.slots = slots }
 
     package subscript(replica: ReplicaID) -> Slot { slots[replica] ?? Slot() }
@@ -52,8 +52,9 @@ package struct BoundedCounter: Mergeable, Sendable {
         slots[replica, default: Slot()].added += amount
     }
 
-    /// Spends from the share of `replica`, or returns false if it is too small. After a share was inherited twice, the
-    /// shares add up to more than the value, so the value is checked too.
+    /// Spends from the part of the value that `replica` owns, or returns false if that part is too small. The total
+    /// value is checked too: if two replicas have inherited from the same departed one, the parts add up to more than
+    /// the total.
     package mutating func spend(_ amount: UInt64, by replica: ReplicaID) -> Bool {
         guard min(share(of: replica), UInt64(clamping: value)) >= amount else { return false }
         slots[replica, default: Slot()].spent += amount

@@ -22,7 +22,7 @@ public struct GCounter: Mergeable, Sendable {
         slots[replica] = overflow ? .max : next
     }
 
-    /// Takes the maximum of each replica's slot, and returns whether anything changed.
+    /// Merges by taking the higher total for each replica, and returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing GCounter) -> Bool {
         var changed = false
         for (replica, theirs) in other.slots where slots[replica, default: 0] < theirs {
@@ -66,7 +66,8 @@ public struct PNCounter: Mergeable, Sendable {
 }
 
 extension GCounter {
-    /// Appends the number of slots as a varint, then each slot as an 8-byte replica id and a varint, sorted by id.
+    /// Appends the number of replicas as a varint, then each replica's 8-byte id and its total as a varint, sorted by
+    /// id.
     public func encode(into out: inout [UInt8]) {
         out.append(varint: UInt64(slots.count))
         for (replica, total) in slots.sorted(by: { $0.key < $1.key }) {
@@ -77,7 +78,7 @@ extension GCounter {
 
     /// Decodes the output of ``encode(into:)`` and advances the cursor past it.
     ///
-    /// - Throws: ``DecodeError`` if the input is truncated, or if a slot is zero or repeated.
+    /// - Throws: ``DecodeError`` if the input is truncated, or if a replica is repeated or has a total of zero.
     public init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         for _ in 0..<(try cursor.count(bytes, limit: .max)) {
             let (replica, total) = (try cursor.replica(bytes), try cursor.varint(bytes))

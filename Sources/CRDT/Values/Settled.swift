@@ -9,7 +9,7 @@
 /// entries are stored, and everything else is implicitly settled. The size is thus proportional to the work in
 /// progress.
 package struct Settled: Mergeable, Hashable, Sendable {
-    /// An entry that has been reached but not settled.
+    /// A log entry whose delivery has been attempted, and that may need to be delivered again.
     package struct Open: Hashable, Sendable {
         /// The entry's sequence number in the log.
         package let sequence: UInt64
@@ -17,20 +17,22 @@ package struct Settled: Mergeable, Hashable, Sendable {
         package internal(set) var attempt: UInt32
     }
 
-    /// The maximum number of open entries that decoding accepts.
+    /// The maximum number of entries in `open` that decoding accepts.
     package static let maximumOpen = 16_384
 
-    /// The sorted ranges of unreached entries. The last one extends to `UInt64.max`.
+    /// The sorted ranges of sequence numbers that the queue group has neither tried to deliver nor skipped. The last
+    /// one extends to `UInt64.max`.
     private var unreached: [ClosedRange<UInt64>] = [1...(.max)]
-    /// The open entries, sorted by sequence number.
+    /// The entries whose delivery has been attempted but is not finished, sorted by sequence number.
     package private(set) var open: [Open] = []
 
     package init() {}
 
-    /// The highest sequence number reached, or 0.
+    /// The highest sequence number that the queue group has tried to deliver or has skipped, or 0.
     package var through: UInt64 { unreached[unreached.count - 1].lowerBound - 1 }
 
-    /// Returns the first unreached sequence number at or after `first`.
+    /// Returns the first sequence number at or after `first` that the queue group has neither tried to deliver nor
+    /// skipped.
     package func next(from first: UInt64) -> UInt64 {
         unreached.first { $0.upperBound >= first }.map { max(first, $0.lowerBound) } ?? first
     }
@@ -41,16 +43,18 @@ package struct Settled: Mergeable, Hashable, Sendable {
         return at == open.count || open[at].sequence != sequence
     }
 
-    /// Returns the attempt count of an open entry, or nil if it is unreached or settled.
+    /// Returns the attempt count of an entry whose delivery is in progress. Returns nil if its delivery has not begun
+    /// or is finished.
     package func attempt(of sequence: UInt64) -> UInt32? {
         let at = index(of: sequence)
         return at < open.count && open[at].sequence == sequence ? open[at].attempt : nil
     }
 
-    /// Records a delivery attempt, and returns whether anything changed. A settled entry stays settled.
+    /// Records a delivery attempt, and returns whether anything changed. An entry that is already finished stays
+    /// finished.
     ///
-    /// If the entry was unreached, the unreached entries directly before it, back to `first`, become settled, because
-    /// the caller has skipped them.
+    /// On an entry's first attempt, the untried entries directly before it, back to `first`, are marked as finished,
+    /// because the caller has skipped them.
     @discardableResult package mutating func tried(_ sequence: UInt64, attempt: UInt32, from first: UInt64 = 1) -> Bool
     {
         let at = index(of: sequence)
@@ -63,7 +67,7 @@ package struct Settled: Mergeable, Hashable, Sendable {
         return true
     }
 
-    /// Settles an open entry. Returns whether anything changed.
+    /// Marks an entry whose delivery is in progress as finished. Returns whether anything changed.
     @discardableResult package mutating func settle(_ sequence: UInt64) -> Bool {
         let at = index(of: sequence)
         guard at < open.count, open[at].sequence == sequence else { return false }
@@ -71,7 +75,8 @@ package struct Settled: Mergeable, Hashable, Sendable {
         return true
     }
 
-    /// Settles an unreached entry and, like `tried`, the skipped entries before it. Returns whether anything changed.
+    /// Marks an entry as finished without any delivery attempt, together with the untried entries directly before it,
+    /// back to `first`. Returns whether anything changed.
     @discardableResult package mutating func pass(_ sequence: UInt64, from first: UInt64 = 1) -> Bool {
         reach(sequence, from: first)
     }
@@ -91,7 +96,8 @@ package struct Settled: Mergeable, Hashable, Sendable {
         var (i, j) = (0, 0)
         while i < open.count || j < other.open.count {
             if j == other.open.count || i < open.count && open[i].sequence < other.open[j].sequence {
-                // The entry is open only in this state. If `other` has reached it, `other` has settled it, so drop it.
+                // Only this replica lists the entry as in progress, so `other` has either not got to it yet or has
+                // finished it. Keep it only in the first case.
                 if other.next(from: open[i].sequence) == open[i].sequence { merged.append(open[i]) }
                 i += 1
             } else if i == open.count || other.open[j].sequence < open[i].sequence {
@@ -111,8 +117,8 @@ package struct Settled: Mergeable, Hashable, Sendable {
         return changed
     }
 
-    /// Settles the open entries that `other` has settled. Unlike `merge`, this leaves unreached entries alone. Returns
-    /// whether anything changed.
+    /// Marks as finished those entries that are in progress here and finished in `other`. Unlike `merge`, this does not
+    /// change entries that this replica has not got to yet. Returns whether anything changed.
     @discardableResult package mutating func prune(_ other: borrowing Settled) -> Bool {
         let before = open.count
         var kept: [Open] = []
@@ -170,7 +176,8 @@ extension Settled {
         var last: UInt64 = 0
         for at in 0..<(try cursor.count(bytes, limit: Self.maximumOpen)) {
             let (distance, length) = (try cursor.varint(bytes), try cursor.varint(bytes))
-            // Consecutive ranges must be separated by at least one reached entry.
+            // Reject ranges that are out of bounds, or that touch the previous range. The encoder never writes adjacent
+            // ranges.
             guard distance > (at == 0 ? 0 : 1), distance < through - last, length < through - last - distance else {
                 throw .badValue(field: "entries that were not reached")
             }

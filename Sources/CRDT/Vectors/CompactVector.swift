@@ -9,12 +9,12 @@
 /// |        | then for each log, by ascending prefix:                                                |
 /// | 1      | how many bytes of the replica id follow, 4 to 8                                        |
 /// | 4–8    | the most significant bytes of the replica id, big-endian                               |
-/// | varint | the last sequence number read                                                          |
+/// | varint | the last sequence number applied                                                       |
 ///
 /// **Prefixes.** Each replica id is truncated to the shortest prefix of at least four bytes that is unique in its
-/// vector. The receiving node may know other logs with the same prefix. It treats an entry as read only if it knows a
-/// matching log and has read *all* matching logs that far. An ambiguous prefix can therefore delay a request, but never
-/// release it early.
+/// vector. The receiving node may know other logs with the same prefix. It treats an entry as satisfied only if it
+/// knows a matching log and has applied *all* matching logs that far. An ambiguous prefix can therefore delay a
+/// request, but never release it early.
 ///
 /// **Size limit.** The text has at most 8 KiB, enough for about 680 logs. `shorten` omits logs from a longer vector,
 /// which gives up the guarantee for those logs only. Decoding rejects longer texts.
@@ -36,21 +36,23 @@ package struct CompactVector: Mergeable, Hashable, Sendable {
 
         package func matches(_ replica: ReplicaID) -> Bool { replica.rawValue & Self.mask(prefixBytes) == prefix }
 
-        /// Returns whether `vector` has a matching log and has read all matching logs up to `sequence`.
+        /// Returns whether a node with this version vector has applied the write that this entry refers to. Several
+        /// logs may share the id prefix, so at least one must match and all that match must have reached `sequence`.
         package func isRead(in vector: VersionVector) -> Bool {
             let logs = logs(in: vector)
             return !logs.isEmpty && logs.allSatisfy { $0.sequence >= sequence }
         }
 
-        /// Returns whether `vector` has read at least one matching log up to `sequence`.
+        /// Returns whether at least one log in `vector` has this entry's id prefix and has reached `sequence`.
         package func isReadSomewhere(in vector: VersionVector) -> Bool {
             logs(in: vector).contains { $0.sequence >= sequence }
         }
 
-        /// Returns whether `vector` has a matching log, at any position.
+        /// Returns whether any log in `vector` has this entry's id prefix, whatever its sequence number.
         package func isNamed(in vector: VersionVector) -> Bool { !logs(in: vector).isEmpty }
 
-        /// Returns the matching entries of `vector`, which are adjacent because it is sorted by replica id.
+        /// Returns the entries of `vector` whose replica ids start with `prefix`. They are adjacent, because the vector
+        /// is sorted by id.
         private func logs(in vector: VersionVector) -> ArraySlice<VersionVector.Entry> {
             let entries = vector.entries
             var (at, high) = (0, entries.count)
@@ -130,12 +132,12 @@ package struct CompactVector: Mergeable, Hashable, Sendable {
         return joined != entries
     }
 
-    /// Returns the entries that `vector` has not read yet.
+    /// Returns the entries whose sequence numbers `vector` has not reached yet.
     package func missing(from vector: VersionVector) -> CompactVector {
         CompactVector(entries.filter { !$0.isRead(in: vector) })
     }
 
-    /// Returns whether `vector` has read all entries.
+    /// Returns whether `vector` has reached the sequence numbers of all entries.
     package func isCovered(by vector: VersionVector) -> Bool { entries.allSatisfy { $0.isRead(in: vector) } }
 
     /// Splits the entries into those for which `isWanted` returns true, and the others.

@@ -1,5 +1,5 @@
-/// The highest sequence number that a replica has read from each log. Comparing two vectors shows which entries either
-/// side is missing.
+/// The highest sequence number that a replica has applied from each log. Comparing two vectors shows which entries
+/// either side is missing.
 ///
 /// Each replica numbers its writes from 1, and a log that is not listed counts as 0. See Parker et al., "Detection of
 /// Mutual Inconsistency in Distributed Systems" (IEEE TSE 1983).
@@ -8,7 +8,7 @@ public struct VersionVector: Mergeable, Hashable, Sendable {
     public struct Entry: Hashable, Sendable {
         /// The replica that writes the log.
         public let replica: ReplicaID
-        /// The last sequence number read, at least 1.
+        /// The sequence number of the last applied entry of that log, at least 1.
         public let sequence: UInt64
 
         /// Creates a position in the log of `replica`.
@@ -29,7 +29,7 @@ public struct VersionVector: Mergeable, Hashable, Sendable {
         entries = heads.filter { $0.value > 0 }.sorted { $0.key < $1.key }.map { Entry(replica: $0, sequence: $1) }
     }
 
-    /// The highest sequence number read from the log of `replica`, or 0.
+    /// The highest sequence number applied from the log of `replica`, or 0.
     public subscript(replica: ReplicaID) -> UInt64 {
         let at = index(of: replica)
         return at < entries.count && entries[at].replica == replica ? entries[at].sequence : 0
@@ -77,7 +77,8 @@ public struct VersionVector: Mergeable, Hashable, Sendable {
     /// A hash that is the same in every process, unlike `hashValue`.
     package var hash64: UInt64 { entries.reduce(0) { $0 &+ Self.hash64($1.replica, $1.sequence) } }
 
-    /// Returns one entry's term in `hash64`, so that callers can maintain the sum incrementally.
+    /// Returns the amount that one entry adds to `hash64`, which is a sum over all entries. Callers use it to update
+    /// that sum incrementally.
     package static func hash64(_ replica: ReplicaID, _ sequence: UInt64) -> UInt64 {
         sequence == 0 ? 0 : XXH64.avalanche(replica.rawValue ^ XXH64.avalanche(sequence))
     }

@@ -11,8 +11,9 @@ package struct BridgeFilter: Sendable {
 
     var eventFilters: [EventFilter] { topics.map { .topic($0) } + scopes.map { .scope($0) } }
 
-    /// Whether the event's topic or scope is shared. This follows the node's rule that an event with a `scope` is a
-    /// SEMP event even if it also has a topic. Nodes reject an event that has either field twice.
+    /// Returns whether the bridge forwards events with this topic or scope. An event that has both is matched by its
+    /// scope, because nodes treat it that way too. A sender cannot evade the check by repeating either field, because
+    /// nodes reject such an event.
     func includes(_ event: JSONValue) -> Bool {
         let isSEMP = event["scope"] != nil
         guard let address = event[isSEMP ? "scope" : "topic"]?.string else { return false }

@@ -8,15 +8,16 @@ import JSON
 /// the target together with the source's cursor, in one atomic request. After any outage it therefore resumes exactly
 /// where it stopped.
 package final class BridgeLane: Sendable {
-    /// The statuses that a retry cannot change, because they are about the event itself.
+    /// The HTTP statuses with which the target cluster rejects an event itself, so that a retry cannot succeed.
     private static let rejections = [400, 403, 409, 413, 422]
-    /// The shared context namespace for cursors. A key consists of the source cluster's name and the shared patterns.
+    /// The namespace of the target cluster's key-value store (shared context) in which the bridge saves its position in
+    /// the source's events. A key consists of the source cluster's name and the forwarded patterns.
     private static let namespace = "bridges"
     /// The limits of one batch.
     private static let maximumEvents = 500
     private static let maximumBytes = 2 << 20
-    /// How often an idle lane stores its cursor. Without that, the cursor would fall behind the source cluster's
-    /// retention.
+    /// How often the subscription's cursor is saved while there are no events to forward. Otherwise the saved cursor
+    /// would eventually point to log entries that the source cluster has already deleted.
     private static let idleInterval = Duration.seconds(60)
 
     private let source: BridgeEnd
@@ -32,8 +33,8 @@ package final class BridgeLane: Sendable {
 
     private func log(_ text: String) { printError(printable("\(source.name) → \(target.name): \(text)")) }
 
-    /// Forwards events until the task is cancelled. The client handles node failures. After any other error, the lane
-    /// starts again from its stored cursor.
+    /// Forwards events until the task is cancelled. The client handles node failures. After any other error, forwarding
+    /// resumes from the cursor that was last saved in the target cluster.
     package func run() async throws {
         var backoff = Backoff()
         while true {

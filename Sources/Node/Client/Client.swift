@@ -201,7 +201,8 @@ public struct Client: Sendable {
         switch error {
         case let error as ConnectionError: isIdempotent || !error.mayHaveBeenReceived
         case let error as APIError where error.status == 503 || error.code == "disk_full": true
-        // A rate limit ends by itself, unlike an exhausted budget.
+        // Retry a 429 only if it has `Retry-After`, as a rate limit does. Without that header it reports an exhausted
+        // budget, which waiting does not fix.
         case let error as APIError where error.status == 429: error.retryAfter != nil
         case let error as APIError: isIdempotent && [502, 504].contains(error.status) && error.code != "no_reply"
         default: false

@@ -9,7 +9,8 @@ struct ClockSet {
         let token: String
     }
 
-    /// Half of a node's limit for the header. Beyond it, the oldest tokens are dropped.
+    /// The maximum total size of the tokens, which is half of a node's limit for the `Hypha-Clock` header. Beyond it,
+    /// the oldest tokens are dropped.
     private static let maximumBytes = 4 << 10
 
     private(set) var entries: [Entry] = []
@@ -22,7 +23,8 @@ struct ClockSet {
         }
     }
 
-    /// Records the response to a request that carried `sent`.
+    /// Stores the `Hypha-Clock` token of a response, and drops the older tokens that it makes redundant. `sent` holds
+    /// the tokens that the request carried.
     mutating func update(with response: Client.Response, to sent: [Entry], isRead: Bool) {
         guard let token = response.clock else { return }
         if response.clockBehind == nil {

@@ -43,7 +43,8 @@ package actor Session {
         var early: [JSONValue] = []
         for _ in 0..<100_000 {
             let message = try await socket.receive()
-            // A new connection receives all SEMP events until the node has processed its first subscription.
+            // Skip events that are not part of the subscription. Until the node has processed the first subscription of
+            // a new connection, it sends all signal (SEMP) events by default, without a cursor.
             if message["type"] == "event", message["cursor"] == nil, message["group"] == nil { continue }
             try inspect(message, from: socket)
             if message["type"] == "subscribed" { return early }

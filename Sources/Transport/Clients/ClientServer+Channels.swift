@@ -53,8 +53,8 @@ extension ClientServer {
         connection.deadline = seconds + settings.closeSeconds
     }
 
-    /// Acknowledges `ClientHandler.overran` and lets the handler send again. Messages sent between the overrun and this
-    /// call are dropped.
+    /// Lets the handler send to a slow subscriber again, after `ClientHandler.overran` has reported that the subscriber
+    /// lost messages. Until this call, all messages to it are dropped.
     package func resumeSending(_ id: ConnectionID) { connection(id)?.isCutOff = false }
 
     /// Handles a slow subscriber: drops its unsent broadcasts and queues a call of `ClientHandler.overran`.
@@ -74,7 +74,7 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// Stops reading from a line-protocol connection, as backpressure. The caller must call `release` soon.
+    /// Stops reading from a line-protocol (NATS) connection, as backpressure. The caller must call `release` soon.
     package func hold(_ id: ConnectionID) { connection(id)?.isHeld = true }
 
     /// Resumes reading from a connection after `hold`.
@@ -161,7 +161,8 @@ extension ClientServer {
             isHeld: connection.isFull || !connection.output.isEmpty)
     }
 
-    /// Returns the channel's `Fanout` for this framing, creating it if necessary.
+    /// Returns the broadcast buffer (`Fanout`) of a channel for connections that use this framing, creating it if
+    /// necessary.
     private func fanout(_ index: UInt32, _ framing: Framing) -> Fanout {
         let base: Framing = framing.isStream ? .chunks : .frames
         let found: Fanout
@@ -202,8 +203,8 @@ extension ClientServer {
     private func broadcast(_ fanout: Fanout, _ bytes: RawSpan, _ mark: UInt64) {
         guard fanout.count > 0, bytes.byteCount > 0 || !fanout.ring.framing.isStream else { return }
         if !fanout.hasCapacity(forMessage: bytes.byteCount) {
-            // Flush all connections and not only this channel, because a member with pending direct output cannot drain
-            // the ring.
+            // The channel's ring buffer is full, so try to free space by writing to the sockets. Flush all output and
+            // not only the broadcasts: a subscriber is sent no broadcasts while other output is queued for it.
             flushAll()
             if !fanout.hasCapacity(forMessage: bytes.byteCount) {
                 fanout.findSlow(beforeMessage: bytes.byteCount, into: &report)
@@ -237,7 +238,8 @@ extension ClientServer {
         }
     }
 
-    /// Updates the counters after a channel flush, and handles the members that were full, failed or too slow.
+    /// Updates the counters after broadcasts were written, and handles the subscribers whose sockets were full or
+    /// failed, or that have fallen too far behind.
     func handleFlushReport() {
         guard !report.isEmpty || report.sends > 0 else { return }
         let found = report

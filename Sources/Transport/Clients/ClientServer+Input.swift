@@ -122,8 +122,8 @@ extension ClientServer {
         markDirty(connection)
     }
 
-    /// Processes input. Returns the number of bytes consumed, and a later range that holds already decoded chunks and
-    /// can be discarded.
+    /// Processes input. Returns the number of bytes consumed at the start of `bytes`, and a further range that the
+    /// caller can discard because it holds HTTP chunks that the parser has already copied.
     private func process(
         _ connection: ClientConnection, _ bytes: UnsafeMutableRawBufferPointer
     ) -> (used: Int, drop: Range<Int>) {
@@ -139,7 +139,8 @@ extension ClientServer {
         case .lines:
             guard !connection.isHeld, !mustYield(connection) else { break }
             used = handler.received(connection.id, UnsafeRawBufferPointer(bytes).bytes)
-            // The handler stops early when the iteration is overdue, so queue the connection for the remaining input.
+            // The handler leaves input unconsumed if this loop iteration has run too long. In that case, queue the
+            // connection so that a later iteration processes the rest.
             if used > 0, used < bytes.count { _ = mustYield(connection) }
         case .http, .eventStream, .finishing, .lingering: used = bytes.count
         }
@@ -152,7 +153,8 @@ extension ClientServer {
         let handler = handler
         reading: while connection.phase == .http, used < bytes.count {
             if connection.output.count > settings.unsentBytes { break }
-            // Pipelined requests need not yield, because the handler only queues them.
+            // Defer the connection if this loop iteration has run too long. A request that is pipelined after an
+            // unanswered one is exempt: the handler only queues it, which is cheap.
             if !connection.isWaiting, mustYield(connection) { break }
             let rest = UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes
             let known = connection.parser.isAtStart ? heads.head(of: rest) : nil
@@ -167,7 +169,8 @@ extension ClientServer {
             switch connection.parser.read(rest, limits: settings.request) {
             case .needMore where connection.requestStart == 0 && Links.isFrame(rest),
                 .refused where connection.requestStart == 0 && Links.isFrame(rest):
-                // A peer has connected to the client port. It is waiting for a reply and will never complete a request.
+                // The input is a frame of the peer protocol, so another node has dialled the HTTP port by mistake.
+                // Reject it now, because that node waits for a reply and will never complete an HTTP request.
                 if let remote = SocketAddress.remote(of: connection.descriptor) { handler.receivedPeerFrame(remote) }
                 refuse(connection, .badMethod)
                 used = bytes.count
@@ -183,8 +186,8 @@ extension ClientServer {
                 }
                 return drop.isEmpty ? used..<used : used + drop.lowerBound..<used + drop.upperBound
             case .request where connection.isWaiting && !heads.contains(connection.parser.head.serial):
-                // The head was evicted from the cache while the body arrived. Parse the request again after the earlier
-                // responses.
+                // Pipelining was allowed for a cached request head, but that head was evicted from the cache while the
+                // body arrived. Parse this request again once the earlier ones have their responses.
                 connection.requestStart = 0
                 connection.parser.reset()
                 break reading

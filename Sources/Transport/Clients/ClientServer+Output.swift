@@ -162,7 +162,7 @@ extension ClientServer {
         dirty.append(Int32(connection.id.slot))
     }
 
-    /// Flushes the direct output of all connections, then the channels.
+    /// Writes all pending output to the sockets: first each connection's own buffer, then the broadcasts.
     func flushAll() {
         if !dirty.isEmpty {
             let count = dirty.count
@@ -196,8 +196,8 @@ extension ClientServer {
                 switch connection.phase {
                 case .http: connection.lastActivity = seconds
                 case .finishing: connection.deadline = seconds + settings.closeSeconds
-                // A successful write does not show that a subscriber is alive, because the kernel also buffers data for
-                // a dead client.
+                // Do not count the write as activity. It does not show that the client is alive, because the kernel
+                // also accepts data for a dead one.
                 case .webSocket, .lines, .eventStream, .closing, .lingering: break
                 }
             }

@@ -45,8 +45,8 @@ package final class ClientServer: EventHandler, LoopObserver {
     var heads = HeadCache()
     /// The queue of connections whose input was deferred, each with the start time of the iteration that deferred it.
     var yielding: [(id: ConnectionID, turn: UInt64)] = []
-    /// The deferred connection that is being served. If `isFirst` is set, it may process one request even if the
-    /// iteration is overdue.
+    /// The connection from the `yielding` queue whose input is being processed now. If `isFirst` is set, it may process
+    /// one request even if the loop iteration has used up its time, so that the queue always advances.
     var continuing: (id: ConnectionID, isFirst: Bool)?
     private var counts = TransportCounters()
 
@@ -54,7 +54,8 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// none) and status. `since` is the start of the loop iteration in which their requests arrived. It must not call
     /// the server.
     package var onResponses: ((_ route: UInt8, _ status: UInt16, _ since: UInt64, _ count: UInt64) -> Void)?
-    /// The current run of similar responses, not yet reported to `onResponses`.
+    /// Consecutive responses with the same route, status and start time, which are counted here and then reported to
+    /// `onResponses` in one call.
     private var responses: (route: UInt8, status: UInt16, since: UInt64, count: UInt64) = (0, 0, 0, 0)
 
     /// Creates a server that is not listening yet. The caller must keep `handler` alive.
@@ -98,8 +99,9 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// Allows further requests with the same request line and headers to reach the handler before this one has its
     /// response. The handler must then respond to them in order. Also sets the metrics label.
     ///
-    /// Returns false and does nothing for a spare or TLS connection, or if `isLocal` does not match the connection,
-    /// because the head alone does not determine how such a request is handled.
+    /// Returns false and does nothing if the connection uses TLS, was accepted beyond the connection limit, or differs
+    /// from `isLocal` in whether it comes from loopback. Handling such a request depends on the connection and not only
+    /// on the headers.
     package func allowPipelining(_ id: ConnectionID, _ head: HTTPRequestHead, label: UInt8, isLocal: Bool) -> Bool {
         guard let connection = connection(id), !connection.isSpare, !connection.isSecured, connection.isLocal == isLocal
         else { return false }
@@ -260,8 +262,9 @@ package final class ClientServer: EventHandler, LoopObserver {
         connection(id).flatMap { SocketAddress.local(of: $0.descriptor) }?.isLoopback ?? false
     }
 
-    /// If all spare slots are in use, closes the oldest spare connection that has not sent a request. A health check
-    /// sends its request immediately, so it is unlikely to be evicted.
+    /// Makes space for one more connection beyond the connection limit. If all `spareConnections` are in use, closes
+    /// the oldest of them that has not sent a request. They are meant for health checks, which send their request
+    /// immediately and so are unlikely to be closed.
     private func evictIdleSpare() {
         spares.removeAll { connection($0) == nil }
         guard spares.count >= settings.spareConnections else { return }

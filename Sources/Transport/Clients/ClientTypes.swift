@@ -47,11 +47,12 @@ package protocol ClientHandler: AnyObject {
     /// A subscriber fell more than `ClientSettings.subscriberBytes` behind. It was removed from its channel and its
     /// pending broadcasts were dropped.
     ///
-    /// `mark` belongs to the last broadcast that it receives, and is nil if it received none on this channel. Further
-    /// messages are dropped until `resumeSending`, or permanently if its direct output exceeded the limit.
+    /// `mark` is the tag that was passed to `broadcast` with the last message that the subscriber receives. It is nil
+    /// if it received none on this channel. Further messages are dropped until `resumeSending`, or permanently if its
+    /// direct output exceeded the limit.
     func overran(_ connection: ConnectionID, mark: UInt64?)
-    /// Called after `notify`, once everything that was sent or broadcast before that call has been written to the
-    /// socket.
+    /// Called once for a `ClientServer.notify` request, when everything that was sent or broadcast to the connection
+    /// before that request has been written to the socket.
     func emptied(_ connection: ConnectionID)
     /// The server has just delivered requests that it had buffered earlier. This can happen after
     /// `EventLoop.onTurnEnd`, so a handler that batches requests until that callback must process its batch now.
@@ -178,9 +179,10 @@ final class ClientConnection {
     /// The number of requests that await a response from the handler. This exceeds 1 only after `allowPipelining`.
     var waiting = 0
     var isWaiting: Bool { waiting > 0 }
-    /// The `HTTPRequestHead.serial` of the head for which pipelining is allowed, or 0 if it is not allowed.
+    /// Identifies the request line and headers (by `HTTPRequestHead.serial`) that further requests must repeat in order
+    /// to be handled before the earlier ones have their responses. 0 if pipelining is not allowed.
     var orderedHead: UInt64 = 0
-    /// The label of the current request from `setMetricsLabel`, or 0.
+    /// The route of the current request as a label for metrics, or 0 if the handler has not set one.
     var route: UInt8 = 0
     /// The start of the iteration in which the request became complete, in microseconds of the loop's clock.
     var requestedAt: UInt64 = 0
@@ -201,18 +203,20 @@ final class ClientConnection {
     var wasPinged = false
     /// How messages are framed. Nil while the connection carries plain HTTP requests.
     var framing: Framing?
-    /// Whether a `notify` is outstanding.
+    /// Whether the handler has requested a call of `emptied` once this connection's pending output has been written.
     var wantsNotice = false
-    /// Whether the direct output exceeded `subscriberBytes`. All further messages are then dropped.
+    /// Whether the messages queued for this connection alone, not counting broadcasts, have exceeded `subscriberBytes`.
+    /// All further messages are then dropped.
     var hasOverrun = false
     /// Set from the moment a slow subscriber is dropped until `resumeSending`. Messages are discarded meanwhile,
     /// because the handler does not know yet that the client has missed some.
     var isCutOff = false
     /// Whether reading is paused by `ClientServer.hold`.
     var isHeld = false
-    /// Whether the client speaks a line protocol. HTTP/1.0 event streams also use bare framing, and are excluded.
+    /// Whether the client speaks a line protocol such as NATS. Unframed output alone does not show that, because event
+    /// streams over HTTP/1.0 are unframed too.
     var isLineProtocol: Bool { framing == .bare && !isHTTP10 }
-    /// Whether this is one of the `ClientSettings.spareConnections`.
+    /// Whether the connection was accepted beyond the connection limit, for one request only.
     var isSpare = false
     /// Whether the client uses TLS.
     var isSecured = false
@@ -229,10 +233,10 @@ final class ClientConnection {
     var isHTTP10 = false
     /// The number of the subscribed channel, or -1.
     var channel: Int32 = -1
-    /// The connection's index in `fanout`.
+    /// The connection's index among the subscribers of its broadcast channel (`fanout`).
     var member: Int32 = -1
     var fanout: Fanout?
-    /// The channel's ring position when the connection joined.
+    /// The write position of the broadcast channel's ring buffer when this connection subscribed.
     var joinedAt: UInt64 = 0
     /// The code to pass to `ClientHandler.closed`.
     var closeCode: UInt16 = 1006
@@ -241,7 +245,7 @@ final class ClientConnection {
     /// The time from which the current request's timeout is measured, or 0 between requests. It starts at the first
     /// byte, and moves forward as the body arrives (see `ClientServer.timeoutError`).
     var requestStart: UInt32 = 0
-    /// The number of request bytes for which `requestStart` has already been moved forward.
+    /// The number of request bytes that have already extended the request's timeout, by moving `requestStart` forward.
     var creditedBytes = 0
     /// When to stop waiting for a closing connection, in seconds of the loop's clock.
     var deadline: UInt32 = .max

@@ -11,11 +11,13 @@ final class Fanout {
         let descriptor: Int32
         /// The connection's index in `ClientServer.connections`.
         let slot: Int32
-        /// Whether `flush` skips this member, because its socket is full or its direct output must go first.
+        /// Whether broadcasts to this subscriber are paused, because its socket is full or because output queued for it
+        /// alone must be sent first.
         var isHeld: Bool
     }
 
-    /// The outcome of a flush, with the connection slots that need the server's attention.
+    /// The outcome of writing broadcasts. The arrays hold the indices of the connections whose sockets were full, whose
+    /// writes failed, or that have fallen too far behind.
     struct FlushReport {
         var full: [Int32] = []
         var failed: [Int32] = []
@@ -30,7 +32,7 @@ final class Fanout {
     private(set) var count = 0
     private var members: UnsafeMutablePointer<Member>
     private var capacity = 16
-    /// The maximum lag of a member, in bytes.
+    /// How many unsent bytes a subscriber may have before it is dropped as too slow.
     private let budget: Int
 
     /// A companion channel for HTTP/1.0 members, which need the same messages without chunk framing.
@@ -82,7 +84,8 @@ final class Fanout {
     func setHeld(_ index: Int32, _ isHeld: Bool) { members[checked(index)].isHeld = isHeld }
     func hasPendingFrames(_ index: Int32) -> Bool { members[checked(index)].reader.position < ring.head }
 
-    /// Moves the rest of a partly sent frame to `buffer`, so that direct output can follow at a frame boundary.
+    /// Moves the rest of a partly sent broadcast frame to the subscriber's own output `buffer`, so that anything
+    /// appended to that buffer does not land in the middle of the frame.
     func takeFrameRest(_ index: Int32, into buffer: inout ByteBuffer) {
         let at = checked(index)
         guard members[at].reader.isInsideFrame else { return }
@@ -107,15 +110,15 @@ final class Fanout {
 
     func append(_ payload: borrowing RawSpan, mark: UInt64) { ring.append(payload, mark: mark) }
 
-    /// Returns the mark of the last frame that was sent to the member, or nil if it has been sent none after the ring
-    /// position `start`. A partly sent frame counts, because it will be completed.
+    /// Returns the tag (`mark`) that was passed to `broadcast` with the last message sent to a subscriber, or nil if
+    /// none was sent after the ring position `start`. A partly sent message counts, because it will be completed.
     func mark(_ index: Int32, behind start: UInt64) -> UInt64? {
         let boundary = members[checked(index)].reader.boundary
         return boundary > start ? ring.mark(endingAt: boundary) : nil
     }
 
-    /// Reports the members that another message of this length would put over the budget. The caller must remove them
-    /// and then call `release`.
+    /// Reports the subscribers whose unsent bytes would exceed `budget` with another message of this length. The caller
+    /// must remove them and then call `release`.
     func findSlow(beforeMessage length: Int, into report: inout FlushReport) {
         let limit = max(0, budget - ring.framing.size(ofMessage: length))
         guard ring.held > limit else { return }
@@ -131,7 +134,7 @@ final class Fanout {
         ring.release(upTo: least)
     }
 
-    /// Sends all unsent frames to every member that is not held, with one system call for each.
+    /// Sends all unsent frames to every subscriber that is not paused, with one system call for each.
     func flush(into report: inout FlushReport) {
         let head = ring.head
         var least = head

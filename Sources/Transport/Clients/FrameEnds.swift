@@ -1,4 +1,5 @@
-/// The end position and the mark of each frame in a `FrameRing`, oldest first.
+/// For each frame in a `FrameRing`, oldest first: its end position and its mark, an opaque tag from the sender such as
+/// a log position.
 ///
 /// Each frame takes 16 bytes. Released entries are removed in batches, which makes releasing take amortized constant
 /// time.
@@ -10,7 +11,8 @@ struct FrameEnds {
 
     private var entries: [Entry] = []
     private var first = 0
-    /// The most recently released frame. Its mark is kept for members that have read exactly up to it.
+    /// The most recently discarded frame. It is kept so that its tag (`mark`) can still be reported for a subscriber
+    /// that has been sent nothing since.
     private var released = Entry(end: 0, mark: 0)
 
     var count: Int { entries.count - first }
@@ -51,7 +53,7 @@ struct FrameEnds {
         return at < entries.count && released.end < position ? entries[at].end : position
     }
 
-    /// The mark of the frame that ends at `boundary`; nil if none does.
+    /// Returns the sender's tag for the frame that ends at `boundary`, or nil if no frame ends there.
     func mark(endingAt boundary: UInt64) -> UInt64? {
         if boundary == released.end { return boundary == 0 ? nil : released.mark }
         let at = index(endingFrom: boundary)

@@ -121,8 +121,8 @@ struct FrameRing: ~Copyable {
     /// Rounds `position` up to the next frame boundary.
     func frameEnd(around position: UInt64) -> UInt64 { ends.end(around: position) }
 
-    /// Returns the mark of the frame that ends at `boundary`, or nil if none does. `boundary` must not be before
-    /// `tail`.
+    /// Returns the sender's tag for the frame that ends at `boundary`, or nil if none does. `boundary` must not be
+    /// before `tail`.
     func mark(endingAt boundary: UInt64) -> UInt64? { ends.mark(endingAt: boundary) }
 }
 

@@ -16,8 +16,8 @@ enum Framing: UInt8 {
         }
     }
 
-    /// Whether this is a byte stream. Chunked and bare streams can share a channel, because the handler does not
-    /// distinguish HTTP versions.
+    /// Whether the output is a plain byte stream, with or without HTTP chunks, as opposed to WebSocket frames. Both
+    /// kinds of stream can subscribe to the same broadcast channel.
     var isStream: Bool { self != .frames }
 }
 

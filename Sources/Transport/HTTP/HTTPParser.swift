@@ -162,7 +162,8 @@ public struct HTTPParser: Sendable {
     }
 }
 
-/// Parses a complete head. It has no state, so no pointer outlives a call.
+/// Parses the request line and headers once they have arrived in full. It keeps no state, so its raw pointers never
+/// outlive a call.
 private enum HeadReader {
     /// `end` is the offset of the empty line. The caller has checked that all earlier lines end with CR LF.
     static func read(_ base: ByteScan.Base, to end: Int, into head: inout HTTPRequestHead) throws(HTTPRequestError) {
@@ -298,7 +299,8 @@ private enum HeadReader {
             head.contentType = HeadSlice(value)
         case 14 where isNamed("content-length"): try contentLength(base, value, into: &head)
         case 17 where isNamed("transfer-encoding"):
-            // Accept only a single coding, because implementations disagree on how to interpret several.
+            // Accept only a single `Transfer-Encoding: chunked`. Servers and proxies disagree on how to interpret
+            // several codings, which allows request smuggling.
             guard !head.flags.contains(.hasTransferEncoding), ByteScan.equalsIgnoringCase(base, value, "chunked") else {
                 throw .unknownCoding
             }
@@ -337,7 +339,8 @@ private enum HeadReader {
         }
         head.flags.insert(.hasLength)
         head.lengthDigits = HeadSlice(value)
-        // Clamping is safe, because a longer body exceeds any practical limit.
+        // Clamp the length to 32 bits. A larger value exceeds any practical body limit, so the request is rejected
+        // either way.
         head.contentLength = UInt32(clamping: length)
     }
 }

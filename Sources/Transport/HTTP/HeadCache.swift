@@ -63,8 +63,8 @@ struct HeadCache: ~Copyable {
 
     /// Caches a head that was parsed from the start of `bytes`, evicting the oldest one.
     mutating func note(_ head: HTTPRequestHead, _ bytes: RawSpan) {
-        // Skip heads with `Expect`, whose effect depends on the content length, and heads whose length or size is too
-        // large.
+        // Do not cache a head that is too large, or whose `Content-Length` has nine or more digits. Also skip heads
+        // with `Expect`: its effect depends on the content length, which may differ when the head is reused.
         guard !head.flags.contains(.hasExpectation), head.lengthDigits.range.count < 9, head.end <= Self.slotBytes
         else {
             return

@@ -62,7 +62,7 @@ package struct LinkSettings: Sendable {
 
 /// Statistics of `Links`. They are totals since startup, except for `open`.
 package struct LinkCounters: Equatable, Sendable {
-    /// Currently connected links, including those in the handshake.
+    /// The TCP connections to peers that are open now, including those still in the TLS handshake.
     package var open = 0
     package var dialsFailed = 0
     /// Inbound connections rejected because of a limit or a system error.

@@ -44,7 +44,8 @@ package final class Links: EventHandler, LoopObserver {
         let descriptor: Int32
         let remote: SocketAddress
         let dialled: SocketAddress?
-        /// Selects the keys to dial with. See `LinkKey.realm`.
+        /// Selects the keys to dial with when several clusters, such as those of tenants, share a port. Empty for the
+        /// node's own cluster.
         let realm: String
         var phase: Phase
         var input = ByteBuffer()
@@ -57,7 +58,8 @@ package final class Links: EventHandler, LoopObserver {
         var isFull = false
         var isDirty = false
         var isDead = false
-        /// Whether `linkDrained` is due once the pending output is small enough.
+        /// Whether to call `LinksHandler.linkDrained` once the pending output has fallen below
+        /// `LinkSettings.drainedBytes`.
         var needsDrainedCall = false
         /// The timeout of the dial, handshake or hang-up in progress, in microseconds of the loop's clock.
         var deadline = UInt64.max
@@ -169,8 +171,8 @@ package final class Links: EventHandler, LoopObserver {
         }
     }
 
-    /// Guesses whether `bytes` starts with a link frame instead of text. The high byte of a first frame's length is
-    /// always zero.
+    /// Guesses whether `bytes` starts with a frame of the peer protocol instead of text such as HTTP. A frame starts
+    /// with a 4-byte little-endian length, and a first frame is small, so its fourth byte is zero.
     static func isFrame(_ bytes: RawSpan) -> Bool {
         bytes.byteCount > 4 && bytes.unsafeLoad(fromByteOffset: 3, as: UInt8.self) == 0
     }
@@ -229,8 +231,8 @@ package final class Links: EventHandler, LoopObserver {
 
     // MARK: Dialling, writing and closing
 
-    /// Connects to `address`, trying each key of `realm` in order. The result is reported later by `linkOpened` or
-    /// `dialFailed`.
+    /// Connects to `address`, trying in order each pre-shared key of the cluster that `realm` names (by default, the
+    /// node's own). The result is reported later by `linkOpened` or `dialFailed`.
     package func dial(_ address: SocketAddress, realm: String = "") { dial(address, realm, keysTried: 0) }
 
     private func dial(_ address: SocketAddress, _ realm: String, keysTried: Int) {
@@ -583,7 +585,8 @@ package final class Links: EventHandler, LoopObserver {
             counts.dialsFailed += 1
             handler.dialFailed(address, realm: link.realm, isRefused: false)
         case (.handshake, let address?):
-            // Try the next key, because either node may have been offline during a key rotation.
+            // Dial again with the next key. The two nodes may share only an older key, if one of them was offline
+            // during a key rotation.
             let tried = link.keysTried + 1
             let isOptional = (security?.isOptional ?? false) && link.realm.isEmpty
             if tried < keys(link).count + (isOptional ? 1 : 0) { return dial(address, link.realm, keysTried: tried) }

@@ -46,7 +46,8 @@ public final class EventLoop {
             if descriptor < 0 { throw .system(call: "eventfd", code: errno) }
         }
 
-        /// Interrupts the loop's wait and makes it call ``EventLoop/onWake``. Calls before the next turn are coalesced.
+        /// Interrupts the loop's wait and makes it call ``EventLoop/onWake``. Calls before the next loop iteration are
+        /// coalesced.
         public func wake() {
             var one: UInt64 = 1
             _ = write(descriptor, &one, 8)
@@ -76,20 +77,21 @@ public final class EventLoop {
 
     /// The handle that other threads use to wake this loop.
     public let waker: Waker
-    /// The time at which the current turn stopped waiting, in microseconds of the loop's clock.
+    /// The time at which the current loop iteration began, after its wait for events, in microseconds of the loop's
+    /// clock.
     public private(set) var now: UInt64
-    /// The number of turns so far.
+    /// The number of loop iterations so far.
     package private(set) var turns = 0
-    /// Whether no descriptor was ready in this turn.
+    /// Whether no descriptor was ready in this loop iteration.
     private(set) var isIdle = true
     /// When to call ``onDeadline``, in microseconds of the loop's clock. It is reset to `.max`, meaning never, before
     /// the call. The loop waits in whole milliseconds.
     public var deadline = UInt64.max
     /// Called with ``now`` once ``deadline`` has passed. Set a new deadline here for a repeating timer.
     public var onDeadline: ((_ now: UInt64) -> Void)?
-    /// Called with ``now`` in every turn, after the event handlers and ``onDeadline``.
+    /// Called with ``now`` in every loop iteration, after the event handlers and ``onDeadline``.
     public var onTurnEnd: ((_ now: UInt64) -> Void)?
-    /// Called after each turn with its duration in microseconds, excluding the wait for events.
+    /// Called after each loop iteration with its duration in microseconds, excluding the wait for events.
     package var onTurnMeasured: ((_ took: UInt64) -> Void)?
     /// Called on the loop's thread after ``Waker/wake()``.
     public var onWake: (() -> Void)?
@@ -146,7 +148,7 @@ public final class EventLoop {
         precondition(code == 0, "epoll_ctl refused descriptor \(descriptor) with error \(errno): it is not registered")
     }
 
-    /// Stops watching a descriptor, and discards its undelivered events of the current turn.
+    /// Stops watching a descriptor, and discards its undelivered events of the current loop iteration.
     public func deregister(_ descriptor: Int32) {
         let at = Int(descriptor)
         guard at < entries.count, entries[at].handler != nil else { return }
@@ -161,7 +163,8 @@ public final class EventLoop {
         return epoll_ctl(epoll, operation, descriptor, &event)
     }
 
-    /// Retains an observer and calls it at the end of every turn, after `onTurnEnd` and the observers added earlier.
+    /// Retains an observer and calls it at the end of every loop iteration, after `onTurnEnd` and the observers added
+    /// earlier.
     package func add(_ part: any LoopObserver) { parts.append(part) }
 
     package func remove(_ part: any LoopObserver) { parts.removeAll { $0 === part } }
@@ -178,26 +181,27 @@ public final class EventLoop {
 
     // MARK: Turns
 
-    /// Runs turns until ``stop()`` is called.
+    /// Runs the loop until ``stop()`` is called.
     public func run() {
         isStopping = false
         while !isStopping { turn() }
     }
 
-    /// Refreshes `now` after lengthy work outside a turn.
+    /// Reads the clock into `now`. Call it after lengthy work outside a loop iteration.
     package func updateClock() { now = clock() }
 
-    /// Whether the current turn has run for more than 50 ms, so that deferrable work should wait for the next one.
+    /// Whether the current loop iteration has run for more than 50 ms, so that deferrable work should wait for the next
+    /// one.
     package var isOverdue: Bool { clock() &- now > Self.turnMicroseconds }
     private static let turnMicroseconds: UInt64 = 50_000
 
-    /// Makes ``run()`` return after the current turn.
+    /// Makes ``run()`` return after the current loop iteration.
     public func stop() { isStopping = true }
 
-    /// Returns the duration of the longest turn in the last ten seconds, in microseconds.
+    /// Returns the duration of the longest loop iteration in the last ten seconds, in microseconds.
     package func longestTurn() -> UInt64 { lag.longest(now: now) }
 
-    /// Runs one turn, waiting for events until the next deadline but at most `microseconds`.
+    /// Runs one loop iteration, waiting for events until the next deadline but at most `microseconds`.
     public func turn(waitingAtMost microseconds: UInt64 = .max) {
         let before = clock()
         var until = min(deadline, microseconds > .max - before ? .max : before + microseconds)

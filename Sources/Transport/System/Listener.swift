@@ -3,8 +3,9 @@ import Glibc
 
 /// A non-blocking TCP listening socket that is served by an ``EventLoop``.
 ///
-/// It accepts at most 128 connections per turn, so that a burst of new clients cannot starve existing ones. When the
-/// process runs out of descriptors or memory, it pauses for 100 ms and leaves new connections in the kernel's backlog.
+/// It accepts at most 128 connections per loop iteration, so that a burst of new clients cannot starve existing ones.
+/// When the process runs out of descriptors or memory, it pauses for 100 ms and leaves new connections in the kernel's
+/// backlog.
 public final class Listener: EventHandler, LoopObserver {
     private static let maximumBatch = 128
     private static let pauseMicroseconds: UInt64 = 100_000
@@ -12,7 +13,7 @@ public final class Listener: EventHandler, LoopObserver {
     private let loop: EventLoop
     private let descriptor: FileDescriptor
     private let accepted: (consuming FileDescriptor, SocketAddress?) -> Void
-    /// The maximum number of connections accepted per turn.
+    /// The maximum number of connections accepted per loop iteration.
     private var batch = Listener.maximumBatch
     /// The number of failed accept(2) calls.
     public private(set) var errors = 0
@@ -49,8 +50,8 @@ public final class Listener: EventHandler, LoopObserver {
         loop.add(self)
     }
 
-    /// Shares the socket of a listener that runs on another thread. Both then accept one connection per turn, to spread
-    /// the load.
+    /// Shares the socket of a listener that runs on another thread. Both then accept one connection per loop iteration,
+    /// to spread the load.
     init(
         _ loop: EventLoop, sharingWith other: Listener,
         accepted: @escaping (_ descriptor: consuming FileDescriptor, _ remote: SocketAddress?) -> Void
@@ -81,13 +82,15 @@ public final class Listener: EventHandler, LoopObserver {
             switch errno {
             case EAGAIN: return
             case EMFILE, ENFILE, ENOBUFS, ENOMEM:
-                // The connection stays in the backlog, so without a pause epoll would report it again immediately.
+                // Stop accepting for a moment. The connection that could not be accepted stays in the kernel's backlog,
+                // so epoll would otherwise report it again immediately and the loop would spin.
                 errors += 1
                 loop.watch(descriptor.raw, for: [])
                 deadline = loop.now + Self.pauseMicroseconds
                 return
             default:
-                // For example, the client reset the connection while it was in the backlog. See accept(2).
+                // Only this connection failed, for example because the client reset it while it was in the backlog (see
+                // accept(2)). Continue with the next one.
                 errors += 1
             }
         }

@@ -97,8 +97,8 @@ package struct CertificateAuthority {
             signer: key, issuer: certificate,
             [
                 (87, "critical,CA:FALSE"), (83, "critical,digitalSignature"), (126, "clientAuth"),  // NID_ext_key_usage
-                // Without a DNS name here, OpenSSL would apply the name constraints to a subject such as
-                // `ada.lovelace`.
+                // Add a placeholder DNS name. Without one, OpenSSL would treat a subject such as `ada.lovelace` as a
+                // host name, and reject it under the CA's name constraints.
                 (85, "DNS:client.hypha.internal"),  // NID_subject_alt_name
                 (82, "hash"), (90, "keyid:always"),
             ])

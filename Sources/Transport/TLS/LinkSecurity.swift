@@ -4,7 +4,8 @@ package struct LinkKey: Equatable, Sendable {
     package let name: String
     /// The 32 secret bytes.
     package let secret: [UInt8]
-    /// Separates the clusters that share a port, such as those of tenants. Empty for the node's own cluster.
+    /// The cluster that this key belongs to when several clusters, such as those of tenants, share a port. Empty for
+    /// the node's own cluster.
     package let realm: String
 
     package init(name: String, secret: [UInt8], realm: String = "") {
@@ -55,7 +56,8 @@ package final class LinkSecurity {
         let context = library.SSL_CTX_new(library.TLS_method())
         let isReady =
             library.SSL_CTX_ctrl(context, 123, 0x0304, nil) == 1  // SSL_CTX_set_min_proto_version: TLS 1.3
-            // An external PSK is tied to SHA-256. A server that chose a suite with another hash would ignore the key.
+            // Allow only a cipher suite with SHA-256, the hash that the pre-shared keys are tied to. A server that
+            // chose a suite with another hash would ignore the key.
             && library.SSL_CTX_set_ciphersuites(context, "TLS_AES_128_GCM_SHA256") == 1
         precondition(isReady, "this OpenSSL has no TLS 1.3: \(library.takeError())")
         _ = library.SSL_CTX_set_options(context, 1 << 14)  // SSL_OP_NO_TICKET: links are never resumed

@@ -50,7 +50,7 @@ final class TLSProxy: EventHandler, LoopObserver {
     private let adopt: (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> Bool
     private var clients: [Client?] = []
     private var freeSlots: [Int] = []
-    /// The slots of clients with a handshake in progress, oldest first.
+    /// The indices in `clients` of those with a handshake in progress, oldest first.
     private var handshakes: [Int] = []
     private let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
     private let plain = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
@@ -115,7 +115,7 @@ final class TLSProxy: EventHandler, LoopObserver {
 
     // MARK: - Event loop callbacks
 
-    /// No client's deadline is earlier than this.
+    /// The earliest time at which a client may time out, in microseconds of the loop's clock.
     private(set) var deadline = UInt64.max
 
     func endTurn(now: UInt64) {

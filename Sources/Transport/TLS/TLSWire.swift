@@ -20,7 +20,7 @@ final class TLSWire {
     /// The encrypted bytes written to the socket so far.
     private(set) var bytesSent = 0
 
-    /// The wire writes to `descriptor` but does not own it.
+    /// Encrypted output is written to the socket `descriptor`. The caller remains responsible for closing it.
     init(_ library: OpenSSL, descriptor: Int32) { (self.library, self.descriptor) = (library, descriptor) }
 
     /// Received bytes that OpenSSL has not read yet.
@@ -84,7 +84,8 @@ final class TLSWire {
     /// BIO_FLAGS_SHOULD_RETRY with BIO_FLAGS_READ or BIO_FLAGS_WRITE.
     private enum Retry: Int32 { case reading = 0x9, writing = 0xa }
 
-    /// Runs a read or write callback on the wire that belongs to `bio`. A nil result makes OpenSSL retry later.
+    /// Runs one of OpenSSL's read or write callbacks on the `TLSWire` that belongs to `bio`. If `body` returns nil,
+    /// OpenSSL is told to retry later.
     private static func transfer(_ bio: OpaquePointer?, _ retry: Retry, _ body: (TLSWire) -> Int?) -> Int32 {
         guard let library = try? OpenSSL.shared.get(), let wire = library.BIO_get_data(bio) else { return -1 }
         library.BIO_clear_flags(bio, Retry.reading.rawValue | Retry.writing.rawValue)

@@ -7,12 +7,13 @@
 //     await cluster.publish("jobs.build", "requested", { target: "docs" });
 //     for await (const event of cluster.events("jobs.>")) console.log(event.type, event.data);
 //
-// If a node is gone, the next one is asked, and streams go on where they were. What is sent twice for that reason counts once.
+// When a node fails, the client retries at the next one, and event streams resume where they stopped. Events, tasks and
+// messages carry ids, so a retry does not create them twice.
 
 const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));
 const encode = encodeURIComponent;
 
-/** A node understood the request and refused it. The message says why, and what to do. */
+/** An error response from a node, with its HTTP status and the node's explanation. */
 export class Refused extends Error {
   constructor(status, message) {
     super(message);
@@ -20,7 +21,7 @@ export class Refused extends Error {
   }
 }
 
-/** A cluster, through whichever of its nodes answers. */
+/** A client of a cluster. It uses one node until that node fails, and then moves to the next. */
 export class Hypha {
   #clocks = [];
 
@@ -29,7 +30,7 @@ export class Hypha {
     Object.assign(this, { agent, token, patienceMs });
   }
 
-  /** Asks for any path of the API, and gives the JSON of the answer. It has to be the same when it is done twice. */
+  /** Sends a request to any API path and returns the response's JSON. It may be retried, so it must be idempotent. */
   async request(method, path, body, query = {}) {
     const wanted = new URLSearchParams(Object.entries(query).filter(([, value]) => value != null));
     const url = path + (wanted.size > 0 ? `?${wanted}` : "");
@@ -52,7 +53,7 @@ export class Hypha {
     return this.agent;
   }
 
-  /** Asks the next node from now on. */
+  /** Switches to the next node, unless a concurrent request has already moved on from `node`. */
   #leave(node) {
     if (this.nodes[0] === node) this.nodes.push(this.nodes.shift());
   }
@@ -66,10 +67,10 @@ export class Hypha {
 
   async #ask(node, method, url, body, waitMs) {
     const headers = this.#headers();
-    // Another node answers once it has read what this client has seen.
+    // Send the causal tokens of earlier responses, so that any node waits until it has the writes this client has seen.
     const clocks = [...this.#clocks];
     if (clocks.length > 0) headers["Hypha-Clock"] = clocks.join(",");
-    // A node that is silently gone answers never.
+    // Time out, because a node that vanished without closing the connection would never respond.
     const signal = AbortSignal.timeout(waitMs + 30_000);
     const reply = await fetch(node + url, { method, headers, signal, body: body === undefined ? undefined : JSON.stringify(body) });
     const text = await reply.text();
@@ -81,7 +82,7 @@ export class Hypha {
       throw new Refused(reply.status, message);
     }
     const clock = reply.headers.get("Hypha-Clock");
-    // What a node answers to a read covers everything that it was asked to have read.
+    // Keep at most eight tokens. The token of a GET response covers those sent with the request, so it replaces them.
     if (clock) this.#clocks = [...this.#clocks.filter((known) => method !== "GET" || !clocks.includes(known)).slice(-7), clock];
     return text ? JSON.parse(text) : null;
   }
@@ -97,19 +98,20 @@ export class Hypha {
 
   // Events and signals
 
-  /** Publishes a bus event, and gives it as it was accepted. */
+  /** Publishes an event on a topic, and returns the stored event. */
   publish(topic, type, data = null, members = {}) {
     const source = this.agent ?? "javascript";
     return this.request("POST", "/api/events", { id: crypto.randomUUID(), topic, type, source, data, ...members });
   }
 
-  /** Posts a SEMP event, such as { type: "reward", scope: "build", payload: { pattern: "cache", value: 1 } }. */
+  /** Posts a SEMP event, which reinforces or weakens a signal (a score that decays over time). For example:
+   * { type: "reward", scope: "build", payload: { pattern: "cache", value: 1 } }. */
   createEvent(event) {
     const id = event.id ?? crypto.randomUUID();
     return this.request("POST", "/api/events", { id, trace_id: id, agent_id: this.agent ?? "javascript", parent_ids: [], ...event });
   }
 
-  /** A signal; null if there is none, or it has faded. */
+  /** Returns a signal, or null if it does not exist or has decayed away. */
   getSignal(scope, pattern) {
     return this.#find(`/api/signals/${encode(scope)}/${encode(pattern)}`);
   }
@@ -119,8 +121,9 @@ export class Hypha {
   }
 
   /**
-   * Events as they happen, for ever: on topics like `jobs.>`, or with `{ scope }` SEMP events. After a loss of the node they go on at
-   * another one, nothing missed and nothing twice. `{ cursor: "earliest" }` begins with the oldest that is kept.
+   * Yields events as they are published, selected by a topic pattern such as `jobs.>` or by `{ scope }`. If the node
+   * fails, the stream resumes at another one without losing or repeating events.
+   * `{ cursor: "earliest" }` starts at the oldest stored event.
    */
   async *events(topic, { cursor = "", signal, opened = () => {}, ...query } = {}) {
     while (!signal?.aborted) {
@@ -141,7 +144,7 @@ export class Hypha {
 
   async *#stream(node, query, signal, opened) {
     const wanted = new URLSearchParams(Object.entries(query).filter(([, value]) => value != null));
-    // A comment comes every 15 s at least, so a silent node is a lost one.
+    // The node sends a keep-alive at least every 15 s, so treat 40 s of silence as a lost connection.
     const silence = new AbortController();
     let timer;
     const wait = () => {
@@ -174,7 +177,7 @@ export class Hypha {
     }
   }
 
-  /** Calls `handler` with each event, from when this is awaited. Gives a function that ends it. */
+  /** Calls `handler` with each new event. Resolves once subscribed, to a function that ends the subscription. */
   async on(topic, handler, query = {}) {
     const end = new AbortController();
     await new Promise((opened, failed) => {
@@ -188,8 +191,8 @@ export class Hypha {
   // Tasks
 
   /**
-   * Has another agent do something, and gives the result. `answer` is a function that is called with what that agent asks, and gives the
-   * answer. Without it, a question is an error.
+   * Creates a task for another agent, waits for it, and returns its result. If that agent requests more input,
+   * `answer` is called with its question and returns the reply. Without `answer`, such a request throws an error.
    */
   async delegate(task, { to, skill, waitMs = 600_000, answer, ...members } = {}) {
     const posted = await this.request("POST", "/api/tasks", {
@@ -204,7 +207,7 @@ export class Hypha {
       if (["failed", "expired", "cancelled"].includes(now.status)) throw new Error(`task ${now.id} is ${now.status}: ${now.reason}`);
       if (now.question !== null) {
         if (!answer) {
-          // It may be over, or nobody knows who asks.
+          // Try to cancel the task. That fails if it has already ended or this client may not cancel it.
           await this.request("DELETE", path).catch(() => {});
           throw new Error(`${now.assigned_to[0]} asks ${JSON.stringify(now.question)}, and there is no function { answer }`);
         }
@@ -215,7 +218,7 @@ export class Hypha {
     }
   }
 
-  /** Does tasks for ever: calls `handler` with each, and hands in what it gives. */
+  /** Registers the agent and processes tasks forever: calls `handler` with each, and reports its result. */
   async work(handler, capabilities = []) {
     await this.request("PUT", `/api/agents/${encode(this.#name())}`, { capabilities });
     for (;;) {
@@ -228,7 +231,8 @@ export class Hypha {
   async #do(task, handler) {
     const path = `/api/tasks/${encode(task.id)}`;
     const tell = (verb, members) => this.request("POST", `${path}/${verb}`, { agent_id: this.agent, token: task.token, ...members });
-    // Claimed again and again, so that nobody else gets it. Steps of workflows have a time of their own.
+    // Renew the lease every minute, so that the task is not reassigned. Workflow steps (ids with a colon) have a
+    // fixed timeout instead.
     const keep = setInterval(() => {
       if (task.id.includes(":")) return;
       this.request("POST", `${path}/claim`, { agent_id: this.agent }).then((claim) => (task.token = claim.token), () => {});
@@ -268,12 +272,12 @@ export class Hypha {
     });
   }
 
-  /** Takes the messages that wait for this agent. Those of an answer that is lost are in `/api/bus/history`. */
+  /** Removes and returns this agent's messages. If the response is lost, they remain in `/api/bus/history`. */
   receive(waitMs = 0) {
     return this.request("POST", `/api/bus/mailbox/${encode(this.#name())}/take`, undefined, { wait_ms: waitMs });
   }
 
-  /** Keeps a value for all agents. */
+  /** Stores a value in the context that all agents share. */
   async setState(key, value, namespace = "global") {
     await this.request("PUT", `/api/context/${encode(namespace)}/${encode(key)}`, { value });
   }
@@ -282,7 +286,7 @@ export class Hypha {
     return (await this.#find(`/api/context/${encode(namespace)}/${encode(key)}`))?.value;
   }
 
-  /** What was kept with one of these words, the best first. */
+  /** Searches the shared context for entries that contain any of these words, best match first. */
   search(words, namespace = "global", limit = 10) {
     return this.request("GET", `/api/context/${encode(namespace)}`, undefined, { q: words, limit });
   }

@@ -16,7 +16,7 @@ package struct ProcessEnvironment {
 
     package init() {}
 
-    /// The surroundings of this process.
+    /// The real environment variables, host name and files of this process.
     package static var current: ProcessEnvironment {
         var found = ProcessEnvironment()
         var entry = environ

@@ -53,7 +53,8 @@ public final class AssignedTask: Sendable {
         guard json["execution_id"] == nil else { return }
         var expiry = json["deadline_at"]
         while (try? await Task.sleep(for: Self.renewalDelay(before: expiry))) != nil {
-            // Cancellation must not interrupt a renewal, whose response may carry a new token.
+            // Renew in a separate task, which cancellation does not interrupt. The response may carry a new fencing
+            // token, which is needed to report the task's result.
             let renewal = Task { [client, id] in
                 var client = client
                 (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(10))

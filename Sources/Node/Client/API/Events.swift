@@ -1,7 +1,7 @@
 import JSON
 
-/// An event as the cluster has stored it: either a bus event, which has a topic, or a SEMP event, which has a scope
-/// and changes signals.
+/// An event as the cluster has stored it. A bus event is a publish/subscribe message with a topic. A SEMP event has a
+/// scope instead, and reinforces or weakens signals (scores that decay over time).
 public struct Event: Equatable, Sendable {
     /// All fields of the event.
     public let json: JSONValue
@@ -12,7 +12,7 @@ public struct Event: Equatable, Sendable {
     public var scope: String? { json["scope"]?.string }
     /// The agent that published the event.
     public var source: String { json[scope == nil ? "source" : "agent_id"]?.string ?? "" }
-    /// The `data` of a bus event or the `payload` of a SEMP event.
+    /// The event's content: the field `data` if the event has a topic, or `payload` if it has a scope.
     public var data: JSONValue { json[scope == nil ? "data" : "payload"] ?? .null }
 }
 
@@ -25,7 +25,8 @@ public struct EventFilter: Sendable {
         EventFilter(json: .members(["topic": .string(pattern), "types": types.map(JSONValue.texts)]))
     }
 
-    /// SEMP events in matching scopes, optionally only those of the given types.
+    /// Selects the events that change signals (SEMP events) in matching scopes, optionally only those of the given
+    /// types.
     public static func scope(_ pattern: String, types: [String]? = nil) -> EventFilter {
         EventFilter(json: .members(["scope": .string(pattern), "types": types.map(JSONValue.texts)]))
     }
@@ -69,8 +70,9 @@ public struct Subscription: AsyncSequence, AsyncIteratorProtocol, Sendable {
 }
 
 extension Subscription.Element {
-    /// Converts a WebSocket message. Returns nil unless it is a gap or an event with a cursor. Events without a cursor
-    /// are those that a new connection receives before it has subscribed.
+    /// Converts a WebSocket message, or returns nil if it is neither an event nor a notice of missed events. Events
+    /// without a cursor also give nil: a node sends those to a new connection before it has subscribed, so they are not
+    /// part of the subscription.
     package init?(_ message: JSONValue) {
         if message["type"] == "event", let event = message["data"], let cursor = message["cursor"]?.string {
             self = .event(Event(json: event), cursor: cursor)

@@ -13,7 +13,8 @@ public actor Worker {
     private struct Running {
         let task: AssignedTask
         let execution: Task<Void, Never>
-        /// An assignment of the same task that arrived after a withdrawal. It starts when `execution` has ended.
+        /// A new assignment of this task, which arrived while the handler for a withdrawn assignment was still running.
+        /// It starts when `execution` has ended.
         var successor: JSONValue?
     }
 
@@ -40,7 +41,7 @@ public actor Worker {
         try await run(register: { [client] in try await client.register(capabilities: capabilities) })
     }
 
-    /// Like ``run(capabilities:)``, with hooks for the daemons.
+    /// Like ``run(capabilities:)``, with hooks for long-running commands such as the gateway and the runner.
     ///
     /// - Parameters:
     ///   - connector: The client for the WebSocket, if it must stay at particular nodes.

@@ -8,7 +8,7 @@ package final class ConnectionPool: Sendable {
     private typealias Idle = (connection: Connection, since: ContinuousClock.Instant)
 
     private static let maximumIdlePerNode = 64
-    /// Shorter than the 60 s after which many proxies close an idle connection.
+    /// How long an idle connection may be reused. This is shorter than the 60 s after which many proxies close one.
     private static let maximumIdleTime = Duration.seconds(50)
 
     private let trust: TLSTrust
