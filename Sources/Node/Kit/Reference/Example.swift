@@ -1,3 +1,4 @@
+import Engine
 import JSON
 
 /// Example requests for the HTML page, generated from the route table.
