@@ -12,12 +12,15 @@ extension DocumentMap {
     public struct Join: Sendable {
         /// Two concurrent writes of different values to the same field.
         public struct Conflict: Equatable, Sendable {
+            /// The name of the document.
             public let document: String
+            /// The name of the field that both sides wrote.
             public let field: String
             /// The winning and the losing value. Nil stands for a removal.
             public let kept: [UInt8]?, lost: [UInt8]?
         }
 
+        /// The maximum number of conflicts that one join records.
         public static let maximumConflicts = 10_000
 
         let mine: CausalContext

@@ -16,6 +16,7 @@ public struct Client: Sendable {
         let clocks = Mutex(ClockSet())
     }
 
+    /// The nodes of the cluster, in the order in which the client tries them.
     public let nodes: [NodeURL]
     /// The agent that the client acts as. If nil, the node uses the agent of the token.
     public var agent: String?

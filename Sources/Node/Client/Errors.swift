@@ -22,11 +22,13 @@ public struct APIError: Error, Equatable, CustomStringConvertible {
         self.status = status ?? Int(ErrorCode(rawValue: code)?.status ?? 400)
     }
 
+    /// The message, followed by the HTTP status.
     public var description: String { "\(message) (HTTP \(status))" }
 }
 
 /// A failure to get a valid response from a node.
 public struct ConnectionError: Error, Equatable, CustomStringConvertible {
+    /// The stage at which the request failed, which determines whether the node may have received it.
     public enum Kind: Sendable {
         /// No connection could be established, so the request was not sent.
         case unreachable
@@ -40,8 +42,11 @@ public struct ConnectionError: Error, Equatable, CustomStringConvertible {
         case invalidResponse
     }
 
+    /// The stage at which the request failed.
     public let kind: Kind
+    /// The node that the client tried to use.
     public let node: NodeURL
+    /// The cause in English, such as the system's error message.
     public let reason: String
 
     package init(_ kind: Kind, _ node: NodeURL, _ reason: String) {
@@ -51,6 +56,7 @@ public struct ConnectionError: Error, Equatable, CustomStringConvertible {
     /// Whether the node may have executed the request.
     public var mayHaveBeenReceived: Bool { kind != .unreachable && kind != .handshakeFailed }
 
+    /// One line that names the node and the cause.
     public var description: String {
         switch kind {
         case .unreachable: "cannot connect to \(node) (\(reason))"

@@ -1,10 +1,14 @@
 import JSON
 
 extension JSONValue: ExpressibleByIntegerLiteral, ExpressibleByFloatLiteral, ExpressibleByBooleanLiteral {
+    /// Creates a JSON number from an integer literal.
     public init(integerLiteral value: Int) { self.init(value) }
+    /// Creates a JSON number from a floating-point literal.
     public init(floatLiteral value: Double) { self.init(value) }
+    /// Creates JSON `true` or `false` from a literal.
     public init(booleanLiteral value: Bool) { self = .bool(value) }
 
+    /// Creates a JSON number with the integer's exact digits.
     public init(_ value: Int) { self = .number("\(value)") }
 
     /// Infinity and NaN become `.null`, since JSON cannot represent them.

@@ -23,5 +23,6 @@ public struct NodeURL: Hashable, Sendable, LosslessStringConvertible {
         self.init(target: target, isSecure: isSecure)
     }
 
+    /// The URL as text, such as `http://127.0.0.1:5000`.
     public var description: String { "http\(isSecure ? "s" : "")://\(target)" }
 }

@@ -4,6 +4,7 @@ import Transport
 extension Client {
     /// An HTTP request to the cluster.
     public struct Request: Sendable {
+        /// The HTTP methods that the API uses.
         public enum Method: String, Sendable {
             case get = "GET", post = "POST", put = "PUT", patch = "PATCH", delete = "DELETE"
         }
@@ -19,9 +20,13 @@ extension Client {
             case ifNotExecuted
         }
 
+        /// The HTTP method, which also selects the default of `retry`.
         public var method: Method
+        /// The path and query, such as `/api/tasks?status=open`.
         public var path: Path
+        /// The JSON body; nil sends none.
         public var body: JSONValue?
+        /// When the client may send the request again.
         public var retry: Retry
         /// Additional headers.
         public var headers: [(name: String, value: String)] = []
@@ -38,22 +43,30 @@ extension Client {
     /// The path and query of a request. Interpolated values are percent-encoded, so `"/api/agents/\(name)"` is safe
     /// for any name.
     public struct Path: ExpressibleByStringInterpolation, Sendable, CustomStringConvertible {
+        /// Builds a path from a string literal with interpolated values.
         public struct StringInterpolation: StringInterpolationProtocol {
             fileprivate var text = ""
 
+            /// Creates an empty path. The compiler calls this for an interpolated literal.
             public init(literalCapacity: Int, interpolationCount: Int) {}
+            /// Appends literal text without encoding it.
             public mutating func appendLiteral(_ literal: String) { text += literal }
+            /// Appends a value, percent-encoded so that it stays within one segment or parameter.
             public mutating func appendInterpolation(_ value: some LosslessStringConvertible) {
                 text += value.description.percentEncoded
             }
+            /// Appends another path, which is already encoded.
             public mutating func appendInterpolation(_ prefix: Path) { text += prefix.description }
         }
 
+        /// The percent-encoded path and query, as they are sent.
         public let description: String
 
         /// A path that is already percent-encoded.
         public init(encoded text: String) { description = text }
+        /// Creates a path from text that is already percent-encoded.
         public init(stringLiteral text: String) { description = text }
+        /// Creates a path from a literal whose interpolated values have been percent-encoded.
         public init(stringInterpolation: StringInterpolation) { description = stringInterpolation.text }
 
         /// Appends the query parameters that are not nil.
@@ -70,7 +83,9 @@ extension Client {
     public struct Response: Sendable {
         /// The node that responded.
         public let node: NodeURL
+        /// The HTTP status code.
         public let status: Int
+        /// The bytes of the body. Use ``json()`` to parse them.
         public let body: [UInt8]
         /// The header `Hypha-Clock`. Pass it to ``Client/observe(clock:)`` in another process, so that it sees this
         /// request's writes.

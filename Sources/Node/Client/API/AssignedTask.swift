@@ -18,6 +18,7 @@ public final class AssignedTask: Sendable {
     /// The task's id, which is the same for all attempts. Use it to deduplicate side effects, since a task may run more
     /// than once.
     public var id: String { json["id"]?.string ?? "" }
+    /// The task's input, or `.null` if it has none.
     public var input: JSONValue { json["input"] ?? .null }
     /// The number of this attempt, starting at 1.
     public var attempt: Int { json["attempt"]?.wholeNumber ?? 1 }
@@ -99,6 +100,7 @@ extension Client {
 /// An error with which a handler controls whether and when its task is retried. Any other error fails the attempt
 /// under the task's own retry settings.
 public struct TaskFailure: Error {
+    /// Why the task failed. The cluster records it with the attempt.
     public var reason: String
     /// If false, the task fails permanently.
     public var isRetryable: Bool
@@ -107,6 +109,7 @@ public struct TaskFailure: Error {
     /// If true, the task is reassigned and this attempt does not count as a failure.
     package var isLost = false
 
+    /// Creates a failure that a worker's handler can throw. By default, the task may be retried.
     public init(_ reason: String, isRetryable: Bool = true, retryAfter: Duration? = nil) {
         (self.reason, self.isRetryable, self.retryAfter) = (reason, isRetryable, retryAfter)
     }

@@ -6,9 +6,13 @@ public struct Event: Equatable, Sendable {
     /// All fields of the event.
     public let json: JSONValue
 
+    /// The event's UUID, as text.
     public var id: String { json["id"]?.string ?? "" }
+    /// The type that the publisher gave the event.
     public var type: String { json["type"]?.string ?? "" }
+    /// The topic; nil for an event that has a scope instead.
     public var topic: String? { json["topic"]?.string }
+    /// The scope; nil for an event that has a topic instead.
     public var scope: String? { json["scope"]?.string }
     /// The agent that published the event.
     public var source: String { json[scope == nil ? "source" : "agent_id"]?.string ?? "" }
@@ -47,6 +51,7 @@ public struct Subscription: AsyncSequence, AsyncIteratorProtocol, Sendable {
         case after(cursor: String)
     }
 
+    /// An event, or a notice that events were missed.
     public enum Element: Equatable, Sendable {
         /// An event and its cursor. To resume after a restart, store the cursor together with the result of handling
         /// the event.
@@ -59,8 +64,10 @@ public struct Subscription: AsyncSequence, AsyncIteratorProtocol, Sendable {
     fileprivate let session: Session
     fileprivate var pending: ArraySlice<JSONValue>
 
+    /// Returns a copy of the subscription, which shares its connection.
     public func makeAsyncIterator() -> Subscription { self }
 
+    /// Waits for the next event or gap. If the node fails, it resumes at the next one.
     public mutating func next() async throws -> Element? {
         while true {
             let message = if let first = pending.popFirst() { first } else { try await session.next() }
@@ -86,7 +93,9 @@ extension Subscription.Element {
 
 /// The strength of a pattern within a scope. Rewards raise it, and penalties and the passage of time lower it.
 public struct Signal: Equatable, Sendable {
+    /// The problem that the signal is about, such as `ui.login`.
     public let scope: String
+    /// The approach that the signal rates, such as `passkeys`.
     public let pattern: String
     /// The current strength, from 0 to 1.
     public let strength: Double

@@ -7,8 +7,10 @@ extension Client {
         fileprivate var nextPage: Path?
         fileprivate var items: ArraySlice<JSONValue> = []
 
+        /// Returns an iterator that starts at the list's current position.
         public func makeAsyncIterator() -> List { self }
 
+        /// Returns the next item, or nil at the end of the list. Requests another page if necessary.
         public mutating func next() async throws -> JSONValue? {
             while items.isEmpty, let page = try await nextItems() { items = page[...] }
             return items.popFirst()

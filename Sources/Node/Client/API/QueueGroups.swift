@@ -3,6 +3,7 @@ import JSON
 /// An event that a queue group has assigned to this consumer. Unless it is acknowledged within the group's deadline,
 /// the group delivers it again.
 public struct Delivery: Sendable {
+    /// The event to process.
     public let event: Event
     /// Greater than 1 if the event may have been delivered before.
     public let attempt: Int
@@ -31,8 +32,10 @@ public struct QueueConsumer: AsyncSequence, AsyncIteratorProtocol, Sendable {
     fileprivate let session: Session
     fileprivate var pending: ArraySlice<JSONValue>
 
+    /// Returns a copy of the consumer, which shares its connection.
     public func makeAsyncIterator() -> QueueConsumer { self }
 
+    /// Waits for the next delivery, and reconnects if the node fails.
     public mutating func next() async throws -> Delivery? {
         while true {
             let message = if let first = pending.popFirst() { first } else { try await session.next() }

@@ -17,7 +17,9 @@ public enum JSONValue: Equatable, Sendable {
     public struct Malformed: Error, Equatable, CustomStringConvertible {
         /// The offset of the error in bytes.
         public let offset: Int
+        /// A description of the syntax error, in English.
         public let reason: String
+        /// The reason, followed by the byte offset.
         public var description: String { "\(reason) at byte \(offset)" }
     }
 
@@ -191,8 +193,11 @@ extension JSONValue {
 
 // Lets code write JSON values as Swift literals.
 extension JSONValue: ExpressibleByStringLiteral, ExpressibleByArrayLiteral, ExpressibleByDictionaryLiteral {
+    /// Creates a JSON array from a literal such as `[1, "a"]`.
     public init(arrayLiteral elements: JSONValue...) { self = .array(elements) }
+    /// Creates a JSON string from a string literal.
     public init(stringLiteral value: String) { self = .string(value) }
+    /// Creates a JSON object whose fields keep the order of the literal.
     public init(dictionaryLiteral members: (String, JSONValue)...) { self = .object(members.map { ($0, $1) }) }
 }
 
