@@ -58,7 +58,10 @@ def test_no_example_of_the_page_is_invalid(make_cluster):
         return subprocess.run(command, shell=True, capture_output=True, text=True).stdout
 
     node.request("PUT", "/api/agents/ada", json={})
-    assert [example for example in examples if status(example) in ("", "400", "403", "415")] == []
+    statuses = {example: status(example) for example in examples}
+    assert [example for example, code in statuses.items() if code in ("", "400", "403", "415")] == []
+    # curl prints 000 if no response arrives, so a dead node would pass the check above.
+    assert sum(code == "000" for code in statuses.values()) < len(examples) / 4
 
 
 def test_lists_report_how_many_nodes_are_reachable(make_cluster):

@@ -1,4 +1,4 @@
-/// Stands for "no record" where the index (slot) of a record in a `LinkedTable` is expected.
+/// Means "no record" where the index (slot) of a record in a `LinkedTable` is expected.
 let noSlot = UInt32.max
 
 protocol Linked: BitwiseCopyable, Sendable {

@@ -16,7 +16,7 @@ extension DocumentMap {
             public let document: String
             /// The name of the field that both sides wrote.
             public let field: String
-            /// The winning and the losing value. Nil stands for a removal.
+            /// The winning and the losing value. Nil means a removal.
             public let kept: [UInt8]?, lost: [UInt8]?
         }
 
