@@ -16,8 +16,9 @@ extension NodeCore {
         /// until as many nodes have the write as `ack` requires.
         case request(RequestID, Request, by: Claim, after: CompactVector? = nil, ack: AckLevel = .local)
         /// Several writes to the same route, from one or more clients. Each gets, in order, the response of a `request`
-        /// without a causal token or an ack level. The per-input work is done once for all of them.
-        case burst(Request, by: Claim, [BurstItem])
+        /// without a causal token. The per-input work is done once for all of them, and so is the request to the peers
+        /// to confirm them. While a client waits for a response, all of its bursts must have the same level.
+        case burst(Request, by: Claim, [BurstItem], ack: AckLevel = .local)
         /// The client has disconnected. Ignored if the request already has a response.
         case requestAbandoned(RequestID)
         /// The client has closed its sending side, and may be gone. It can still read.

@@ -140,7 +140,12 @@ package struct NodeCore: ~Copyable, Sendable {
         switch input {
         case .request(let id, let request, let claim, let token, let ack):
             admit(id, request, claim, after: token, ack, bytes, &reaction)
-        case .burst(let request, let claim, let items): respond(request, by: claim, items, bytes, &reaction)
+        case .burst(let request, let claim, let items, let ack):
+            if case .local = ack {
+                respond(request, by: claim, items, bytes, &reaction)
+            } else {
+                respond(request, by: claim, items, ack: ack, bytes, &reaction)
+            }
         case .requestAbandoned(let id):
             waiting[id] = nil
             earlyStreams.removeAll { $0 == id }
@@ -331,13 +336,38 @@ package struct NodeCore: ~Copyable, Sendable {
         let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
         for (id, body) in items {
             guard !engine.meter.isOver(slice) else {
-                let message = "earlier posts used up the work limit of this loop iteration; send it again"
-                engine.refuse(id, NodeError(.unavailable, message, retrySeconds: 1), &reaction)
+                refuseOverWorkLimit(id, &reaction)
                 continue
             }
             respond(id, request, traits, claim, .local, unmet, .new, bytes.extracting(body), &reaction)
         }
         engine.endBurst(&reaction)
+    }
+
+    /// Handles a burst whose responses wait for other nodes. It has its own loop so that plain posts do not pay for
+    /// ordering the responses.
+    @inline(never) private mutating func respond(
+        _ request: Request, by claim: Claim, _ items: [BurstItem], ack: AckLevel, _ bytes: RawSpan,
+        _ reaction: inout Reaction
+    ) {
+        let (traits, unmet) = (request.traits, Engine.UnmetToken())
+        engine.beginAckBurst()
+        let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
+        for (id, body) in items {
+            let start = reaction.effects.count
+            if engine.meter.isOver(slice) {
+                refuseOverWorkLimit(id, &reaction)
+            } else {
+                respond(id, request, traits, claim, ack, unmet, .new, bytes.extracting(body), &reaction)
+            }
+            engine.keepInOrder(id, from: start, &reaction)
+        }
+        engine.endAckBurst(&reaction)
+    }
+
+    private mutating func refuseOverWorkLimit(_ id: RequestID, _ reaction: inout Reaction) {
+        let message = "earlier posts used up the work limit of this loop iteration; send it again"
+        engine.refuse(id, NodeError(.unavailable, message, retrySeconds: 1), &reaction)
     }
 
     /// Responds to the requests whose wait for their `Hypha-Clock` is over.

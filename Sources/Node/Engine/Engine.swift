@@ -51,6 +51,9 @@ package struct Engine: ~Copyable, Sendable {
     var waits = TokenWaits()
     /// Writes that wait until enough nodes have them.
     var acks = AckWaits()
+    /// Set while a burst of posts with an ack level is handled.
+    var ackBurst: AckBurst?
+    var pipelinedReplies = PipelinedReplies()
     /// The state needed to complete deferred responses.
     var deferrals: [RequestID: Deferral] = [:]
     /// Tracks unreachable members and the writes of both sides during a partition.

@@ -12,6 +12,9 @@ extension Shell {
         guard let secrets = certificates.secrets, let library = try? OpenSSL.shared.get() else { return }
         let removed = tenants.current.values.filter { old in !identities.contains { $0.id == old.id } }
         tenants.current = Dictionary(identities.map { ($0.name, $0) }) { $1 }
+        // The node's own core refuses further posts of a removed tenant. Stop pipelining them, so that the refusals do
+        // not overtake responses that the tenant's core still holds.
+        if !removed.isEmpty { clients.run { $0.routeAgain() } }
         for identity in removed {
             guard let tenant = tenants.instances[identity.id] else { continue }
             log(.info, "no longer serving the tenant \(identity.name)")

@@ -68,10 +68,10 @@ struct Tenants {
             clients[id.rawValue] = instance
             input = .request(id, request, by: claim, after: token, ack: ack)
             return instance
-        case .burst(let request, var claim, let items):
+        case .burst(let request, var claim, let items, let ack):
             guard let instance = takeTenant(of: &claim) else { return nil }
             for item in items { clients[item.id.rawValue] = instance }
-            input = .burst(request, by: claim, items)
+            input = .burst(request, by: claim, items, ack: ack)
             return instance
         case .sessionOpened(let session, var claim):
             guard let instance = takeTenant(of: &claim) else { return nil }

@@ -20,13 +20,13 @@ struct BurstTests {
         #"{"topic":"a.b","type":"t","source":"s"}"#, event(4, #"{"value":1}"#, type: "reward"),
     ]
 
-    private static func post(_ bodies: [String], in world: inout NodeWorld) {
+    private static func post(_ bodies: [String], ack: AckLevel = .local, in world: inout NodeWorld) {
         var bytes: [UInt8] = []
         let items = bodies.map { body in
             bytes += body.utf8
             return (id: RequestID(7), body: bytes.count - body.utf8.count..<bytes.count)
         }
-        world.feed(.burst(.postEvent, by: .local, items), bytes, to: 0)
+        world.feed(.burst(.postEvent, by: .local, items, ack: ack), bytes, to: 0)
     }
 
     private static func pair(logBytes: Int = 1 << 30) -> NodeWorld {
@@ -61,6 +61,58 @@ struct BurstTests {
         world.nodes[0].core.handle(
             .burst(.postEvent, by: .local, items), body.span.bytes, now: world.now, into: &effects)
         #expect(effects.list.count { if case .write = $0 { true } else { false } } == 1)
+    }
+
+    @Test("get their responses in order if they wait for a peer, also across bursts")
+    func acknowledgedInOrder() {
+        var (plain, acked) = (Self.pair(), Self.pair())
+        Self.post(Self.bodies + ["{"], in: &plain)
+        acked.silent = [1]
+        Self.post(Self.bodies, ack: .memory(2), in: &acked)
+        Self.post(["{"], ack: .memory(2), in: &acked)
+        #expect(acked.responses(0).isEmpty)
+        acked.silent = []
+        acked.deliver()
+        #expect(acked.responses(0).map(\.status) == [201, 400, 200, 409, 200, 201, 201, 400])
+        #expect(acked.responses(0).map(\.ack) == ["mem:2", "", "mem:2", "", "mem:2", "mem:2", "mem:2", ""])
+        #expect(acked.responses(0).map(\.clock) == plain.responses(0).map(\.clock))
+        #expect(acked.metric(0, "ack_waiting_bytes") == 0)
+    }
+
+    @Test("time out in order, and a repeated event that the peer has does not overtake them")
+    func timedOutInOrder() {
+        var world = Self.pair()
+        Self.post([Self.event(1)], ack: .memory(2), in: &world)
+        world.deliver()
+        world.silent = [1]
+        Self.post([Self.event(2), Self.event(1), "{", Self.event(3)], ack: .memory(2), in: &world)
+        #expect(world.responses(0).map(\.status) == [201])
+        world.tick(0, afterMs: 5_000)
+        #expect(world.responses(0).map(\.status) == [201, 504, 200, 400, 504])
+    }
+
+    @Test("leave no responses behind if their client disconnects")
+    func abandoned() {
+        var world = Self.pair()
+        world.silent = [1]
+        Self.post([Self.event(1), "{"], ack: .memory(2), in: &world)
+        world.feed(.requestAbandoned(RequestID(7)), [], to: 0)
+        #expect(world.metric(0, "ack_waiting_bytes") == 0)
+        world.silent = []
+        world.deliver()
+        #expect(world.responses(0).isEmpty)
+    }
+
+    @Test("share one confirmation request")
+    func oneConfirmation() {
+        let world = Self.pair()
+        var effects = Effects()
+        let body = Array(#"{"topic":"a","type":"t","source":"s"}"#.utf8)
+        let items = Array(repeating: (id: RequestID(7), body: body.indices), count: 20)
+        world.nodes[0].core.handle(
+            .burst(.postEvent, by: .local, items, ack: .memory(2)), body.span.bytes, now: world.now, into: &effects)
+        let frames = effects.list.count { if case .write = $0 { true } else { false } }
+        #expect(frames == 2, "the request and the entries")
     }
 
     @Test("leave the lists readable if the log drops entries and all of them are refused")

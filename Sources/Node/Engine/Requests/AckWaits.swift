@@ -45,6 +45,8 @@ package struct AckWaits: Sendable {
         package let goal: Goal
         package let since: Instant
         package let deadline: Instant
+        /// For a post of a burst: the place of its reply in `PipelinedReplies`.
+        let place: Int?
 
         var heldBytes: Int {
             body.count + tokens.count + entries.entries.count * MemoryLayout<VersionVector.Entry>.stride

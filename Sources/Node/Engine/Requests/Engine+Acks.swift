@@ -20,12 +20,69 @@ extension Engine {
         case renamed
     }
 
+    // MARK: - Bursts
+
+    /// The state that the posts of one burst share. Neither the roster nor the peers' reports change during a burst, so
+    /// the level is resolved once, and the peers get one confirmation request for all entries.
+    struct AckBurst: Sendable {
+        var tally: Tally
+        /// The resolved level, once a post has been admitted.
+        var goal: AckWaits.Goal?
+        /// The entries that the held replies wait for.
+        var wanted = VersionVector()
+    }
+
+    /// Like `beginBurst`, for posts that all have the same level above `.local`. Call `keepInOrder` after each post.
+    package mutating func beginAckBurst() {
+        beginBurst()
+        ackBurst = AckBurst(tally: Tally(cluster))
+    }
+
+    /// Holds back a post's immediate reply, such as a refusal, if earlier posts of its connection are still waiting.
+    /// `start` is the number of effects before the post.
+    package mutating func keepInOrder(_ id: RequestID, from start: Int, _ reaction: inout Reaction) {
+        guard let at = reaction.effects[start...].lastIndex(where: { $0.answers(id) }), pipelinedReplies.isWaiting(id)
+        else { return }
+        let reply = reaction.effects.remove(at: at)
+        reaction.effects.append(reply)
+        let place = pipelinedReplies.reserve(id)
+        pipelinedReplies.complete(place, &reaction)
+    }
+
+    /// Sends the burst's confirmation request and its entries to the peers.
+    package mutating func endAckBurst(_ reaction: inout Reaction) {
+        if let burst = ackBurst, let goal = burst.goal, !burst.wanted.entries.isEmpty {
+            requestConfirmation(for: burst.wanted, goal, &reaction)
+        }
+        ackBurst = nil
+        endBurst(&reaction)
+    }
+
     // MARK: - Before the write
+
+    /// The size of the responses that wait for their own level or for an earlier response.
+    var heldReplyBytes: Int { acks.heldBytes + pipelinedReplies.heldBytes }
 
     /// Resolves a level against the current roster; nil for `.local`. Throws if the level is unreachable or too many
     /// writes are waiting.
     package mutating func goal(of level: AckLevel) throws(NodeError) -> AckWaits.Goal? {
         guard level != .local else { return nil }
+        var goal: AckWaits.Goal? = ackBurst?.goal
+        if goal?.level != level {
+            goal = try reachableGoal(of: level)
+            ackBurst?.goal = goal
+        }
+        guard acks.hasCapacity, heldReplyBytes < AckWaits.maximumBytes else {
+            counters.ackRefused += 1
+            throw NodeError(
+                .unavailable,
+                "too many writes (\(acks.count)) are waiting for other nodes, so nothing was written; retry later, at "
+                    + "another node, or without an ack level")
+        }
+        return goal
+    }
+
+    private mutating func reachableGoal(of level: AckLevel) throws(NodeError) -> AckWaits.Goal? {
         let roster = cluster.roster
         let members = roster.members
         let size = max(leastClusterSize, roster.electorate.count)
@@ -40,13 +97,6 @@ extension Engine {
         guard goal.needed <= known else {
             counters.ackRefused += 1
             throw .conflict(unreachable(goal, known: known, of: members.count, size: size))
-        }
-        guard acks.hasCapacity else {
-            counters.ackRefused += 1
-            throw NodeError(
-                .unavailable,
-                "too many writes (\(acks.count)) are waiting for other nodes, so nothing was written; retry later, at "
-                    + "another node, or without an ack level")
         }
         return goal
     }
@@ -74,8 +124,7 @@ extension Engine {
     ) {
         guard case .reply(let id, var reply, let body)? = reaction.effects.last, reply.status < 300 else { return }
         reaction.effects.removeLast()
-        var tally = Tally(cluster)
-        let nodes = tally.count(entries, goal, in: cluster)
+        let nodes = countCopies(of: entries, goal)
         guard nodes < goal.needed else {
             reply.ack = goal.reached(nodes)
             return reaction.effects.append(.reply(id, reply, body: body))
@@ -91,12 +140,18 @@ extension Engine {
         guard let goal else { return sendPublished(session, ref: ref, event, nil, &reaction) }
         var entries = VersionVector()
         if let found = entry(of: event) { entries.advance(found.log, to: found.sequence) }
-        var tally = Tally(cluster)
-        let nodes = tally.count(entries, goal, in: cluster)
+        let nodes = countCopies(of: entries, goal)
         guard nodes < goal.needed else {
             return sendPublished(session, ref: ref, event, goal.reached(nodes), &reaction)
         }
         hold(.session(session, ref: ref, event: event), [], tokens: [], goal, entries, &reaction)
+    }
+
+    private mutating func countCopies(of entries: VersionVector, _ goal: AckWaits.Goal) -> Int {
+        var tally = ackBurst?.tally ?? Tally(cluster)
+        let nodes = tally.count(entries, goal, in: cluster)
+        ackBurst?.tally = tally
+        return nodes
     }
 
     private mutating func hold(
@@ -104,10 +159,19 @@ extension Engine {
         _ reaction: inout Reaction
     ) {
         counters.ackWaits += 1
+        var place: Int?
+        if ackBurst != nil, case .request(let id, _) = client { place = pipelinedReplies.reserve(id) }
         acks.add(
             AckWaits.Waiter(
                 client: client, body: body, tokens: tokens, entries: entries, goal: goal, since: reaction.now,
-                deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs)))
+                deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs), place: place))
+        guard ackBurst != nil else { return requestConfirmation(for: entries, goal, &reaction) }
+        for entry in entries.entries { ackBurst?.wanted.advance(entry.replica, to: entry.sequence) }
+    }
+
+    private mutating func requestConfirmation(
+        for entries: VersionVector, _ goal: AckWaits.Goal, _ reaction: inout Reaction
+    ) {
         // Without a full mesh, only some peers are asked to confirm. A new member that does not vote yet may not count
         // towards a majority, so request one extra confirmation for each such member.
         let spare =
@@ -151,7 +215,7 @@ extension Engine {
 
     /// Counts how many nodes have received a write. Only members on the roster count. The sequence numbers that they
     /// have confirmed are cached per log.
-    private struct Tally {
+    struct Tally: Sendable {
         private let expected: Set<ReplicaID>
         /// The roster, if a durable member is still waiting to be admitted; otherwise nil.
         private let growing: Roster?
@@ -182,8 +246,9 @@ extension Engine {
             else {
                 return nodes(entries, goal, in: cluster).count
             }
-            let known = heads[entry.replica] ?? readers(of: entry.replica, in: cluster)
-            heads[entry.replica] = known
+            let cached = heads[entry.replica]
+            let known = cached ?? readers(of: entry.replica, in: cluster)
+            if cached == nil { heads[entry.replica] = known }
             let mine = !goal.countsDisks || cluster.membership.me.isDurable ? 1 : 0
             return mine + (goal.countsDisks ? known.disks : known.all).prefix { $0 >= entry.sequence }.count
         }
@@ -199,11 +264,12 @@ extension Engine {
 
     // MARK: - Responses
 
-    private func confirm(_ waiter: AckWaits.Waiter, _ reached: AckLevel, _ reaction: inout Reaction) {
+    private mutating func confirm(_ waiter: AckWaits.Waiter, _ reached: AckLevel, _ reaction: inout Reaction) {
         switch waiter.client {
         case .request(let id, var reply):
             reply.ack = reached
             Self.give(id, reply, tokens: waiter.tokens, &reaction) { $0 += waiter.body }
+            if let place = waiter.place { pipelinedReplies.complete(place, &reaction) }
         case .session(let session, let ref, let event):
             sendPublished(session, ref: ref, event, reached, &reaction)
         }
@@ -223,7 +289,7 @@ extension Engine {
     }
 
     /// Responds to a write that has not reached its level. The status is 504, because the write is not rolled back.
-    private func release(_ waiter: AckWaits.Waiter, _ why: AckRelease, _ reaction: inout Reaction) {
+    private mutating func release(_ waiter: AckWaits.Waiter, _ why: AckRelease, _ reaction: inout Reaction) {
         let goal = waiter.goal
         let have = Tally(cluster).nodes(waiter.entries, goal, in: cluster)
         let message = explanation(goal, have, why)
@@ -253,6 +319,7 @@ extension Engine {
                 }
                 out.close(into: &bytes)
             }
+            if let place = waiter.place { pipelinedReplies.complete(place, &reaction) }
         case .session(let session, let ref, let event):
             send("error", to: session, ref: ref, &reaction) { out in
                 out.append(constant: ",\"id\":\"")
@@ -291,7 +358,8 @@ extension Engine {
         cluster.membership.member(replica)?.name ?? replica.description
     }
 
-    private static func give(
+    /// Appends a reply whose causal tokens were copied out of an earlier reaction.
+    static func give(
         _ id: RequestID, _ reply: Reply, tokens: [UInt8], _ reaction: inout Reaction, _ body: (inout [UInt8]) -> Void
     ) {
         var reply = reply

@@ -44,7 +44,7 @@ extension Engine {
         out.histogram("clock_wait_seconds", "Time that requests waited for their Hypha-Clock.", counters.clockWait)
         out.gauge("ack_waiting", "Writes waiting for acknowledgements from other nodes.", acks.count)
         out.gauge(
-            "ack_waiting_bytes", "Bytes of responses waiting for acknowledgements from other nodes.", acks.heldBytes)
+            "ack_waiting_bytes", "Bytes of responses waiting for acknowledgements from other nodes.", heldReplyBytes)
         out.counter("ack_waits_total", "Writes that waited for acknowledgements from other nodes.", counters.ackWaits)
         out.counter("ack_timeouts_total", "Writes that timed out waiting for acknowledgements.", counters.ackTimeouts)
         out.counter("ack_refused_total", "Writes refused because of their ack level.", counters.ackRefused)

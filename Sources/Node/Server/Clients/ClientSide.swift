@@ -85,7 +85,7 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
 
     /// Clears the cache of routed and authenticated request heads, so that later `POST /api/events` requests are routed
     /// and checked again. Responses to earlier requests still come first.
-    private func routeAgain() {
+    func routeAgain() {
         posts.clearHeadCache()
         server.clearHeadCache()
     }
@@ -221,12 +221,19 @@ final class ClientSide: ClientHandler, Clients, LoopObserver {
                             + "client")
                 }
                 let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
-                if head.serial != 0, request === Request.postEvent, cause == .own, ack == .local, token == nil,
+                if head.serial != 0, cause == .own, token == nil,
+                    request === Request.postEvent || (request.isEventPost && head.parameter("ack", bytes) != nil),
                     !server.isSecured(connection), !credentials.mayChange(claim.credential)
                 {
                     posts.remember(
-                        head: head.serial, request, by: claim, label: endpoint.label,
+                        head: head.serial, request, by: claim, ack: ack, label: endpoint.label,
                         isLocal: server.isLocal(connection))
+                    if ack != .local {
+                        // Earlier posts of this connection may still be waiting, if another client has replaced the
+                        // cached head. The core keeps responses in order only for posts that arrive in bursts.
+                        posts.add(RequestID(connection.rawValue), head: head.serial, body)
+                        return passPosts()
+                    }
                 }
                 if isStream, let exchange = endpoint.operation.companion?(request.parameters) {
                     companions[connection] = (exchange, claim.credential)

@@ -236,7 +236,7 @@ private final class ClientThread: LoopObserver {
         side.postsPerBurst = Self.postsPerBatch
         side.feed = { [unowned self] input, bytes in
             inputs.append(input, bytes)
-            if case .burst(_, _, let posts) = input, posts.count == Self.postsPerBatch { handOver() }
+            if case .burst(_, _, let posts, _) = input, posts.count == Self.postsPerBatch { handOver() }
         }
         side.loop.onTurnEnd = { [unowned side] _ in side.passPosts() }
         side.onDrained = { [unowned self] in

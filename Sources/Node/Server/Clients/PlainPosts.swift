@@ -3,8 +3,8 @@ import Engine
 import NodeCore
 
 /// The fast path for `POST /api/events`. A request whose head (its request line and headers) is identical to an earlier
-/// one reuses that request's route and caller. Such posts are collected during one event loop iteration, and reach the
-/// core as a single input, a *burst*.
+/// one reuses that request's route, caller and ack level. Such posts are collected during one event loop iteration, and
+/// reach the core as a single input, a *burst*.
 struct PlainPosts {
     /// The size limit for the bodies of one batch of posts. A post that would exceed it starts a new batch.
     private static let maximumBytes = 64 << 10
@@ -13,6 +13,7 @@ struct PlainPosts {
     private struct Known {
         let request: Request
         let claim: Claim
+        let ack: AckLevel
     }
 
     /// The cached heads, indexed by the lowest two bits of `HTTPRequestHead.serial`. A serial of 0 marks an empty slot.
@@ -28,9 +29,11 @@ struct PlainPosts {
 
     /// Caches the routing of a head. Later requests with this head have the same route, and the same caller if
     /// `isLocal` matches. `label` names the route in metrics.
-    mutating func remember(head serial: UInt64, _ request: Request, by claim: Claim, label: UInt8, isLocal: Bool) {
+    mutating func remember(
+        head serial: UInt64, _ request: Request, by claim: Claim, ack: AckLevel, label: UInt8, isLocal: Bool
+    ) {
         heads[Int(serial & 3)] = (serial, label, isLocal)
-        known[Int(serial & 3)] = Known(request: request, claim: claim)
+        known[Int(serial & 3)] = Known(request: request, claim: claim, ack: ack)
     }
 
     /// Clears the cache, so that later requests are routed again. Posts that are already collected are unaffected.
@@ -62,7 +65,7 @@ struct PlainPosts {
         guard let route = route.take() else { return nil }
         let items = exchange(&self.items, with: [])
         self.items.reserveCapacity(items.count)
-        return (.burst(route.request, by: route.claim, items), exchange(&bodies, with: []))
+        return (.burst(route.request, by: route.claim, items, ack: route.ack), exchange(&bodies, with: []))
     }
 
     /// Takes back the buffer of the last burst for reuse.

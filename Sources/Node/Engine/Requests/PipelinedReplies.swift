@@ -1,0 +1,68 @@
+/// Keeps the replies to pipelined posts in request order while some of the posts wait for their ack level.
+///
+/// The posts of one connection share a `RequestID`, so the client can match replies only by order. But a reply can be
+/// ready before an earlier one: its post was refused, or repeats an event that the peers already have. Each waiting post
+/// therefore reserves a numbered place in its connection's queue, and a reply is stored here until all earlier places
+/// have been sent.
+///
+/// The server limits the number of pipelined posts per connection. Stored replies count towards
+/// `AckWaits.maximumBytes`, so at that limit only short refusals are added.
+struct PipelinedReplies: Sendable {
+    private struct Stored: Sendable {
+        let reply: Reply
+        let tokens: [UInt8]
+        let body: [UInt8]
+
+        var byteCount: Int { tokens.count + body.count }
+    }
+
+    private struct Queue: Sendable {
+        var reserved = 0
+        var sent = 0
+        /// The replies that are ready early, by place.
+        var stored: [Int: Stored] = [:]
+    }
+
+    /// Has a queue only for connections with an unsent reply.
+    private var queues: [RequestID: Queue] = [:]
+    private(set) var heldBytes = 0
+
+    func isWaiting(_ id: RequestID) -> Bool { queues[id] != nil }
+
+    /// Returns the next place in a connection's queue. Every place must be passed to `complete`, unless the queue is
+    /// removed.
+    mutating func reserve(_ id: RequestID) -> Int {
+        let place = queues[id]?.reserved ?? 0
+        queues[id, default: Queue()].reserved = place + 1
+        return place
+    }
+
+    /// Assigns the last effect, which must be a reply, to its place. If it is next in order, the stored replies that
+    /// waited for it are appended. Otherwise it is removed from the effects and stored.
+    mutating func complete(_ place: Int, _ reaction: inout Reaction) {
+        guard case .reply(let id, let reply, let body)? = reaction.effects.last,
+            var queue = queues.removeValue(forKey: id)
+        else { return assertionFailure("a place is completed without a reply or without a queue") }
+        if place == queue.sent {
+            queue.sent += 1
+            while let next = queue.stored.removeValue(forKey: queue.sent) {
+                queue.sent += 1
+                heldBytes -= next.byteCount
+                Engine.give(id, next.reply, tokens: next.tokens, &reaction) { $0 += next.body }
+            }
+        } else {
+            reaction.effects.removeLast()
+            let early = Stored(
+                reply: reply, tokens: Array(reaction.bytes[reply.tokens.range]), body: Array(reaction.bytes[body]))
+            heldBytes += early.byteCount
+            queue.stored[place] = early
+        }
+        if queue.sent < queue.reserved { queues[id] = queue }
+    }
+
+    /// Drops the queue of a client that is gone.
+    mutating func remove(_ id: RequestID) {
+        guard let queue = queues.removeValue(forKey: id) else { return }
+        for early in queue.stored.values { heldBytes -= early.byteCount }
+    }
+}
