@@ -57,6 +57,7 @@ let features: [Target] = [
     service("Votes", uses: ["Chats"]),
     service("Spending"),
     service("Workflows", uses: ["Access", "Tasks", "Spending"]),
+    service("Retention", uses: ["Queues", "Mailboxes", "Workflows"]),
     service("Chats"),
     service("Agents", uses: ["Chats", "Tasks", "Mailboxes"]),
     adapter("MCP"),

@@ -22,9 +22,9 @@ extension Cluster {
 
     /// Records how far a snapshot includes each log, after its state was merged. The caller then appends the snapshot's
     /// entries with `restore`, and finishes with `settleHistory`. Throws if the snapshot lists too many logs.
-    package mutating func cover(_ heads: Heads, now: Instant) throws(DecodeError) {
+    package mutating func cover(_ heads: Heads, unserved: Set<ReplicaID> = [], now: Instant) throws(DecodeError) {
         for log in heads.logs { observe(log.tip.time, now: now) }
-        try replication.cover(heads)
+        try replication.cover(heads, unserved: unserved)
     }
 
     /// Finishes a snapshot merge: advances every log to the last entry that the snapshot includes, with placeholders
@@ -60,8 +60,30 @@ extension Cluster {
         return .at(replication.append(slot: slot, sequence: sequence, header, entry: entry))
     }
 
+    /// Appends an entry from below its log's floor, which the sender of a snapshot has kept. Call it after `cover`.
+    package mutating func restoreUnserved(_ replica: ReplicaID, _ sequence: UInt64, _ entry: RawSpan)
+        throws(DecodeError)
+    {
+        let (header, slot) = (try LogEntry(entry), try replication.slot(ofPeers: replica))
+        guard slot != log.mine, sequence < log.floor(of: slot), log.heldPosition(of: replica, sequence) == nil else {
+            return
+        }
+        replication.log.appendUnserved(slot: slot, sequence: sequence, time: header.time, entry: entry)
+    }
+
     /// Drops old entries according to the retention limits. Call it only after processing all appended entries.
     package mutating func applyRetention() { replication.log.applyRetention() }
+
+    /// From now on, the log drops a block only in `evictOldestBlock`.
+    package mutating func evictOnRequest() { replication.log.evictsOnRequest = true }
+
+    /// Drops `log.overdueBlock`, except the held entries at these ascending positions.
+    package mutating func evictOldestBlock(keeping positions: [Int]) {
+        replication.log.evictOldestBlock(keeping: positions)
+    }
+
+    /// Drops entries that `evictOldestBlock` has kept.
+    package mutating func release(_ positions: [Int]) { replication.log.release(positions) }
 
     /// Restores, after a restart, the mark that a log is forked: two processes wrote different entries under the same
     /// sequence numbers.

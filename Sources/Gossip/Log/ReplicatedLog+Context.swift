@@ -125,8 +125,9 @@ extension ReplicatedLog {
 
 extension Replication {
     /// Adopts the causal context of a snapshot whose state was merged. Each log skips the entries that the sender no
-    /// longer stores. Throws if the snapshot lists too many logs.
-    mutating func cover(_ heads: Heads) throws(DecodeError) {
+    /// longer stores. `unserved` names the logs of which the snapshot has entries below the floor. Throws if the snapshot
+    /// lists too many logs.
+    mutating func cover(_ heads: Heads, unserved: Set<ReplicaID> = []) throws(DecodeError) {
         for retirement in heads.retirements { log.retire(retirement) }
         for other in heads.logs where other.replica != log.me {
             let (replica, tip) = (other.replica, other.tip)
@@ -135,7 +136,8 @@ extension Replication {
                 log.leads.set(change.leadMs, of: replica, from: change.from)
             }
             let joined = log.ended[replica]?.joined(tip) ?? tip
-            let hasNoEntries = other.floor > tip.sequence || log.hasRead(replica, tip.sequence)
+            let hasNoEntries =
+                other.floor > tip.sequence && !unserved.contains(replica) || log.hasRead(replica, tip.sequence)
             if log.knownSlot(of: replica) == nil, hasNoEntries, joined.sequence == log.retirements.last(of: replica) {
                 log.ended[replica] = joined
                 continue

@@ -45,7 +45,13 @@ extension ReplicatedLog {
         return seen
     }
 
-    private func head(of replica: ReplicaID, through position: Int) -> UInt64 {
+    /// Whether an entry has been applied, and is older than all that its log still serves.
+    package func isBelowFloor(_ replica: ReplicaID, _ sequence: UInt64) -> Bool {
+        knownSlot(of: replica).map { sequence < floor(of: $0) } ?? (sequence <= head(of: replica))
+    }
+
+    /// The sequence number of a log's last entry at or before a position.
+    package func head(of replica: ReplicaID, through position: Int) -> UInt64 {
         knownSlot(of: replica).map { head(of: $0, through: position) } ?? head(of: replica)
     }
 

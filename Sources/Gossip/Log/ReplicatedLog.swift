@@ -8,7 +8,8 @@ import CRDT
 ///
 /// Entries are stored contiguously in slabs, so appending rarely allocates. When a retention limit is reached, the
 /// oldest slab is dropped as a whole. A dropped entry is no longer *held*, but its sequence number and timestamp are
-/// *remembered* for a while to deduplicate events.
+/// *remembered* for a while to deduplicate events. The owner can *keep* single entries of a dropped slab
+/// (`evictOldestBlock`). They stay held at their positions until it releases them, but are not served to peers.
 ///
 /// Each log has a running hash, `hash(entry, seed: previous hash)`. Two copies with different hashes at the same
 /// sequence number reveal a fork.
@@ -93,6 +94,12 @@ import CRDT
         var requestStart = 0
     }
 
+    /// An entry that has outlived its slab.
+    struct Kept: Sendable {
+        let record: Record
+        let bytes: [UInt8]
+    }
+
     private static let slabBytes = 1 << 20
     private static let markEvery: UInt64 = 32
 
@@ -104,6 +111,20 @@ import CRDT
     @usableFromInline var records = ChunkedQueue<Record>()
     private var slabs: ContiguousArray<Slab> = []
     private var firstSlab = 0
+    private var kept: [Int: Kept] = [:]
+    /// The positions in `kept` in ascending order, and some that have been released since.
+    private var keptOrder: [Int] = []
+    /// The positions of the held entries that are below their log's floor.
+    private var unserved: [VersionVector.Entry: Int] = [:]
+    /// The end of the log when it last skipped entries or got one below its floor. Before this position, positions are not
+    /// in causal order.
+    package private(set) var unorderedEnd = 0
+    /// If set, retention drops nothing by itself. It offers `overdueBlock`, and the owner calls `evictOldestBlock`.
+    package internal(set) var evictsOnRequest = false
+    /// The clock reading and the end of the log when the limits were last checked.
+    private var checked = (clockMs: UInt64(0), end: 0)
+    /// The positions of the oldest block, if it exceeds the retention limits and waits for `evictOldestBlock`.
+    @usableFromInline package private(set) var overdueBlock: Range<Int>?
     private var changed: [Int] = []
     private var isChanged: ContiguousArray<Bool> = []
     var retirements = Retirements()
@@ -169,16 +190,38 @@ import CRDT
     /// The number of logs in `logs`, not counting unused elements.
     package var logCount: Int { slots.count }
 
-    /// The record at a position, which must be in `remembered..<end`.
-    @inlinable @inline(__always) package func record(at position: Int) -> Record { records[position] }
+    /// The record at a position, which must be in `remembered..<end` or held.
+    @inlinable @inline(__always) package func record(at position: Int) -> Record {
+        position >= records.start ? records[position] : keptRecord(at: position)
+    }
+
+    @usableFromInline @inline(never) func keptRecord(at position: Int) -> Record { kept[position]!.record }
+
     /// Whether the body of the entry at a position is still stored.
     @inlinable @inline(__always) package func holds(_ position: Int) -> Bool {
-        position >= start && records[position].length > 0
+        position >= start ? records[position].length > 0 : isKept(position)
+    }
+
+    @usableFromInline @inline(never) package func isKept(_ position: Int) -> Bool { kept[position] != nil }
+
+    package var keptCount: Int { kept.count }
+
+    /// The first position from `position` on that is kept, or not before `start`.
+    package func nextStored(from position: Int) -> Int {
+        guard position < start else { return position }
+        return keptOrder[keptOrder.partitionPoint { $0 >= position }...].first { kept[$0] != nil } ?? start
+    }
+
+    /// The position of a held entry, even if it is below its log's floor.
+    package func heldPosition(of replica: ReplicaID, _ sequence: UInt64) -> Int? {
+        guard let slot = slots[replica] else { return nil }
+        return position(slot: slot, sequence: sequence)
+            ?? unserved[VersionVector.Entry(replica: replica, sequence: sequence)]
     }
     /// Whether the entry at a position can be sent to peers. Its body must still be stored, and it must not precede a
     /// gap that arose when a snapshot made its log skip ahead.
     package func isServed(_ position: Int) -> Bool {
-        holds(position) && records[position].sequence >= floor(of: Int(records[position].slot))
+        position >= start && holds(position) && records[position].sequence >= floor(of: Int(records[position].slot))
     }
     /// Whether the entry at a position belongs to the same request as the one before it in its log. The entry must be
     /// stored.
@@ -292,10 +335,19 @@ import CRDT
     /// Passes the bytes of an entry, which must be stored, to a closure.
     @inline(__always)
     package func read<R, E: Error>(_ position: Int, _ body: (RawSpan) throws(E) -> R) throws(E) -> R {
+        let (slab, range) = position >= start ? place(at: position) : keptPlace(at: position)
+        let bytes = slab
+        return try body(bytes.span.bytes.extracting(range))
+    }
+
+    @inline(__always) private func place(at position: Int) -> (bytes: [UInt8], range: Range<Int>) {
         let record = records[position]
-        let slab = slabs[Int(record.slab) - firstSlab].bytes
-        let from = Int(record.offset)
-        return try body(slab.span.bytes.extracting(from..<from + Int(record.length)))
+        return (slabs[Int(record.slab) - firstSlab].bytes, Int(record.offset)..<Int(record.offset) + Int(record.length))
+    }
+
+    @inline(never) private func keptPlace(at position: Int) -> (bytes: [UInt8], range: Range<Int>) {
+        let bytes = kept[position]!.bytes
+        return (bytes, 0..<bytes.count)
     }
 
     // MARK: - Appending
@@ -378,11 +430,26 @@ import CRDT
                 slab: UInt32(firstSlab + max(0, slabs.count - 1)), offset: 0))
     }
 
+    /// Stores an entry from below its log's floor, which the sender of a snapshot has kept. The log's hash and head do
+    /// not change.
+    mutating func appendUnserved(slot: Int, sequence: UInt64, time: UInt64, entry: RawSpan) {
+        let start = beginEntry(atMost: entry.byteCount, time: time, joinsPrevious: false)
+        slabs[slabs.count - 1].bytes.append(copying: entry)
+        let position = addRecord(slot: slot, sequence: sequence, start: start, time: time)
+        unserved[VersionVector.Entry(replica: logs[slot].replica, sequence: sequence)] = position
+        unorderedEnd = end
+    }
+
     /// Advances a log so that its next entry is `floor`, and stops serving its earlier entries to peers. `hash` is the
     /// running hash just before `floor`. Does nothing if the log has already reached `floor`.
     mutating func skip(slot: Int, to floor: UInt64, hash: UInt64) {
         guard logs[slot].head < floor else { return }
         let hash = logs[slot].hash == RunningHash.forked ? RunningHash.forked : hash
+        for sequence in logs[slot].positions.start..<logs[slot].positions.end {
+            let name = VersionVector.Entry(replica: logs[slot].replica, sequence: UInt64(sequence))
+            unserved[name] = logs[slot].positions[sequence]
+        }
+        unorderedEnd = end
         logs[slot].positions = ChunkedQueue(start: Int(floor))
         logs[slot].marks = ChunkedQueue(start: Int((floor - 1) / Self.markEvery) + 1)
         logs[slot].hash = hash
@@ -425,24 +492,14 @@ import CRDT
 
     private mutating func endEntry(slot: Int, start: Int, time: UInt64) -> Int {
         let last = slabs.count - 1
-        let length = slabs[last].bytes.count - start
         let before = logs[slot].head
         let hash = slabs[last].bytes.withUnsafeBytes {
             RunningHash.next(logs[slot].hash, RawSpan(_unsafeBytes: UnsafeRawBufferPointer(rebasing: $0[start...])))
         }
         logs[slot].hash = hash
         if RunningHash.isIntact(hash) { logs[slot].time = time }
-        slabs[last].entries += 1
-        let wallMs = leads.wallMs(of: HybridTimestamp(time: time, replica: logs[slot].replica))
-        slabs[last].youngestMs = max(slabs[last].youngestMs, wallMs)
-        heldBytes += length
-        heldEntries += 1
-        let position = records.append(
-            Record(
-                slot: Int32(slot), length: UInt32(length), sequence: before + 1, time: time,
-                slab: UInt32(firstSlab + last), offset: UInt32(start)))
+        let position = addRecord(slot: slot, sequence: before + 1, start: start, time: time)
         logs[slot].positions.append(position)
-        logs[slot].records += 1
         if before == 0 { logChanges += 1 }
         if (before + 1) % Self.markEvery == 0 {
             logs[slot].marks.append(hash)
@@ -450,6 +507,22 @@ import CRDT
         }
         updateVector(slot)
         return position
+    }
+
+    /// Records the entry that fills the last block from the offset `start` on, and returns its position.
+    @inline(__always) private mutating func addRecord(slot: Int, sequence: UInt64, start: Int, time: UInt64) -> Int {
+        let last = slabs.count - 1
+        let length = slabs[last].bytes.count - start
+        slabs[last].entries += 1
+        let wallMs = leads.wallMs(of: HybridTimestamp(time: time, replica: logs[slot].replica))
+        slabs[last].youngestMs = max(slabs[last].youngestMs, wallMs)
+        heldBytes += length
+        heldEntries += 1
+        logs[slot].records += 1
+        return records.append(
+            Record(
+                slot: Int32(slot), length: UInt32(length), sequence: sequence, time: time,
+                slab: UInt32(firstSlab + last), offset: UInt32(start)))
     }
 
     /// Updates vector and digest after a log changed.
@@ -484,8 +557,49 @@ import CRDT
     /// Drops the entries that exceed the retention limits. `clockMs` is the current time on the clock that timestamps
     /// writes.
     mutating func trim(clockMs: UInt64) {
-        while slabs.count > 1, isOverdue(slabs[0], clockMs) { dropOldestSlab() }
+        checked = (clockMs, end)
+        while !evictsOnRequest, slabs.count > 1, isOverdue(slabs[0], clockMs) { dropOldestSlab() }
+        findOverdueBlock()
         forget(clockMs: clockMs)
+    }
+
+    private mutating func findOverdueBlock() {
+        overdueBlock = nil
+        guard slabs.count > 1, isOverdue(slabs[0], checked.clockMs) else { return }
+        // Entries of the current input may not have been sent to the peers yet.
+        let next = firstPosition(after: firstSlab)
+        if next <= checked.end { overdueBlock = start..<next } else { scheduleRetention(clockMs: checked.clockMs) }
+    }
+
+    /// Drops `overdueBlock`, except the entries at these positions, which must be held and in ascending order.
+    mutating func evictOldestBlock(keeping positions: [Int]) {
+        precondition(overdueBlock != nil, "no block is overdue")
+        for position in positions {
+            let record = records[position]
+            kept[position] = Kept(record: record, bytes: read(position) { $0.withUnsafeBytes { Array($0) } })
+            unserved[name(of: record)] = position
+            logs[Int(record.slot)].records += 1
+        }
+        keptOrder += positions
+        dropOldestSlab()
+        findOverdueBlock()
+        forget(clockMs: checked.clockMs)
+    }
+
+    /// Drops kept entries.
+    mutating func release(_ positions: [Int]) {
+        for position in positions {
+            guard let record = kept.removeValue(forKey: position)?.record else { continue }
+            unserved[name(of: record)] = nil
+            dropped += 1
+            logs[Int(record.slot)].records -= 1
+            if logs[Int(record.slot)].records == 0 { free(Int(record.slot)) }
+        }
+        if keptOrder.count > 2 * kept.count { keptOrder = keptOrder.filter { kept[$0] != nil } }
+    }
+
+    private func name(of record: Record) -> VersionVector.Entry {
+        VersionVector.Entry(replica: logs[Int(record.slot)].replica, sequence: record.sequence)
     }
 
     private func isOverdue(_ slab: Slab, _ clockMs: UInt64) -> Bool {
@@ -520,6 +634,8 @@ import CRDT
             }
             heldBytes -= Int(record.length)
             heldEntries -= 1
+            guard kept.isEmpty || kept[position] == nil else { continue }
+            if !unserved.isEmpty { unserved[name(of: record)] = nil }
             dropped += 1
         }
         slabs.removeFirst()
@@ -618,7 +734,9 @@ extension ReplicatedLog {
         precondition(
             named == vector.entries.count, "the vector names \(vector.entries.count) logs, \(named) with a slot")
         precondition(flagged == changed.count, "\(flagged) logs are flagged as changed, \(changed.count) are listed")
-        precondition(recordCount == records.count, "the logs count \(recordCount) of \(records.count) records")
+        precondition(
+            recordCount == records.count + kept.count,
+            "the logs count \(recordCount) of \(records.count) records and \(kept.count) kept entries")
         precondition(shares == digest, "the digest is \(digest), the shares add up to \(shares)")
         for replica in covered.keys { precondition(slots[replica] != nil, "\(replica) has history, but no slot") }
     }

@@ -99,6 +99,18 @@ extension ReplicatedLog {
         other.entries.allSatisfy { covers(vector, $0) }
     }
 
+    /// The inverse of `expanded`: omits the ended logs that the rest of the vector implies.
+    package func shortened(_ vector: VersionVector) -> VersionVector {
+        var short = vector
+        for entry in vector.entries
+        where retirements[entry.replica].contains(where: {
+            $0.last >= entry.sequence && vector[$0.by.replica] >= $0.by.sequence
+        }) {
+            short.remove(entry.replica)
+        }
+        return short
+    }
+
     /// Returns the version vector with the ended logs added that it omits but implies.
     package func expanded(_ vector: VersionVector) -> VersionVector {
         guard retirements.logCount > 0 else { return vector }

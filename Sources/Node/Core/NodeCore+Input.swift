@@ -73,5 +73,7 @@ extension NodeCore {
         case turnEnded
         /// The result of an `Effect.disk`.
         case disk(DiskResult)
+        /// The result of an `Effect.archive`.
+        indirect case archive(ArchiveResult)
     }
 }

@@ -183,6 +183,9 @@ package struct NodeCore: ~Copyable, Sendable {
         case .signers(let source, let signers): services.trust(signers, from: source, &engine, &reaction)
         case .authenticationFailed(let host, let reason):
             services.noteFailedAuthentication(from: host, reason, reaction.now)
+        case .archive(let result):
+            engine.receive(result, &reaction)
+            services.due = nil
         // Only a durable node has a disk.
         case .turnEnded, .disk: break
         }

@@ -30,6 +30,7 @@ enum Services {
         Contexts.self,
         Graph.self,
         Batch.self,
+        Retention.self,
         SoormaRegistry.self,
         SoormaMemory.self,
         SoormaPlans.self,

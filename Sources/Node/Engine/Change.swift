@@ -60,6 +60,10 @@ package enum Occurrence: Sendable {
     /// A majority has stored a field of this document that a service is waiting for
     /// (`ClusterState.isStoredByMajority`).
     case stored(DocumentKind, Name)
+    /// The log has a block to evict (`RetentionView.evictableBlock`).
+    case evictionDue
+    /// A retention policy, a purge or an erasure has deleted events in memory.
+    case eventsDeleted
     /// A cluster key was added or removed.
     case keysChanged
     /// Clients of other nodes started or stopped consuming queue groups (`Presence.takeChanges`).

@@ -19,13 +19,16 @@ package struct Declarations: Sendable {
     /// Document kinds whose service enforces its own per-caller limit. They do not count towards a caller's memory
     /// quota.
     package var selfLimitedKinds: [DocumentKind] = []
+    /// Whether a service evicts the log's blocks (`RetentionView.evictBlock`). Otherwise the log drops them by itself.
+    package var evictsBlocks = false
 
     package init(
         reportedFields: [DocumentKind: FieldRule] = [:], reports: [Report] = [],
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
         revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])? = nil,
-        selfLimitedKinds: [DocumentKind] = []
+        selfLimitedKinds: [DocumentKind] = [], evictsBlocks: Bool = false
     ) {
+        self.evictsBlocks = evictsBlocks
         self.selfLimitedKinds = selfLimitedKinds
         self.reportedFields = reportedFields
         self.reports += reports
@@ -40,6 +43,7 @@ package struct Declarations: Sendable {
         interpretations.merge(other.interpretations) { $1 }
         revocations = other.revocations ?? revocations
         selfLimitedKinds += other.selfLimitedKinds
+        evictsBlocks = evictsBlocks || other.evictsBlocks
     }
 
     /// Whether clients may not publish on a topic, given as canonical JSON text.

@@ -68,6 +68,8 @@ package enum Effect: Sendable {
     case log(LogLevel, String)
     /// Run a job on the data directory. Durable nodes only.
     indirect case disk(DiskJob)
+    /// Run a job on the archive, and pass its result to the core. Durable nodes only.
+    indirect case archive(ArchiveJob)
     /// The node is starting to leave. Accept no more clients, and disconnect the others after their responses.
     case leaving
     /// The node has left the cluster; the server may end the process.

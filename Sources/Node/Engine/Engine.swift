@@ -95,6 +95,7 @@ package struct Engine: ~Copyable, Sendable {
     /// The disk journal of a durable node; nil for an in-memory node.
     var journal: Journal?
     var store = StoreState()
+    var history = History()
     var wakes = WakeTimes()
     /// A value that contains an existential is passed by address. Without this field, the compiler splits the engine
     /// into its hundreds of fields in each function that borrows it, and compiling takes a minute longer.
@@ -117,6 +118,8 @@ package struct Engine: ~Copyable, Sendable {
             settings, nonce: rng.next(), wallMs: wallMilliseconds, now: now, rng: SeededRandom(seed: rng.next()))
         self.rng = rng
         staleness.until = settledAt
+        if declarations.evictsBlocks { cluster.evictOnRequest() }
+        if settings.isDurable, settings.archiveBytes > 0 { history.archive = ArchiveClient() }
     }
 
     /// This node's member id. Its first log has the same id; later logs have their own (`cluster.log.me`).
@@ -158,6 +161,8 @@ package struct Engine: ~Copyable, Sendable {
     package mutating func noteEverything() {
         skills.follow(.everything)
         readRemovals()
+        readRetentionRules()
+        history.archive?.copying.restart()
         notifications.addEverything()
     }
 
@@ -196,6 +201,8 @@ package struct Engine: ~Copyable, Sendable {
         if staleness.until != nil { advanceStaleness(&reaction) }
         advancePresence(&reaction)
         advancePartitions(&reaction)
+        if settings.isDurable, history.archive != nil { advanceArchive(&reaction) }
+        if cluster.log.overdueBlock != nil, evictableBlock != nil { note(.evictionDue) }
         if wasCatchingUp != isCatchingUp {
             wasCatchingUp.toggle()
             if !wasCatchingUp { notifications.occurrences.append(.caughtUp) }
@@ -225,6 +232,7 @@ package struct Engine: ~Copyable, Sendable {
         if !postponesClients { consider(waits.wake(reaction.now)) }
         consider(acks.wake)
         consider(storeWake)
+        if settings.isDurable { consider(history.archive?.wake) }
         if transfers.merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
         if staleness.isStale, let until = staleness.heldUntil ?? staleness.until, until > reaction.now {
             consider(until)
@@ -422,6 +430,7 @@ package struct Engine: ~Copyable, Sendable {
             counters.malformedPuts += 1
         }
         if exchange(&hasNewRemovals, with: false) { readRemovals() }
+        if history.hasNewRules { readRetentionRules() }
     }
 
     /// Applies entries that were read from the disk. No client is connected yet.

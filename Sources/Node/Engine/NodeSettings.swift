@@ -59,6 +59,8 @@ package struct NodeSettings: Sendable {
     package var deaths: [CrashRecord] = []
     /// The memory limit for documents and signals together. At the limit, clients may only delete.
     package var documentsBytes = 1 << 30
+    /// The size limit of a durable node's archive; zero for no archive.
+    package var archiveBytes = 0
     /// The addresses used to find the cluster. The node keeps announcing itself to each seed that is not a live peer.
     package var seeds: [Address]
     /// The intervals and timeouts of the gossip layer.
@@ -78,7 +80,7 @@ package struct NodeSettings: Sendable {
     /// How long a write waits for copies on other nodes, and a request for its coordinator, in milliseconds.
     package var ackTimeoutMs: UInt64 = 5_000
 
-    /// The maximum number of pending messages per agent. Above it, the coordinator drops the oldest.
+    /// The maximum number of pending messages per agent. At the limit, the retention policy applies.
     package var mailboxSize = 1_000
     /// The mailbox limit on nodes other than the mailbox's coordinator. It is higher because they may not have learned
     /// yet that some messages were removed.

@@ -44,6 +44,7 @@ struct ServeCommand: Command, Equatable {
     var decay = 0.95
     var maxSkewMs: UInt64 = 2_000
     var logBytes = 1 << 30
+    var historyBytes: Int?
     var logEvents = 1 << 40
     var documentsBytes = 1 << 30
     var logAgeMs: UInt64 = 10 * 365 * 86_400_000
@@ -145,17 +146,20 @@ struct ServeCommand: Command, Equatable {
                 "max-skew", "DURATION", \.maxSkewMs, "Maximum tolerated clock skew of a peer", default: "2s",
                 Read.duration(10...3_600_000)),
             .value(
-                "log-bytes", "SIZE", \.logBytes, "Memory for events; the oldest are dropped first", default: "1GiB",
-                Read.size(1 << 20...1 << 40)),
+                "log-bytes", "SIZE", \.logBytes, "Memory for the newest events, and as much again for pending ones",
+                default: "1GiB", Read.size(1 << 20...1 << 40)),
             .value(
-                "log-events", "COUNT", \.logEvents, "Maximum number of events and other entries kept",
+                "history-bytes", "SIZE", \.historyBytes, "Disk space for older events, with --data; 0 keeps none",
+                default: "half of the file system", Read.size(0...1 << 52)),
+            .value(
+                "log-events", "COUNT", \.logEvents, "Maximum number of events and other entries in memory",
                 default: "no limit",
                 Read.integer(1_000...1 << 40)),
             .value(
                 "documents-bytes", "SIZE", \.documentsBytes, "Memory for documents and signals",
                 default: "1GiB", Read.size(1 << 20...1 << 40)),
             .value(
-                "log-age", "DURATION", \.logAgeMs, "How long events are kept", default: "no limit",
+                "log-age", "DURATION", \.logAgeMs, "How long events stay in memory", default: "no limit",
                 Read.duration(60_000...10 * 365 * 86_400_000)),
             .value(
                 "forget-after", "DURATION", \.forgetAfterMs, "How long data is kept for a dead durable member",
@@ -219,6 +223,9 @@ struct ServeCommand: Command, Equatable {
         if nats.isEmpty, !natsPassed.isEmpty { throw Self.usageError("--nats-pass applies to --nats; add that flag") }
         if lan, data.isEmpty {
             throw Self.usageError("--lan keeps the cluster's key in the data directory; name one with --data")
+        }
+        if historyBytes ?? 0 > 0, data.isEmpty {
+            throw Self.usageError("--history-bytes applies to a data directory; name one with --data")
         }
         if acceptsLoss, data.isEmpty {
             throw Self.usageError("--accept-loss applies to a damaged data directory; name it with --data")

@@ -38,6 +38,7 @@ extension Shell {
                 }
                 let path = TenantDirectories.path(of: identity.id, in: directory)
                 let store = try directory.isEmpty ? nil : DurableStore(path, log: log)
+                settings.archiveBytes = (settings.archiveBytes + 15) / 16
                 let tenant = try start(settings, store, realm: identity.id, number: number)
                 tenants.add(tenant)
                 useLinkKeys()
@@ -105,6 +106,7 @@ extension Shell {
                 setDeadline()
             case .log(let level, let text): log(level, "tenant \(tenant.tenant): \(text)")
             case .disk(let job): tenant.store?.add(job)
+            case .archive(let job): tenant.store?.archive?.add(job)
             case .left:
                 tenant.close()
                 tenants.remove(tenant)

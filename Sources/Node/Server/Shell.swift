@@ -160,6 +160,9 @@ final class Shell {
         ]
         settings.isSafeMode = options.isSafeMode
         settings.documentsBytes = options.documentsBytes
+        if let store {
+            settings.archiveBytes = options.historyBytes ?? (ArchiveDirectory.capacity(at: store.path) ?? .max) / 2
+        }
         settings.limits.forgetAfterMs = options.forgetAfterMs
         settings.clusterSize = options.clusterSize
         settings.meshLimit = options.meshLimit
@@ -577,6 +580,7 @@ final class Shell {
             }
             feed(.disk(result), to: instance)
         }
+        for result in instance.store?.archive?.takeResults() ?? [] { feed(.archive(result), to: instance) }
     }
 
     // MARK: - Out
@@ -623,6 +627,7 @@ final class Shell {
             case .removed(let node): for tenant in tenants.instances.values { feed(.removed(node), to: tenant) }
             case .log(let level, let text): log(level, text)
             case .disk(let job): own.store?.add(job)
+            case .archive(let job): own.store?.archive?.add(job)
             case .left:
                 own.hasLeft = true
                 stopIfDone()

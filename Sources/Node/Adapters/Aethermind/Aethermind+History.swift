@@ -10,10 +10,10 @@ extension Aethermind {
             (workflows: inout Workflows, request: LogRequest, tx) -> Response<LogPage> in
             var query = request.query
             query.agent = try query.agent.map { try workflows.name(of: $0, tx) }
-            let found = query.find(atMost: LogRequest.searchedLines, tx).positions
+            let found = try query.find(atMost: LogRequest.searchedLines, tx).events
             let slice = tx.meter.slice(steps: Meter.stepsPerPage)
             let lines = found.dropFirst(request.offset).prefix(query.page.limit).compactMap {
-                tx.meter.isOver(slice) ? nil : LoggedLine(at: $0, tx)
+                tx.meter.isOver(slice) ? nil : LoggedLine($0, tx)
             }
             return .ok(LogPage(lines: lines, total: found.count))
         },

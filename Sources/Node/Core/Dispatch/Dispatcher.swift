@@ -102,8 +102,13 @@ struct Dispatcher: Sendable {
     func invoke(_ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError)
         -> Outcome
     {
-        try engine.withTransaction(services, call: job.call, &reaction) { (tx) throws(NodeError) in
-            try job.invocation.run(body, &tx)
+        do {
+            return try engine.withTransaction(services, call: job.call, &reaction) { (tx) throws(NodeError) in
+                try job.invocation.run(body, &tx)
+            }
+        } catch {
+            guard engine.takeArchiveWait() else { throw error }
+            return .awaitingArchive
         }
     }
 

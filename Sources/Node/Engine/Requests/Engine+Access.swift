@@ -130,7 +130,7 @@ extension Engine {
     @discardableResult
     func readEvent<Result>(at position: Int, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
         meter.charge(steps: 1)
-        guard cluster.log.holds(position) else { return nil }
+        guard holds(position) else { return nil }
         return readEvent(at: position) { json in
             meter.charge(steps: 4, bytes: 2 * json.byteCount)
             if let grants = reader.grants {
@@ -142,7 +142,7 @@ extension Engine {
 
     /// Whether the event at a position is held and a reader may see it.
     func isReadable(_ position: Int, for reader: Caller) -> Bool {
-        reader.isOperator ? cluster.log.holds(position) : readEvent(at: position, for: reader) { _ in true } ?? false
+        reader.isOperator ? holds(position) : readEvent(at: position, for: reader) { _ in true } ?? false
     }
 
     /// Whether a reader may see an event.

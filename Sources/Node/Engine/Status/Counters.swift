@@ -2,6 +2,8 @@ extension Engine {
     /// Metrics since the process started.
     package struct Counters: Sendable {
         package var accepted = 0
+        /// Pending events whose drop this node has announced.
+        var pendingDropped = 0
         package var announced = 0
         package var repeated = 0
         package var conflicts = 0

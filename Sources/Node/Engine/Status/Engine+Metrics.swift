@@ -27,6 +27,7 @@ extension Engine {
         cluster.writeKeyMetrics(into: &out)
         // The disk of a durable node.
         journal?.writeMetrics(heldBy: store.barrier, into: &out)
+        writeHistoryMetrics(into: &out)
     }
 
     private func writeWaits(into out: inout MetricsWriter) {

@@ -86,8 +86,12 @@ extension Engine {
             store.saving?.isFinished = true
             return reaction.effects.append(.disk(.finishSnapshot(store.saving?.number ?? 0)))
         }
+        // Unserved events include private messages.
+        let isSealed = part.kind == .unserved && store.recordSeal != nil
+        if isSealed { body.append(Record.Kind.part.rawValue) }
         part.encode(into: &body)
-        store.saving?.append(.part, body, into: &out)
+        if isSealed { store.recordSeal?.seal(&body, from: 0) }
+        store.saving?.append(isSealed ? .sealed : .part, body, into: &out)
         store.saving?.parts += 1
         hand(out, &reaction)
         let mustWait = (store.saving?.unheard ?? 0) >= Self.partsInARow

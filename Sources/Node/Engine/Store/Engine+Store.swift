@@ -60,7 +60,7 @@ extension Engine {
 
     /// Pauses reading entries from peers while the journal cannot accept them.
     package mutating func checkReading() {
-        let takesMore = journal?.takesMore ?? true
+        let takesMore = journal?.takesMore ?? true && !isArchiveBehind
         if cluster.replication.isReading != takesMore { cluster.setReading(takesMore) }
     }
 
@@ -157,7 +157,12 @@ extension Engine {
 
     /// Refuses writes while the disk is full or too far behind.
     func checkDisk() throws(NodeError) {
-        guard settings.isDurable, journal?.takesMore == false, let journal else { return }
+        guard settings.isDurable else { return }
+        if isArchiveBehind {
+            throw .unavailable(
+                "this node cannot write its history to the disk fast enough; retry in a moment or at another node")
+        }
+        guard journal?.takesMore == false, let journal else { return }
         if !journal.hasCapacity {
             throw NodeError(
                 .diskFull,

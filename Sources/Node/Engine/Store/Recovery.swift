@@ -196,6 +196,8 @@ struct Recovery: ~Copyable {
         var records = 0
         // The parts are merged as they are read. The version vector that they cover follows in the `merged` record.
         var merge = Merge(own: [], gaps: .block)
+        // These parts need the causal context, which follows them.
+        var unserved: [SnapshotPart] = []
         while true {
             switch try reader.next(&directory) {
             case .damage(let at, let bytes): return "\(bytes) bytes at offset \(at)"
@@ -210,16 +212,28 @@ struct Recovery: ~Copyable {
                     case .head: enter(try SegmentHead(&cursor, bytes))
                     case .members: try readMembers(bytes.extracting(body))
                     case .part:
-                        merge.parts = [try SnapshotPart(bytes.extracting(body))]
+                        let part = try SnapshotPart(bytes.extracting(body))
+                        if part.kind == .unserved { unserved.append(part) } else { merge.parts = [part] }
                         _ = try engine.step(&merge, now: now) { _ in }
+                    case .sealed where seal == nil: lacksKey = true
+                    case .sealed:
+                        guard let text = seal?.open(bytes.extracting(body)), text.first == Record.Kind.part.rawValue
+                        else {
+                            return "it is encrypted with a key that this node does not have"
+                        }
+                        unserved.append(try SnapshotPart(text.span.bytes.extracting(1..<text.count)))
                     case .merged:
                         _ = try cursor.varint(bytes)
-                        try engine.cluster.cover(try Heads(&cursor, bytes), now: now)
+                        try engine.cluster.cover(
+                            try Heads(&cursor, bytes), unserved: SnapshotPart.unservedLogs(in: unserved), now: now)
+                        engine.readRetentionRules()
+                        merge.parts = exchange(&unserved, with: []).reversed()
+                        while try !engine.step(&merge, now: now, read: { $0.replayNewEntries() }) {}
                     case .snapshotEnd:
                         guard try cursor.varint(bytes) == UInt64(records) else { return "records are missing" }
                         isBeforeSnapshot = true
                         return nil
-                    case .entry, .commit, .settled, .forked, .renewed, .epoch, .sealed:
+                    case .entry, .commit, .settled, .forked, .renewed, .epoch:
                         return "unexpected \(kind) record"
                     }
                 } catch {
@@ -414,7 +428,7 @@ struct Recovery: ~Copyable {
             guard try cursor.varint(bytes) == UInt64(parts.count) else { throw .badValue(field: "number of parts") }
             var merge = Merge(exchange(&parts, with: []), try Heads(&cursor, bytes), into: engine.cluster.log)
             // Skip malformed parts, as the original merge did.
-            while (try? engine.step(&merge, now: now) { _ in }) != true {}
+            while (try? engine.step(&merge, now: now) { $0.replayNewEntries() }) != true {}
         case .settled:
             // This record says that all entries covered by the merged snapshot were on the disk. If some are missing
             // now, they were damaged, so ignore the record. Accepting it would fill the gaps with placeholders that

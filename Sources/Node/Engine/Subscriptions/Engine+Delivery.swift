@@ -39,7 +39,7 @@ extension Engine {
 
     /// Sends a newly applied event to the matching subscribers. Events of private kinds are delivered by services.
     mutating func deliver(_ event: AppliedEvent, _ reaction: inout Reaction) {
-        guard fanOut.stoppedAt == nil, cluster.log.holds(event.position) else { return }
+        guard fanOut.stoppedAt == nil, holds(event.position) else { return }
         var channels: [ChannelID] = []
         swap(&channels, &delivery.channelScratch)
         var steps = 0

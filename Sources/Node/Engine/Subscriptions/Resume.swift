@@ -13,7 +13,7 @@ package struct Resume: Sendable {
     package var covered: VersionVector
     /// The log position at which the replay starts. The client has seen every earlier entry, or retention has dropped
     /// it.
-    package let first: Int
+    package var first: Int
     /// Entries before this position have been scanned.
     package var through: Int
     /// The scanned positions to send, in order. `at` is the index of the next one.
@@ -32,11 +32,39 @@ package struct Resume: Sendable {
     /// When further logs first appeared to be lost. The peers are polled before the client is notified.
     var seemsLostSince: Instant?
 
+    /// Whether the client may need events from the archive before it continues in the log, and the progress there.
+    var needsArchive = false
+    var replay: ArchiveReplay?
+    /// The entries that were already lost when the replay began, or that the client has been notified of since.
+    var reported = EntrySet()
+
     /// Entries of one log that are no longer kept.
     package struct Gap: Equatable, Sendable {
         package let replica: ReplicaID
         package let from: UInt64
         package let to: UInt64
+
+        /// The ranges of a set. If there are very many, each log gets one range that spans its own.
+        static func list(_ entries: EntrySet) -> [Gap] {
+            let ranges = entries.list
+            return ranges.reduce(into: []) { gaps, range in
+                let joins = ranges.count > 256 && gaps.last?.replica == range.replica
+                gaps.append(
+                    Gap(replica: range.replica, from: joins ? gaps.removeLast().from : range.from, to: range.to))
+            }
+        }
+    }
+
+    /// Continues in the log at this position.
+    mutating func restart(at position: Int) {
+        (first, through, positions, at, needsArchive) = (position, position, [], 0, false)
+    }
+
+    /// The cursor of a client that is behind the oldest entry in memory.
+    func archiveCursor(_ log: borrowing ReplicatedLog) -> CompactVector {
+        var cursor = CompactVector(covered.entries.count > 16 ? log.shortened(covered) : covered)
+        cursor.merge(seen)
+        return cursor
     }
 
     /// The first position that has been neither sent nor skipped.
@@ -45,6 +73,10 @@ package struct Resume: Sendable {
     /// The client's current cursor.
     func cursorText(_ log: borrowing ReplicatedLog) -> [UInt8] {
         var text: [UInt8] = []
+        guard !needsArchive, next >= log.start else {
+            archiveCursor(log).encode(into: &text)
+            return text
+        }
         var shown = log.seen(through: next - 1)
         // Cursors normally omit logs that have ended (retired logs). If the client's old cursor names one, keep it and
         // advance its sequence number. Otherwise a node that does not know that the log has ended would send the rest
@@ -67,7 +99,7 @@ extension Engine {
     private static let resumeBytes = 256 << 10
 
     /// Starts a replay from a cursor. A nil cursor requests all retained events, and has no gaps.
-    mutating func begin(_ seen: CompactVector?, now: Instant) throws(NodeError) -> Resume {
+    mutating func begin(_ seen: CompactVector?, _ filters: [Filter], now: Instant) throws(NodeError) -> Resume {
         guard !isCatchingUp else { throw .catchingUp }
         counters.resumes += 1
         // Right after this node's start, refuse a cursor that names an unknown log instead of reporting that log as
@@ -77,7 +109,12 @@ extension Engine {
         let covered = log.known(of: seen ?? CompactVector())
         let first = log.firstMissing(from: covered)
         var resume = Resume(seen: seen ?? CompactVector(), since: now, covered: covered, first: first, through: first)
-        if seen != nil { resume.gaps = log.gaps(behind: covered).map { Resume.Gap(replica: $0, from: $1, to: $2) } }
+        resume.reported = EntrySet(log.gaps(behind: covered))
+        if replaysArchive(for: filters), !resume.reported.isEmpty {
+            guard let lost = lostEntries(after: covered) else { throw .catchingUp }
+            (resume.reported, resume.needsArchive) = (lost, true)
+        }
+        if seen != nil { resume.gaps = Resume.Gap.list(resume.reported) }
         // A node without other members has no peers to poll.
         if cluster.membership.presentCount == 1 { resume.lost = seeminglyLost(resume, now: now) }
         if !resume.gaps.isEmpty || !resume.lost.isEmpty { counters.gaps += 1 }
@@ -129,7 +166,7 @@ extension Engine {
         sendResumed(session, gaps: resume.gaps, lost: resume.lost, &reaction)
     }
 
-    private mutating func sendResumed(
+    mutating func sendResumed(
         _ session: SessionID, gaps: [Resume.Gap], lost: [CompactVector.Entry], _ reaction: inout Reaction
     ) {
         send("resumed", to: session, ref: nil, &reaction) { out in
@@ -182,7 +219,16 @@ extension Engine {
         let filters = (state.filters ?? [.everySEMPEvent]).map { $0 }
         // This node may have learned of more of the cursor's logs since the last call.
         resume.covered.merge(cluster.log.known(of: resume.seen))
-        if resume.next < cluster.log.start { sendDropped(session, &resume, &reaction) }
+        if !replaysArchive(for: filters) {
+            if resume.needsArchive || resume.next < cluster.log.start { sendDropped(session, &resume, &reaction) }
+        } else if resume.lost.isEmpty, resume.needsArchive, isAhead(resume, now: reaction.now),
+            mayLackRetirement(resume, now: reaction.now)
+        {
+            sendLost(session, &resume, &reaction)
+            return suspend(resume, of: session)
+        } else if replayArchive(session, &resume, filters, &reaction) {
+            return suspend(resume, of: session)
+        }
         sendLost(session, &resume, &reaction)
         if resume.lost.isEmpty, isAhead(resume, now: reaction.now), mayLackRetirement(resume, now: reaction.now) {
             return suspend(resume, of: session)
@@ -205,7 +251,7 @@ extension Engine {
             }
             let position = resume.positions[resume.at]
             resume.at += 1
-            guard cluster.log.holds(position) else { continue }
+            guard holds(position), cluster.log.isServed(position) else { continue }
             let steps =
                 16 + filters.count + resume.seen.entries.count + Int(cluster.log.record(at: position).length) / 8
             resume.steps += steps
@@ -254,7 +300,9 @@ extension Engine {
     /// Saves the progress of a replay that has to wait.
     private mutating func suspend(_ resume: Resume, of session: SessionID) -> ResumeStep {
         var resume = resume
-        resume.covered.merge(cluster.log.expanded(cluster.log.seen(through: resume.next - 1)))
+        if !resume.needsArchive {
+            resume.covered.merge(cluster.log.expanded(cluster.log.seen(through: resume.next - 1)))
+        }
         sessions.setResume(session, resume)
         return .done
     }
@@ -311,6 +359,7 @@ extension Engine {
         let log = cluster.log
         while resume.at < resume.positions.count, resume.positions[resume.at] < log.start { resume.at += 1 }
         resume.through = max(resume.through, log.start)
+        (resume.needsArchive, resume.replay) = (false, nil)
         let gaps = log.gaps(behind: resume.covered).map { Resume.Gap(replica: $0, from: $1, to: $2) }
         guard !gaps.isEmpty else { return }
         resume.gaps = gaps

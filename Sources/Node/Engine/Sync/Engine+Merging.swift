@@ -16,6 +16,8 @@ struct Merge: Sendable {
     var documents: DocumentMap.Join
     var signals: SignalMap.Join
     let gaps: Cluster.Gaps
+    /// The entries that this node had applied before the merge.
+    var known = VersionVector()
 
     /// Prepares the merge of a peer's snapshot. `log` provides this node's causal context.
     init(_ parts: [SnapshotPart], _ heads: Heads, into log: ReplicatedLog) {
@@ -25,6 +27,7 @@ struct Merge: Sendable {
         (documents, signals) = (
             DocumentMap.Join(mine: mine, theirs: theirs), SignalMap.Join(mine: mine, theirs: theirs)
         )
+        known = log.everKnown
     }
 
     /// Prepares a merge of parts from this node's own disk. Such a merge never deletes anything.
@@ -56,7 +59,9 @@ extension Engine {
     /// Does the next step of a merge. `read` must apply the entries that were appended. Returns true if nothing is
     /// left.
     mutating func step(_ merge: inout Merge, now: Instant, read: (inout Engine) -> Void) throws(DecodeError) -> Bool {
-        if let kind = merge.parts.last?.kind, kind != .entries || merge.heads == nil, let part = merge.parts.popLast() {
+        if let kind = merge.parts.last?.kind, kind != .entries && kind != .unserved || merge.heads == nil,
+            let part = merge.parts.popLast()
+        {
             meter.charge(steps: 16, bytes: 8 * part.bytes.count)
             defer { read(&self) }
             try apply(part, &merge, now: now)
@@ -68,7 +73,7 @@ extension Engine {
         signals.finish(&merge.signals)
         merge.heads = nil
         noteEverything()
-        try cluster.cover(heads, now: now)
+        try cluster.cover(heads, unserved: SnapshotPart.unservedLogs(in: merge.parts), now: now)
         return false
     }
 
@@ -88,6 +93,13 @@ extension Engine {
                     try cluster.remember(replica, sequence: sequence, time: stamp.time)
                 else { continue }
                 index.remember(id, stamp: stamp, log: cluster.log)
+            }
+        case .unserved:
+            var reader = EntryReader()
+            while let (replica, sequence, range) = try reader.next(&cursor, bytes) {
+                if sequence > merge.known[replica] {
+                    try cluster.restoreUnserved(replica, sequence, bytes.extracting(range))
+                }
             }
         case .entries:
             cluster.applyRetention()

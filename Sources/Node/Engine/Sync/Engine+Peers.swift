@@ -12,6 +12,7 @@ extension Engine {
         let presence = presence
         introduce(.presence, to: peer, &reaction) { presence.whole() }
         requestLease(from: peer, &reaction)
+        history.archive?.copying.restart()
         notifications.occurrences.append(.linked(peer, nonce: nonce))
     }
 
@@ -31,10 +32,14 @@ extension Engine {
                 defer { if presence.hasChanges { notifications.occurrences.append(.consumersChanged) } }
                 try presence.receiveUpdate(peer, bytes)
             case MajorityLease.frame: try receiveLease(bytes, from: peer, &reaction)
+            case HistoryCopying.frame: try receiveHistory(bytes, from: peer, &reaction)
             default: notifications.occurrences.append(.frame(type, from: peer, bytes.array))
             }
         } catch {
-            closeLink(to: peer, "malformed \(type == .presence ? "session list" : "lease") (\(error))", &reaction)
+            closeLink(
+                to: peer,
+                "malformed \(type == .presence ? "session list" : type == HistoryCopying.frame ? "history" : "lease") (\(error))",
+                &reaction)
         }
     }
 

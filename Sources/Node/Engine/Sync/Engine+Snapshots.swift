@@ -10,9 +10,10 @@ import JSON
 /// | 1 documents | a chunk of `DocumentMap.encodeChunk` |
 /// | 2 signals | a chunk of `SignalMap.encodeChunk` |
 /// | 3 ids | per event whose entry is not sent: id (16), log (8), sequence number (varint), hybrid timestamp (8) |
-/// | 4 entries | the stored entries that the receiver lacks, as `EntryWriter` writes them |
+/// | 4 unserved | held events below their log's floor, such as pinned ones, in the format of `entries` |
+/// | 5 entries | the stored entries that the receiver lacks, as `EntryWriter` writes them |
 struct SnapshotPart: Sendable {
-    enum Kind: UInt8, Sendable { case begin, documents, signals, ids, entries }
+    enum Kind: UInt8, Sendable { case begin, documents, signals, ids, unserved, entries }
 
     /// The target size of a part, in bytes.
     static let byteCount = 64 << 10
@@ -32,6 +33,17 @@ extension SnapshotPart {
         out.append(kind.rawValue)
         out += bytes
     }
+
+    /// The logs of which these parts have events below the floor.
+    static func unservedLogs(in parts: [SnapshotPart]) -> Set<ReplicaID> {
+        var logs: Set<ReplicaID> = []
+        for part in parts where part.kind == .unserved {
+            let bytes = part.bytes
+            var (reader, cursor) = (EntryReader(), ByteCursor(bytes.span.bytes))
+            while let entry = try? reader.next(&cursor, bytes.span.bytes) { logs.insert(entry.replica) }
+        }
+        return logs
+    }
 }
 
 /// A copy of the state and its causal context, taken between two requests and encoded part by part.
@@ -43,15 +55,15 @@ struct Snapshot: Sendable {
     private var documents: (map: DocumentMap, walk: DocumentMap.Walk)?
     private var signals: (map: SignalMap, walk: SignalMap.Walk)?
     private let log: ReplicatedLog
-    /// The next positions to scan for ids and for entries.
-    private var next: (id: Int, entry: Int)
+    /// The next positions to scan for ids, for unserved events and for entries.
+    private var next: (id: Int, unserved: Int, entry: Int)
     /// The receiver's version vector; nil for a snapshot on the disk, whose segments already hold the entries.
     private let base: VersionVector?
 
     init(_ engine: borrowing Engine, for base: VersionVector?) {
         (documents, signals) = ((engine.documents, DocumentMap.Walk()), (engine.signals, SignalMap.Walk()))
         (log, heads, self.base) = (engine.cluster.log, engine.cluster.log.heads, base)
-        next = (log.remembered, base == nil ? log.end : log.start)
+        next = (log.remembered, log.nextStored(from: 0), base == nil ? log.end : log.start)
     }
 
     /// The maximum number of log positions that are scanned for one part.
@@ -73,6 +85,10 @@ struct Snapshot: Sendable {
         if next.id < log.end {
             appendIDs(index, into: &out)
             return SnapshotPart(kind: .ids, bytes: out)
+        }
+        if next.unserved < max(log.start, log.unorderedEnd) {
+            appendUnserved(index, into: &out)
+            return SnapshotPart(kind: .unserved, bytes: out)
         }
         guard next.entry < log.end else { return nil }
         appendEntries(into: &out)
@@ -97,6 +113,19 @@ struct Snapshot: Sendable {
             out.append(replica: log.replica(in: Int(record.slot)))
             out.append(varint: record.sequence)
             out.append(littleEndian: record.time)
+        }
+    }
+
+    private mutating func appendUnserved(_ index: borrowing EventIndex, into out: inout [UInt8]) {
+        var writer = EntryWriter()
+        for _ in 0..<Self.positionsPerPart
+        where next.unserved < max(log.start, log.unorderedEnd) && out.count < SnapshotPart.byteCount {
+            let position = next.unserved
+            next.unserved = log.nextStored(from: position + 1)
+            guard log.holds(position), !log.isServed(position), isNew(position), !index.isDeleted(position),
+                log.read(position, { (try? LogEntry($0)).flatMap { EventKind($0.kind) } }) != nil
+            else { continue }
+            writer.append(position, of: log, into: &out)
         }
     }
 
@@ -172,7 +201,11 @@ extension Engine {
         // malformed chunk later would delete its contents.
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }
         if part.kind == .signals { try signals.check(chunk: part.bytes.span.bytes) }
-        if part.kind != .entries { journal?.note(.part) { part.encode(into: &$0) } }
+        if part.kind == .unserved {
+            journal?.note(.part, sealedBy: &store.recordSeal) { part.encode(into: &$0) }
+        } else if part.kind != .entries {
+            journal?.note(.part) { part.encode(into: &$0) }
+        }
         transfers.incoming?.parts.append(part)
     }
 

@@ -74,7 +74,7 @@ package struct Connections: ~Copyable, EngineView {
         try engine.checkChatSubscription([filter], agent)
         var resume: Resume?
         if let cursor, case .seen(let seen) = try CursorRequest(cursor) {
-            resume = try engine.begin(seen, now: reaction.now)
+            resume = try engine.begin(seen, [filter], now: reaction.now)
         }
         let session = try openStream(request, agent: agent)
         try engine.sessions.subscribe(session, [filter], wantsCursors: true, resume: resume, into: &reaction.effects)

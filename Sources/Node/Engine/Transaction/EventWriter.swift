@@ -88,6 +88,7 @@ package struct EventWriter: ~Copyable, EngineView {
     package mutating func publish(deadLetter json: RawSpan, id: UUID) throws(NodeError) {
         try engine.checkWritable()
         let draft = try engine.busDraft(BusFields(json, isStored: true), json)
+        try engine.admitToBacklogs(draft, json)
         try engine.writeEvent(draft, json, id: id, &reaction)
         engine.counters.accepted += 1
     }

@@ -18,6 +18,17 @@ package struct LogReader: ~Copyable, EngineView {
         engine.readEvent(at: position, for: reader, body)
     }
 
+    /// Calls `body` with the JSON of a search result. Returns nil if the reader's grants hide it.
+    package func read<Result>(_ event: FoundEvent, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
+        switch event.source {
+        case .memory(let position): return read(at: position, for: reader, body)
+        case .archive(let archived):
+            let json = archived.json
+            engine.meter.charge(steps: 4, bytes: 2 * json.count)
+            return mayRead(archived.view, json.span.bytes, for: reader) ? body(json.span.bytes) : nil
+        }
+    }
+
     package func isReadable(_ position: Int, for reader: Caller) -> Bool { engine.isReadable(position, for: reader) }
 
     package func mayRead(_ event: EventView, _ json: RawSpan, for reader: Caller) -> Bool {
@@ -48,7 +59,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// The local position of the event with this sequence number in a log; nil if this node has not applied it yet, or
     /// retention has dropped it.
     package func eventPosition(log: ReplicaID, sequence: UInt64) -> Int? {
-        guard let position = entryPosition(log: log, sequence: sequence), position < engine.index.end,
+        guard let position = engine.cluster.log.heldPosition(of: log, sequence), position < engine.index.end,
             holds(position), engine.index.jsonOffset(at: position) != nil
         else { return nil }
         return position
@@ -59,61 +70,33 @@ package struct LogReader: ~Copyable, EngineView {
         engine.cluster.log.knownSlot(of: log).flatMap { engine.cluster.log.position(slot: $0, sequence: sequence) }
     }
 
-    /// Returns up to `most` of the candidates that satisfy `matches` and that the caller may read, newest first. The
-    /// candidates come from a hash index, so they can include unrelated events.
-    package func page(
-        _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
-    ) -> EventPage { engine.page(candidates, before: before, most: most, where: matches) }
-
-    /// The newest SEMP events that the caller may see.
-    package func newestPage(before: HybridTimestamp?, most: Int) -> EventPage {
-        var found = EventPage()
-        let slice = engine.meter.slice(steps: EventPage.searchSteps)
-        engine.index.descending(before: before, log: engine.cluster.log) { position in
-            guard found.positions.count < most else { return false }
-            if isReadable(position, for: engine.currentRequest.caller) { found.positions.append(position) }
-            if engine.meter.isOver(slice) { found.next = stamp(at: position) }
-            return found.next == nil
-        }
-        return found
-    }
-
-    /// Parses the parameter `before`: an event's id, a stamp, or a time.
-    package func stamp(before text: String?) throws(NodeError) -> HybridTimestamp? { try engine.stamp(before: text) }
-
     /// The other copies of an event, which nodes have accepted under the same id within ten minutes.
-    package func copies(of position: Int) -> [Int] {
-        guard let id = index.id(at: position) else { return [] }
-        let copies = index.positions(of: id)
-        guard copies.count > 1 else { return [] }
-        let time = stamp(at: position).milliseconds
-        return copies.filter { copy in
-            guard copy != position, copy >= firstRemembered else { return false }
-            let other = stamp(at: copy).milliseconds
-            return max(time, other) - min(time, other) <= EventIndex.sameEventMs
-        }
-    }
+    package func copies(of position: Int) -> [Int] { engine.copies(of: position) }
 
     // MARK: - Entries
 
-    /// The range of positions that retention has not dropped.
+    /// The positions of the log's blocks. Retention may have kept single events at earlier positions.
     package var positions: Range<Int> { engine.cluster.log.start..<engine.cluster.log.end }
 
-    /// The oldest position whose timestamp is still known. Timestamps are kept longer than entries, so it can be before
-    /// `positions`.
-    package var firstRemembered: Int { engine.cluster.log.remembered }
+    /// The first position from `position` on that may hold an entry.
+    package func nextStored(from position: Int) -> Int { engine.cluster.log.nextStored(from: position) }
+
+    /// Whether `stamp(at:)` and `name(ofEntryAt:)` work for a position. They do for a while after its entry is dropped.
+    package func hasStamp(at position: Int) -> Bool {
+        position >= engine.cluster.log.remembered || engine.cluster.log.isKept(position)
+    }
 
     /// The number of entries that retention has not dropped.
-    package var heldCount: Int { engine.cluster.log.heldEntries }
+    package var heldCount: Int { engine.cluster.log.heldEntries + engine.cluster.log.keptCount }
 
-    package func holds(_ position: Int) -> Bool { engine.cluster.log.holds(position) }
+    /// Changes whenever events of a kind may have been dropped or deleted.
+    package func removalCount(of kind: EventKind) -> Int { engine.history.removals[Int(kind.rawValue)] }
+
+    package func holds(_ position: Int) -> Bool { engine.holds(position) }
 
     package func stamp(at position: Int) -> HybridTimestamp { engine.cluster.log.stamp(at: position) }
 
-    package func name(ofEntryAt position: Int) -> EntryName {
-        let record = engine.cluster.log.record(at: position)
-        return EntryName(log: engine.cluster.log.replica(in: Int(record.slot)), sequence: record.sequence)
-    }
+    package func name(ofEntryAt position: Int) -> EntryName { engine.entryName(at: position) }
 
     package func byteCount(at position: Int) -> Int { Int(engine.cluster.log.record(at: position).length) }
 
@@ -139,7 +122,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// The last sequence number of a log that this node has applied.
     package func head(of log: ReplicaID) -> UInt64 { engine.cluster.log.head(of: log) }
 
-    /// The lowest sequence number of a log that retention has not dropped; nil if this node does not track the log.
+    /// The lowest sequence number from which all entries of a log are in memory; nil if this node does not track the log.
     package func firstHeldSequence(of log: ReplicaID) -> UInt64? {
         engine.cluster.log.knownSlot(of: log).map { engine.cluster.log.floor(of: $0) }
     }

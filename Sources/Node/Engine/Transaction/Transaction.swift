@@ -173,6 +173,9 @@ package struct Transaction: ~Copyable {
     /// Reads events on behalf of a caller.
     package var events: LogReader { _read { yield LogReader(scope: scope) } }
 
+    /// The retention rules, and control over the events in memory.
+    package var retention: RetentionView { _read { yield RetentionView(scope: scope) } }
+
     /// Accepts the events of clients.
     package var posting: EventWriter {
         _read { yield EventWriter(scope: scope) }

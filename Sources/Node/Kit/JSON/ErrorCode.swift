@@ -32,6 +32,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
     case unsupportedVersion = "unsupported_version"
     case limitReached = "limit_reached"
     case diskFull = "disk_full"
+    case backlogFull = "backlog_full"
 
     /// The HTTP status (RFC 9110, section 15).
     package var status: UInt16 {
@@ -58,7 +59,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
         case .unavailable, .catchingUp, .clockNotReached, .noMajority: 503
         case .ackTimeout, .noReply: 504
         case .unsupportedVersion: 505
-        case .limitReached, .diskFull: 507
+        case .limitReached, .diskFull, .backlogFull: 507
         }
     }
 }

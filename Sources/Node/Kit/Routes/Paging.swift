@@ -131,11 +131,11 @@ extension Page<HybridTimestamp> {
     /// Builds a page from the result of an event search. The search must have asked for `lookahead` events.
     package func response<Element>(
         of found: EventPage, _ tx: borrowing Transaction, isReversed: Bool = false,
-        element: (_ position: Int) throws -> Element?
+        element: (FoundEvent) throws -> Element?
     ) throws(NodeError) -> Response<[Element]> {
         try response(
-            of: found.positions, tx.meter, stoppedAt: found.next, isReversed: isReversed,
-            position: { tx.events.stamp(at: $0) }, element: element)
+            of: found.events, tx.meter, stoppedAt: found.next, isReversed: isReversed,
+            position: \.stamp, element: element)
     }
 
     /// Builds a page from the result of an event search, copying each event's JSON from the log unchanged.
@@ -143,7 +143,7 @@ extension Page<HybridTimestamp> {
         copying found: EventPage, _ tx: borrowing Transaction, isReversed: Bool = false
     ) throws(NodeError) -> Response<[Encoded<Event>]> {
         try response(of: found, tx, isReversed: isReversed) {
-            tx.events.read(at: $0, for: tx.caller) { Encoded(bytes: $0.array) }
+            tx.events.read($0, for: tx.caller) { Encoded(bytes: $0.array) }
         }
     }
 }

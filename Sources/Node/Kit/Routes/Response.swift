@@ -15,6 +15,11 @@ package enum Outcome {
     /// Handle the request again from the start (`Response.restart`).
     case restart
 
+    /// The outcome of a handler whose search has to wait for the archive (`Transaction.search`).
+    package static var awaitingArchive: Outcome {
+        .wait(Wait(keys: [.archive], ms: 30_000, isLongPoll: false) { throw NodeError.archiveIsSlow })
+    }
+
     package struct Wait {
         package let keys: [WaitKey]
         /// The time limit, counted from `Call.startedAt`.

@@ -11,6 +11,8 @@ final class DurableStore {
     private let lock: DirectoryLock
     private let log: Log
     private var thread: DiskThread?
+    /// Nil for a node without an archive.
+    private(set) var archive: ArchiveThread?
 
     /// Locks the directory, or throws if it cannot be used.
     init(_ path: String, log: Log) throws(Problem) {
@@ -52,6 +54,7 @@ final class DurableStore {
         // Gives the memory that reading needed back to the system.
         malloc_trim(0)
         thread = DiskThread(writer, clock: clock, wake: { waker.wake() })
+        if settings.archiveBytes > 0 { archive = ArchiveThread(ArchiveDirectory(parent: lock.path)) { waker.wake() } }
         return core
     }
 
@@ -75,5 +78,8 @@ final class DurableStore {
     var health: DiskHealth? { thread?.health() }
 
     /// Ends the thread, after at most one second for its remaining jobs.
-    func close() { thread?.close() }
+    func close() {
+        thread?.close()
+        archive?.close()
+    }
 }

@@ -133,13 +133,11 @@ extension Accounts {
     ) throws(NodeError) -> Response<[StatementEntry]> {
         try tx.agents.check(query.owner.agent)
         let (name, page) = (query.owner.agent.canonical, query.page)
-        let candidates = tx.events.index.candidates(trace: name.span.bytes)
-        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) { view, json in
+        let found = try tx.search(.trace(name), before: page.cursor, most: page.lookahead) { view, json in
             view.kind == .bus && json.extracting(view.address).isEqual(to: Array(topic.utf8))
-                && json.extracting(view.correlation).isEqual(to: name)
         }
         return try page.response(of: found, tx) {
-            try movement(at: $0, for: tx.caller, tx).map {
+            try movement(in: $0, for: tx.caller, tx).map {
                 StatementEntry(id: $0.id, atMs: $0.atMs, movement: $0.movement)
             }
         }

@@ -109,13 +109,13 @@ package struct Accounts: Service {
         ]
     }
 
-    /// Parses the credit or debit event at a log position. Returns nil if `reader` may not see it, or if it is not on
+    /// Parses a credit or debit event. Returns nil if `reader` may not see it, or if it is not on
     /// `topic`. Clients cannot publish on that topic, so they cannot forge an entry.
     static func movement(
-        at position: Int, for reader: Caller, _ tx: borrowing Transaction
+        in found: FoundEvent, for reader: Caller, _ tx: borrowing Transaction
     ) throws(NodeError) -> (id: UUID, atMs: UInt64, movement: Movement)? {
-        guard let event = tx.events.read(at: position, for: reader, tx.meter.parse),
-            tx.events.index.kind(at: position) == .bus, event["topic"]?.string == topic,
+        guard let event = tx.events.read(found, for: reader, { EventKind(of: $0) == .bus ? tx.meter.parse($0) : nil }),
+            event["topic"]?.string == topic,
             let id = event["id"]?.string.flatMap({ UUID($0) }),
             let atMs = event["timestamp"]?.string.flatMap(ISOTime.milliseconds)
         else { return nil }
@@ -232,7 +232,8 @@ package struct Accounts: Service {
         _ id: UUID?, _ agent: Name, _ amount: Int, _ reason: Reason, _ tx: borrowing Transaction
     ) throws(NodeError) -> Bool {
         guard let id, let position = tx.events.position(of: id) else { return false }
-        guard let known = try movement(at: position, for: .node, tx)?.movement, known.agent == agent,
+        guard let known = try movement(in: FoundEvent(at: position, tx.events), for: .node, tx)?.movement,
+            known.agent == agent,
             known.entry.amount == amount, known.entry.reason == reason
         else { throw .conflict("the id \(id.text) is already in use; give each transfer a unique id") }
         return true

@@ -127,7 +127,7 @@ struct Chat: Sendable {
         participants.values[sender].firstMessage = min(self[sender].firstMessage, entry.time)
         timeline.insert(entry, log)
         let participants = participants.values
-        timeline.sumFull { participants[$0].wasOut(at: $1) }
+        timeline.sumFull(log) { participants[$0].wasOut(at: $1) }
     }
 
     /// Whether a message belongs to this chat and not to a deleted chat with the same id.

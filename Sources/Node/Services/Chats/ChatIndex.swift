@@ -6,7 +6,7 @@ import Kit
 
 /// An index of all chats known to this node, derived from the documents and the log.
 ///
-/// The index does not retain messages: a message that the log drops also disappears from the index.
+/// The index does not retain messages: one that leaves memory is found only in the archive.
 struct ChatIndex: Sendable {
     static let maximum = 1_000_000
     static let maximumPerAgent = 10_000
@@ -119,6 +119,19 @@ struct ChatIndex: Sendable {
         messageCount += all.values[chat].timeline.count - before
         if messageCount > 2 * tx.events.heldCount + 4_096 { sweep(tx.events) }
         return all.values[chat].isAfterRemoval(entry)
+    }
+
+    /// The timeline entry that a message from the archive would have.
+    mutating func entry(for event: ArchivedEvent, in chat: Int) -> ChatTimeline.Entry? {
+        let (json, view) = (event.json, event.view)
+        func number(at range: Range<Int>) -> Int? {
+            Self.name(json.span.bytes, range).flatMap { all.values[chat].number(of: $0.span.bytes) }
+        }
+        let receiver = view.receiver.isEmpty ? nil : number(at: view.receiver)
+        guard let sender = number(at: view.agent), receiver != nil || view.receiver.isEmpty else { return nil }
+        return ChatTimeline.Entry(
+            position: -1, time: event.time, sender: sender, receiver: receiver, isPrivate: view.isPrivate, isCopy: false
+        )
     }
 
     /// Removes messages that the log has dropped.

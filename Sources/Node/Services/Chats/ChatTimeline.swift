@@ -52,19 +52,13 @@ struct ChatTimeline: Sendable {
         var own: ContiguousArray<Share> = []
         /// Private messages by receiver.
         var direct: ContiguousArray<Share> = []
+        /// `LogReader.removalCount` when the counts were made.
+        var removals = 0
     }
 
     private struct Chunk: Sendable {
         var entries = ContiguousArray<Entry>()
-        var oldest = Int.max
-        var newest = Int.min
         var summary: Summary?
-
-        mutating func note(_ position: Int) {
-            oldest = min(oldest, position)
-            newest = max(newest, position)
-            summary = nil
-        }
     }
 
     private static let chunkSize = 1_024
@@ -75,39 +69,35 @@ struct ChatTimeline: Sendable {
     // MARK: - Changing
 
     mutating func insert(_ entry: Entry, _ log: borrowing LogReader) {
-        drop(before: log.positions.lowerBound)
+
         count += 1
         guard let last = chunks.last?.entries.last, Self.isBefore(entry, last, log) else {
             if chunks.last.map({ $0.entries.count >= Self.chunkSize }) ?? true { chunks.append(Chunk()) }
             chunks[chunks.count - 1].entries.append(entry)
-            return chunks[chunks.count - 1].note(entry.position)
+            return chunks[chunks.count - 1].summary = nil
         }
         var chunk = chunks.count - 1
         while chunk > 0, Self.isBefore(entry, chunks[chunk].entries[0], log) { chunk -= 1 }
         let at = chunks[chunk].entries.partitionPoint { Self.isBefore(entry, $0, log) }
         chunks[chunk].entries.insert(entry, at: at)
-        chunks[chunk].note(entry.position)
+        chunks[chunk].summary = nil
         guard chunks[chunk].entries.count > Self.chunkSize else { return }
-        var half = Chunk()
-        for entry in chunks[chunk].entries[(Self.chunkSize / 2)...] {
-            half.entries.append(entry)
-            half.note(entry.position)
-        }
+        let half = Chunk(entries: ContiguousArray(chunks[chunk].entries[(Self.chunkSize / 2)...]))
         chunks[chunk].entries.removeSubrange((Self.chunkSize / 2)...)
         chunks.insert(half, at: chunk + 1)
     }
 
     /// Caches the message counts of the previous chunk when a new chunk begins, so that the first unread count after
     /// many messages is cheap.
-    mutating func sumFull(_ wasOut: (_ sender: Int, UInt64) -> Bool) {
+    mutating func sumFull(_ log: borrowing LogReader, _ wasOut: (_ sender: Int, UInt64) -> Bool) {
         let full = chunks.count - 2
         guard full >= 0, chunks[full + 1].entries.count == 1, chunks[full].summary == nil else { return }
-        chunks[full].summary = Self.sum(chunks[full].entries, wasOut)
+        chunks[full].summary = Self.sum(chunks[full].entries, log, wasOut)
     }
 
     private static func isBefore(_ a: Entry, _ b: Entry, _ log: borrowing LogReader) -> Bool {
         if a.time != b.time { return a.time < b.time }
-        guard a.position >= log.firstRemembered, b.position >= log.firstRemembered else {
+        guard log.hasStamp(at: a.position), log.hasStamp(at: b.position) else {
             return a.position < b.position
         }
         return log.stamp(at: a.position) < log.stamp(at: b.position)
@@ -136,19 +126,9 @@ struct ChatTimeline: Sendable {
         for chunk in firstChunk(reaching: time)..<chunks.count { chunks[chunk].summary = nil }
     }
 
-    /// Removes leading chunks whose messages the log has all dropped.
-    private mutating func drop(before start: Int) {
-        var whole = 0
-        while whole < chunks.count, chunks[whole].newest < start {
-            count -= chunks[whole].entries.count
-            whole += 1
-        }
-        if whole > 0 { chunks.removeFirst(whole) }
-    }
-
     /// Removes all messages that the log has dropped.
     mutating func sweep(_ log: borrowing LogReader) {
-        guard chunks.contains(where: { $0.oldest < log.positions.lowerBound }) else { return }
+        guard chunks.contains(where: { $0.entries.contains { !log.holds($0.position) } }) else { return }
         var kept = ChatTimeline()
         for chunk in chunks {
             for entry in chunk.entries where log.holds(entry.position) { kept.insert(entry, log) }
@@ -201,9 +181,9 @@ struct ChatTimeline: Sendable {
         var unread = 0
         let reader = UInt32(participant)
         for chunk in firstChunk(reaching: mark == .max ? mark : mark + 1)..<chunks.count {
-            // A summary is valid only if the log still has all messages of its chunk.
-            if chunks[chunk].entries[0].time > mark, chunks[chunk].oldest >= log.positions.lowerBound {
-                let sum = chunks[chunk].summary ?? Self.sum(chunks[chunk].entries, wasOut)
+            if chunks[chunk].entries[0].time > mark {
+                let known = chunks[chunk].summary.flatMap { $0.removals == log.removalCount(of: .chat) ? $0 : nil }
+                let sum = known ?? Self.sum(chunks[chunk].entries, log, wasOut)
                 chunks[chunk].summary = sum
                 unread += sum.shared - Self.share(of: reader, in: sum.own) + Self.share(of: reader, in: sum.direct)
             } else {
@@ -217,11 +197,14 @@ struct ChatTimeline: Sendable {
         return unread
     }
 
-    private static func sum(_ entries: ContiguousArray<Entry>, _ wasOut: (Int, UInt64) -> Bool) -> Summary {
-        var summary = Summary()
+    private static func sum(
+        _ entries: ContiguousArray<Entry>, _ log: borrowing LogReader, _ wasOut: (Int, UInt64) -> Bool
+    ) -> Summary {
+        var summary = Summary(removals: log.removalCount(of: .chat))
         var own: [UInt32] = []
         var direct: [UInt32] = []
-        for entry in entries where !entry.isCopy && !wasOut(Int(entry.sender), entry.time) {
+        for entry in entries where !entry.isCopy && log.holds(entry.position) && !wasOut(Int(entry.sender), entry.time)
+        {
             if !entry.isPrivate {
                 summary.shared += 1
                 own.append(entry.sender)

@@ -92,49 +92,25 @@ extension Chats {
         // With `after`, pages go forward in time. Without, they go back from the newest message.
         var after = query.after == nil ? nil : query.page.cursor
         if after == nil, let text = query.after { after = try stamp(of: text, number, tx) }
-        let before = query.page.cursor
         index[number].readReceipts(query.id, tx)
-        let chat = index[number]
-        var found: [ChatTimeline.Entry] = []
+        var (found, next) = try messages(in: number, for: reader, after: after, query.page, tx)
         var bytes = 0
-        var isCut = false
-        func take(_ entry: ChatTimeline.Entry) -> Bool {
-            guard !entry.isCopy, chat.includes(entry), tx.events.holds(entry.position), chat.maySee(entry, reader)
-            else {
-                return true
-            }
-            bytes += tx.events.byteCount(at: entry.position) + 64
-            isCut = found.count == query.page.limit || bytes > Paging.maximumBytes && !found.isEmpty
-            if !isCut { found.append(entry) }
-            return !isCut
+        for (at, message) in found.enumerated() {
+            bytes += (tx.events.read(message.event, for: .node) { $0.byteCount } ?? 0) + 64
+            guard at == query.page.limit || bytes > Paging.maximumBytes && at > 0 else { continue }
+            (found, next) = (Array(found[..<at]), found[at - 1].event.stamp)
+            break
         }
-        if let after {
-            chat.timeline.ascending(from: after.time) { entry in
-                let stamp = tx.events.stamp(at: max(entry.position, tx.events.firstRemembered))
-                return entry.time == after.time && !(after < stamp) ? true : take(entry)
-            }
-        } else {
-            chat.timeline.descending(from: before?.time) { entry in
-                guard entry.time >= chat.createdAt else { return false }
-                if let before, entry.position >= tx.events.firstRemembered,
-                    !(tx.events.stamp(at: entry.position) < before)
-                {
-                    return true
-                }
-                return take(entry)
-            }
-            found.reverse()
-        }
-        let last = isCut ? after == nil ? found.first : found.last : nil
-        let reply = Reply(status: 200, cursor: last.map { Page.cursor(at: tx.events.stamp(at: $0.position)) })
+        if after == nil { found.reverse() }
+        let (chat, reply) = (index[number], Reply(status: 200, cursor: next.map { Page.cursor(at: $0) }))
         let progress = ChatProgress(chat)
-        if let reader, let last = found.last(where: { $0.sender != UInt32(reader.participant) }) {
+        if let reader, let last = found.last(where: { $0.entry.sender != UInt32(reader.participant) })?.entry {
             noteDelivered(number, reader.participant, last.time, tx)
         }
         // The messages were just marked as delivered to the reader, so return all of them. Unlike other lists, this one
         // must not be cut short when the request exceeds its CPU budget.
-        let messages = found.compactMap { entry in
-            tx.events.read(at: entry.position, for: .node) { json in
+        let messages = found.compactMap { entry, event in
+            tx.events.read(event, for: .node) { json in
                 Encoded(
                     stored: json.array, status: progress.status(of: entry, in: chat),
                     isAfterRemoval: chat.isAfterRemoval(entry))
@@ -143,16 +119,65 @@ extension Chats {
         return .with(reply, messages)
     }
 
+    /// The first messages of a page that a reader may see, from memory and from the archive, in the page's direction.
+    /// `next` is set if the search has stopped early.
+    private mutating func messages(
+        in number: Int, for reader: Member?, after: HybridTimestamp?, _ page: Page<HybridTimestamp>,
+        _ tx: borrowing Transaction
+    ) throws(NodeError) -> (found: [(entry: ChatTimeline.Entry, event: FoundEvent)], next: HybridTimestamp?) {
+        var found: [(entry: ChatTimeline.Entry, event: FoundEvent)] = []
+        let (chat, start) = (index[number], after ?? page.cursor)
+        func isOrdered(_ a: HybridTimestamp, _ b: HybridTimestamp) -> Bool { after == nil ? b < a : a < b }
+        func take(_ entry: ChatTimeline.Entry) -> Bool {
+            guard !entry.isCopy, chat.includes(entry), tx.events.holds(entry.position), chat.maySee(entry, reader)
+            else {
+                return after != nil || entry.time >= chat.createdAt
+            }
+            let event = FoundEvent(at: entry.position, tx.events)
+            if start.map({ isOrdered($0, event.stamp) }) ?? true { found.append((entry, event)) }
+            return found.count < page.lookahead
+        }
+        if let after {
+            chat.timeline.ascending(from: after.time, take)
+        } else {
+            chat.timeline.descending(from: start?.time, take)
+        }
+        let end = found.count == page.lookahead ? found.last?.event.stamp : nil
+        guard tx.mayHaveArchived(from: max(chat.createdAt, (after ?? end)?.time ?? 0)) else { return (found, nil) }
+        let key = SearchKey.address(.chat, index.id(of: number).canonical)
+        let archived = try tx.archived(
+            after.map { ArchiveQuery(key, after: $0, most: page.lookahead) }
+                ?? ArchiveQuery(key, before: start, most: page.lookahead))
+        var ids = Set(found.compactMap { tx.events.index.id(at: $0.entry.position) })
+        for event in archived.events where ids.insert(event.view.id).inserted {
+            guard let entry = index.entry(for: event, in: number), chat.includes(entry),
+                index[number].maySee(entry, reader)
+            else { continue }
+            found.append((entry, FoundEvent(event)))
+        }
+        // Beyond the point where either search has stopped, the other one's results would be incomplete.
+        let limit = [end, archived.next].compactMap { $0 }.min(by: isOrdered)
+        found = found.filter { message in limit.map { !isOrdered($0, message.event.stamp) } ?? true }
+        return (
+            found.sorted { isOrdered($0.event.stamp, $1.event.stamp) },
+            limit.flatMap { $0.time < chat.createdAt && after == nil ? nil : $0 }
+        )
+    }
+
     /// Resolves a message id, a stamp or a time to a stamp.
     private func stamp(
         of text: String, _ chat: Int, _ tx: borrowing Transaction
     ) throws(NodeError) -> HybridTimestamp {
         if let id = UUID(text) {
-            guard let entry = message(id, in: chat, tx) else {
+            if let entry = message(id, in: chat, tx) { return tx.events.stamp(at: entry.position) }
+            let name = index.id(of: chat).canonical
+            let archived = try tx.archived(ArchiveQuery(.id(id), before: nil, most: 1)).events.first
+            guard let archived, archived.view.kind == .chat, archived.json[archived.view.address].elementsEqual(name)
+            else {
                 throw .badQuery(
                     "after", "no message \(text) of this chat is stored here; use its stamp or timestamp instead")
             }
-            return tx.events.stamp(at: entry.position)
+            return archived.stamp
         }
         if let stamp = HybridTimestamp(stampOrTime: text, tx.documents.leads) { return stamp }
         throw .badQuery("after", "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")

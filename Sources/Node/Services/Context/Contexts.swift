@@ -99,15 +99,12 @@ package struct Contexts: Service {
         let (topic, key) = (JSONText.canonical(Self.topic(of: query.namespace)), query.key?.canonical)
         // Look up a key's changes in the index of correlation ids: each change event has its key as the correlation id.
         // Without a key, look up all events on the namespace's topic.
-        let candidates =
-            key.map { tx.events.index.candidates(trace: $0.span.bytes) }
-            ?? tx.events.index.candidates(.bus, address: topic.span.bytes)
-        let found = tx.events.page(candidates, before: query.page.cursor, most: query.page.lookahead) { view, json in
+        let lookup: SearchKey = key.map { .trace($0) } ?? .address(.bus, topic)
+        let found = try tx.search(lookup, before: query.page.cursor, most: query.page.lookahead) { view, json in
             view.kind == .bus && json.extracting(view.address).isEqual(to: topic)
-                && (key.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true)
         }
-        return try query.page.response(of: found, tx) { position in
-            guard let event = tx.events.read(at: position, for: tx.caller, { $0.array }) else { return nil }
+        return try query.page.response(of: found, tx) { change in
+            guard let event = tx.events.read(change, for: tx.caller, { $0.array }) else { return nil }
             tx.meter.charge(steps: Meter.steps(toParse: event.span.bytes))
             return try HistoryEntry.jsonType.read(stored: event, at: "of a change of context")
         }

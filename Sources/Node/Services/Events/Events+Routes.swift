@@ -18,7 +18,8 @@ extension Events {
             if let topic = query.topic { return try list(matching: topic, query.window, tx) }
             if let scope = query.scope { return try list(.semp, on: scope, query.window, tx) }
             let page = try query.window.page(tx)
-            return try page.response(copying: tx.events.newestPage(before: page.cursor, most: page.lookahead), tx)
+            let found = try tx.search(.filter(.everySEMPEvent), before: page.cursor, most: page.lookahead)
+            return try page.response(copying: found, tx)
         },
         Route(
             .get, "/api/events/scope/{scope...}", "List the SEMP events of a scope",
@@ -99,7 +100,7 @@ struct EventWindow: JSONRecord {
     /// Returns the paging options, with `before` as the cursor if the request has none.
     func page(_ tx: borrowing Transaction) throws(NodeError) -> Page<HybridTimestamp> {
         var page = paging
-        if page.cursor == nil { page.cursor = try tx.events.stamp(before: before) }
+        if page.cursor == nil { page.cursor = try tx.stamp(before: before) }
         return page
     }
 }

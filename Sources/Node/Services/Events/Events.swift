@@ -29,9 +29,8 @@ package struct Events: Service {
     }
 
     static func event(_ text: String, _ tx: borrowing Transaction) throws(NodeError) -> Encoded<AnyEvent> {
-        guard let id = UUID(text), let position = tx.events.position(of: id),
-            let json = tx.events.read(at: position, for: tx.caller, { $0.array }),
-            !tx.events.index.kind(at: position).isPrivate
+        guard let id = UUID(text), let event = try tx.event(id),
+            let json = tx.events.read(event, for: tx.caller, { EventKind(of: $0).isPrivate ? nil : $0.array })
         else { throw .notFound("no event \(text.shown) is stored here; it may no longer be retained") }
         return Encoded(bytes: json)
     }
@@ -41,15 +40,12 @@ package struct Events: Service {
         _ kind: EventKind, on address: Name, _ window: EventWindow, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Encoded<Event>]> {
         let text = address.canonical
-        let candidates = tx.events.index.candidates(kind, address: text.span.bytes)
-        guard kind != .bus || !candidates.isEmpty || AddressPattern.isAddress(text.span.bytes) else {
+        guard kind != .bus || AddressPattern.isAddress(text.span.bytes) else {
             throw .notFound(
                 "\"\(address.shown)\" is not a topic; name one topic, or give a pattern to GET /api/events?topic=")
         }
         let page = try window.page(tx)
-        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) {
-            $0.kind == kind && $1.extracting($0.address).isEqual(to: text)
-        }
+        let found = try tx.search(.address(kind, text), before: page.cursor, most: page.lookahead)
         return try page.response(copying: found, tx)
     }
 
@@ -62,10 +58,7 @@ package struct Events: Service {
             return try list(.bus, on: topic, window, tx)
         }
         let (filter, page) = (try Filter(scope: nil, topic: topic.text), try window.page(tx))
-        let index = tx.events.index
-        let candidates = index.positions(from: 0, wanting: [filter]).filter(index.isCanonical)
-        tx.meter.charge(steps: tx.events.heldCount / 16)
-        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) { filter.matches($0, $1) }
+        let found = try tx.search(.filter(filter), before: page.cursor, most: page.lookahead)
         return try page.response(copying: found, tx)
     }
 
@@ -73,9 +66,8 @@ package struct Events: Service {
         _ query: TraceQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Encoded<Either<AnyEvent, TracedMessage>>]> {
         let (text, page) = (query.trace.canonical, try query.window.page(tx))
-        let candidates = tx.events.index.candidates(trace: text.span.bytes)
-        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) {
-            !$0.kind.isForMembers && $1.extracting($0.kind == .semp ? $0.trace : $0.correlation).isEqual(to: text)
+        let found = try tx.search(.trace(text), before: page.cursor, most: page.lookahead) { view, _ in
+            !view.kind.isForMembers
         }
         return try page.response(copying: found, tx)
     }

@@ -123,7 +123,7 @@ extension Mailbox.Entry {
     /// Orders messages by hybrid timestamp. If the times are equal and the log no longer has the replica ids that break
     /// the tie, orders them by log position.
     func isBefore(_ other: Self, _ tx: borrowing Transaction) -> Bool {
-        guard time == other.time, min(position, other.position) >= tx.events.firstRemembered else {
+        guard time == other.time, tx.events.hasStamp(at: position), tx.events.hasStamp(at: other.position) else {
             return (time, position) < (other.time, other.position)
         }
         return tx.events.stamp(at: position) < tx.events.stamp(at: other.position)

@@ -7,7 +7,7 @@ import Kit
 /// Indexes the waiting messages of each agent, and the newest messages for the history. The index is derived from the
 /// log and the documents `mailbox/<agent>`. Agent names are canonical JSON text.
 ///
-/// A broadcast is stored once for all agents. The index does not retain messages: once the log drops one, it is gone.
+/// A broadcast is stored once for all agents. Waiting messages are pinned in memory (`Mailboxes.awaits`).
 struct MailboxIndex: Sendable {
     static let maximum = 65_536
     /// The maximum number of tracked agents, including those without a mailbox.
@@ -115,7 +115,9 @@ struct MailboxIndex: Sendable {
         if boxes.values[place].direct.count > tx.settings.mailboxSize {
             overfull.insert(Name(bytes: boxes.keys[place]))
         }
-        if boxes.values[place].direct.count > tx.settings.mailboxSlack {
+        if boxes.values[place].direct.count > tx.settings.mailboxSlack,
+            Mailboxes.dropsOldest(Name(bytes: boxes.keys[place]), tx)
+        {
             remove(at: place) { !tx.events.holds($0.position) }
             let excess = max(0, boxes.values[place].direct.count - tx.settings.mailboxSlack)
             boxes.values[place].direct.removeFirst(excess)
@@ -210,6 +212,16 @@ struct MailboxIndex: Sendable {
         let others = mailbox.waiting(broadcasts, tx).filter { $0.sender != name }
         if others.isEmpty { return direct }
         return (direct + others).sorted { $0.isBefore($1, tx) }
+    }
+
+    /// Whether the broadcast at a position waits in the mailbox of any agent other than its sender.
+    mutating func awaitsBroadcast(at position: Int, _ tx: borrowing Transaction) -> Bool {
+        guard let entry = broadcasts.last(where: { $0.position == position }) else { return false }
+        refresh(tx)
+        return boxes.values.indices.contains { place in
+            !boxes.values[place].waiting([entry], tx).isEmpty
+                && Mailbox.Entry.hash(Name(bytes: boxes.keys[place])) != entry.sender
+        }
     }
 
     /// Reads all documents that have changed.

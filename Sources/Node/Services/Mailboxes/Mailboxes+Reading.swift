@@ -12,7 +12,8 @@ extension Mailboxes {
 
     /// The messages that an agent can take now, in delivery order.
     mutating func waiting(_ query: MailboxQuery, _ tx: borrowing Transaction) throws(NodeError) -> [Mailbox.Entry] {
-        Self.inOrder(index.waiting(for: try Self.key(of: query.agent), tx), query.type, tx)
+        let agent = try Self.key(of: query.agent)
+        return Self.inOrder(index.waiting(for: agent, tx), of: agent, query.type, tx)
     }
 
     mutating func peek(_ peek: Peek, _ tx: borrowing Transaction) throws(NodeError) -> Response<Messages> {
@@ -35,7 +36,7 @@ extension Mailboxes {
         if bound == nil, let text = query.after { bound = try Self.stamp(of: text, tx) }
         let (history, isBackward) = (index.history(tx), query.after == nil)
         var found = EventPage()
-        for offset in 0..<history.count where found.positions.count < query.page.lookahead {
+        for offset in 0..<history.count where found.events.count < query.page.lookahead {
             let entry = history[isBackward ? history.endIndex - 1 - offset : history.startIndex + offset]
             guard name == nil || name == entry.sender || name == entry.receiver,
                 tx.events.holds(entry.position), tx.events.index.isCanonical(entry.position)
@@ -44,7 +45,9 @@ extension Mailboxes {
             if let bound, isBackward ? stamp >= bound : stamp <= bound { continue }
             try tx.meter.require(for: "searching these messages")
             if let run, tx.events.read(at: entry.position, for: .node, { Self.isOf(run, $0) }) != true { continue }
-            if tx.events.isReadable(entry.position, for: tx.caller) { found.positions.append(entry.position) }
+            if tx.events.isReadable(entry.position, for: tx.caller) {
+                found.events.append(FoundEvent(at: entry.position, tx.events))
+            }
         }
         return try query.page.response(copying: found, tx, isReversed: isBackward)
     }
@@ -73,10 +76,8 @@ extension Mailboxes {
     static func conversation(
         _ correlation: Name, _ page: Page<HybridTimestamp>, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Messages> {
-        let text = correlation.canonical
-        let candidates = tx.events.index.candidates(trace: text.span.bytes)
-        let found = tx.events.page(candidates, before: page.cursor, most: page.lookahead) { view, json in
-            view.kind == .message && json.extracting(view.correlation).isEqual(to: text)
+        let found = try tx.search(.trace(correlation.canonical), before: page.cursor, most: page.lookahead) { view, _ in
+            view.kind == .message
         }
         return try page.response(copying: found, tx, isReversed: true)
     }

@@ -25,7 +25,7 @@ extension Mailboxes {
     /// The data that the client's node attaches to a take request when it forwards it to the coordinator.
     private struct Context: JSONRecord {
         var agent: Name = ""
-        /// For each log, the last entry that retention has dropped at the client's node. The coordinator may still hold
+        /// For each log, the last entry before those that the client's node still has. The coordinator may still hold
         /// such entries, but must not reserve them.
         var dropped: [EntryName] = []
 
@@ -89,8 +89,12 @@ extension Mailboxes {
         // here.
         var read = VersionVector()
         read.advance(tx.cluster.myLog, to: tx.events.head(of: tx.cluster.myLog))
-        for name in Self.names(of: index.waiting(for: agent, tx), tx) { read.advance(name.log, to: name.sequence) }
-        context.dropped = tx.events.lastDropped
+        let waiting = Self.names(of: index.waiting(for: agent, tx), tx)
+        for name in waiting { read.advance(name.log, to: name.sequence) }
+        context.dropped = tx.events.lastDropped.compactMap { last in
+            let kept = waiting.reduce(last.sequence + 1) { $1.log == last.log ? min($0, $1.sequence) : $0 }
+            return kept > 1 ? EntryName(log: last.log, sequence: kept - 1) : nil
+        }
         return Coordinator(node, of: subject, attachment: context.json, after: read, guarantee: "nothing was taken")
     }
 
@@ -149,7 +153,9 @@ extension Mailboxes {
         let waiting = index.waiting(for: agent, tx)
         // Keep the reserved messages that are still waiting. Another client may have taken some in the meantime, or
         // retention may have dropped them from the log.
-        let chosen = Self.inOrder(waiting, nil, tx).filter { reserved.contains(tx.events.name(ofEntryAt: $0.position)) }
+        let chosen = Self.inOrder(waiting, of: agent, nil, tx).filter {
+            reserved.contains(tx.events.name(ofEntryAt: $0.position))
+        }
         guard chosen.isEmpty else {
             return try hand(Selection(waiting: waiting, chosen: chosen, excess: []), of: agent, &tx)
         }
@@ -189,7 +195,7 @@ extension Mailboxes {
     /// taken messages would be lost.
     private mutating func mustWait(_ input: some TakeInput, for agent: Name, _ tx: borrowing Transaction) -> Bool {
         guard input.waitMs > 0 else { return false }
-        return tx.call.isClosing || Self.inOrder(index.waiting(for: agent, tx), input.type, tx).isEmpty
+        return tx.call.isClosing || Self.inOrder(index.waiting(for: agent, tx), of: agent, input.type, tx).isEmpty
     }
 
     private static func wait(_ input: some TakeInput, for agent: Name) -> Response<Messages> {
@@ -205,12 +211,13 @@ extension Mailboxes {
         tx.cluster.coordinator(of: agent.text, preferred: index.mailbox(of: agent, tx)?.coordinator)
     }
 
-    /// The messages that a client may take, by highest priority and then oldest first. Only the newest `mailboxSize`
-    /// messages are considered.
+    /// The messages that a client may take, by highest priority and then oldest first. Excludes those that a full
+    /// mailbox is about to drop.
     static func inOrder(
-        _ waiting: [Mailbox.Entry], _ type: MessageType?, _ tx: borrowing Transaction
+        _ waiting: [Mailbox.Entry], of agent: Name, _ type: MessageType?, _ tx: borrowing Transaction
     ) -> [Mailbox.Entry] {
-        waiting.filter { tx.events.index.isCanonical($0.position) }.suffix(tx.settings.mailboxSize)
+        let dropped = Set(excess(waiting, of: agent, tx).map(\.position))
+        return waiting.filter { tx.events.index.isCanonical($0.position) && !dropped.contains($0.position) }
             .filter { type == nil || $0.type == type }
             .sorted { $0.priority > $1.priority }
     }
@@ -231,10 +238,9 @@ extension Mailboxes {
             let copies = entry.hasCopies ? tx.events.copies(of: entry.position) : []
             return !([entry.position] + copies).contains { reserved.contains(tx.events.name(ofEntryAt: $0)) }
         }
-        let excess = waiting.filter { tx.events.index.isCanonical($0.position) }.dropLast(tx.settings.mailboxSize)
-            .filter(isFree)
+        let excess = Self.excess(waiting, of: agent, tx).filter(isFree)
         var (chosen, bytes) = ([Mailbox.Entry](), 0)
-        for entry in Self.inOrder(waiting, type, tx) where isFree(entry) {
+        for entry in Self.inOrder(waiting, of: agent, type, tx) where isFree(entry) {
             let name = tx.events.name(ofEntryAt: entry.position)
             guard name.sequence > dropped[name.log] else { continue }
             bytes += tx.events.byteCount(at: entry.position)
@@ -249,7 +255,7 @@ extension Mailboxes {
         _ agent: Name, _ waiting: [Mailbox.Entry], taken: [Mailbox.Entry], dropped: [Mailbox.Entry],
         _ tx: inout Transaction
     ) {
-        let (name, me) = (DocumentKind.mailbox.name(agent), tx.cluster.me.description)
+        let name = DocumentKind.mailbox.name(agent)
         var changes: [DocumentMap.Change] = []
         if coordinator(of: agent, tx) == tx.cluster.me,
             index.mailbox(of: agent, tx)?.coordinator != tx.cluster.me
@@ -268,7 +274,9 @@ extension Mailboxes {
                 var settled = receipts.own(for: log, tx)
                 // Mark this log's entries as done from the mailbox's opening through `end`, except the messages that
                 // still wait. Earlier entries stay unmarked, because another node may have opened the mailbox earlier.
-                let opened = tx.events.firstSequence(of: log, from: index.mailbox(of: agent, tx)?.opened ?? 0)
+                let inLog = tx.events.firstSequence(of: log, from: index.mailbox(of: agent, tx)?.opened ?? 0)
+                // Pinned messages are older than the log.
+                let opened = Self.names(of: waiting, tx).reduce(inLog) { $1.log == log ? min($0, $1.sequence) : $0 }
                 let first = settled.through == 0 ? opened : min(opened, settled.through + 1)
                 var known = Settled()
                 let end = sequences.reduce(settled.through, max)
@@ -285,12 +293,14 @@ extension Mailboxes {
             changes += receipts.expire(&tx).changes
         }
         if !dropped.isEmpty {
-            let field = Mailbox.droppedPrefix + me
-            let old = tx.documents.value(of: field, in: name).flatMap { value -> UInt64? in
-                var cursor = ByteCursor(value.span.bytes)
-                return try? cursor.varint(value.span.bytes)
+            changes.append(Self.countingDrops(dropped.count, for: agent, tx))
+            let key = agent.bytes
+            do {
+                try tx.retention.announceDrop(
+                    of: dropped.count, kind: "mailbox", name: Name(canonical: key.span.bytes) ?? agent)
+            } catch {
+                tx.report(error, while: "announcing dropped messages")
             }
-            changes.append(.set(field: field) { $0.append(varint: (old ?? 0) + UInt64(dropped.count)) })
         }
         counters.taken += taken.count
         counters.dropped += dropped.count

@@ -124,11 +124,8 @@ extension GroupDecider {
         }
     }
 
-    mutating func drop(_ log: ReplicaID, before: UInt64, into effects: inout [Effect]) {
-        for key in items.keys.filter({ $0.log == log && $0.sequence < before }).sorted() { finish(key, into: &effects) }
-        for entry in mine[log]?.open ?? [] where entry.sequence < before {
-            mine[log]?.settle(entry.sequence)
-            dirty.insert(log)
-        }
+    /// The entries of a log that this node has handed out and that are not settled.
+    func openEntries(of log: ReplicaID) -> [EntryKey] {
+        mine[log]?.open.map { EntryKey(log: log, sequence: $0.sequence) } ?? []
     }
 }

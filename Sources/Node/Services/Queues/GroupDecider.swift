@@ -64,8 +64,7 @@ struct GroupDecider: Sendable {
         /// Record this entry as done without delivering it: it does not belong to the group, or has become a dead
         /// letter.
         case void(EntryKey)
-        /// Retention has dropped the entries of this log before the given sequence number.
-        case dropped(ReplicaID, before: UInt64)
+
         /// A consumer joined the group. It accepts up to `limit` events at a time.
         case joined(ConsumerID, limit: Int)
         case left(ConsumerID)
@@ -203,7 +202,7 @@ struct GroupDecider: Sendable {
         switch input {
         case .found(let key, let position, let affinity): find(key, position, affinity)
         case .void(let key): finish(key, into: &effects)
-        case .dropped(let log, let before): drop(log, before: before, into: &effects)
+
         case .joined(let consumer, let limit): join(consumer, limit)
         case .left(let consumer): leave(consumer, now: now, into: &effects)
         case .linked(let node, true): linked(node, into: &effects)

@@ -186,7 +186,7 @@ extension Queues {
         let positions = tx.events.index.positions(of: id)
         guard positions.count > 1,
             let position = positions.first(where: {
-                $0 >= tx.events.firstRemembered && tx.events.entryKey(at: $0) == key
+                tx.events.hasStamp(at: $0) && tx.events.entryKey(at: $0) == key
             })
         else { return }
         for copy in tx.events.copies(of: position) { settle(tx.events.entryKey(at: copy), of: name, nil, &tx) }

@@ -6,7 +6,7 @@ import JSON
 import Kit
 
 /// Loading and storing groups. Each group is one document with the fields `options`, `since/<log>` for its starting
-/// point, and `p/<log>/<node>` for each node's progress in each log.
+/// point, `p/<log>/<node>` for each node's progress in each log, and `d/<node>` for the drops that a node has counted.
 extension Queues {
     static let storedOptions = Stored<GroupOptions>(.group, "options", .record)
 
@@ -23,7 +23,7 @@ extension Queues {
             // The state was replaced, for example by a snapshot. Its events were never offered to the groups, so rescan
             // the log.
             for name in groups.keys.sorted() {
-                groups[name]?.backlog = tx.events.positions.lowerBound
+                groups[name]?.backlog = 0
                 touched.insert(name)
             }
         }

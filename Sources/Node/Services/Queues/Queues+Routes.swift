@@ -224,7 +224,7 @@ private struct GroupView: JSONView {
         ]
     }
 
-    let name: String, group: QueueGroup, createdMs: UInt64?, open: Int
+    let name: String, group: QueueGroup, createdMs: UInt64?, open: Int, dropped: Int
     var sessions: [Consumer]?, logs: [Progress]?
 
     static let schemaName: String? = "Group"
@@ -240,6 +240,9 @@ private struct GroupView: JSONView {
         .computed("delivered", { $0.totals.delivered - $0.totals.rejected }, .count),
         .computed("acked", \.totals.acked, .count), .computed("redelivered", \.totals.redelivered, .count),
         .computed("dead_lettered", \.totals.deadLettered, .count),
+        .computed(
+            "dropped", \.dropped, .count,
+            "Events that retention or an operator deleted before the group had finished them."),
         .computed("sessions", \.sessions, .optional(.record)).omittingNull,
         .computed("logs", \.logs, .optional(.record)).omittingNull,
     ]
@@ -251,6 +254,7 @@ private struct GroupView: JSONView {
         let known = decider.knownLogs.filter { decider.mine[$0] != nil || decider.others[$0] != nil }
         (self.name, self.group, createdMs) = (name, group, group.created.map { tx.wallMs(of: $0) })
         open = known.reduce(0) { $0 + decider.joined($1).open.count }
+        dropped = Queues.dropped(in: name, tx)
         guard isDetailed else { return }
         sessions = decider.consumers.map {
             Consumer(node: tx.cluster.member($0.id.node)?.name ?? "", id: $0.id, limit: $0.limit, inFlight: $0.inFlight)

@@ -334,10 +334,15 @@ extension Queues {
         from key: EntryKey, _ name: String, _ tx: inout Transaction
     ) {
         guard let first = groups[name]?.decider.first(of: key.log) else { return }
-        guard let floor = tx.events.firstHeldSequence(of: key.log) else {
-            return decide(name, .dropped(key.log, before: .max), &tx)
+        let floor = tx.events.firstHeldSequence(of: key.log) ?? .max
+        if key.sequence < floor {
+            // Of the entries below the floor, only those that retention has kept are left.
+            for open in groups[name]?.decider.openEntries(of: key.log) ?? []
+            where open.sequence < floor && tx.events.position(of: open) == nil {
+                decide(name, .void(open), &tx)
+            }
+            if max(key.sequence, first) < floor { groups[name]?.scan(from: 0) }
         }
-        if key.sequence < floor { decide(name, .dropped(key.log, before: floor), &tx) }
         let from = max(key.sequence, floor, min(first, tx.events.head(of: key.log) + 1))
         guard let position = tx.events.entryPosition(log: key.log, sequence: from) else { return }
         groups[name]?.scan(from: position)
@@ -347,7 +352,8 @@ extension Queues {
         _ name: String, _ budget: inout Int, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
         guard groups[name]?.isScanning == true, let backlog = groups[name]?.backlog else { return }
-        for position in max(backlog, tx.events.positions.lowerBound)..<max(backlog, tx.events.index.end) {
+        var position = tx.events.nextStored(from: backlog)
+        while position < tx.events.index.end {
             guard budget > 0, !tx.meter.isOver(slice), groups[name]?.decider.hasCapacity == true else {
                 groups[name]?.backlog = position
                 return
@@ -355,6 +361,7 @@ extension Queues {
             budget -= 1
             counters.scanned += 1
             look(at: position, nil, name, &adapter, &tx)
+            position = tx.events.nextStored(from: position + 1)
         }
         groups[name]?.backlog = nil
     }

@@ -149,6 +149,7 @@ package struct Queues: Service {
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .frame(.groups, let peer, let bytes): read(bytes, from: peer, &tx)
+        case .eventsDeleted: forgetDeleted(&tx)
         case .emptied(let session): update(session, &tx) { $0.emptied(session, into: &$1) }
         case .overran(let session): update(session, &tx) { $0.overran(session, into: &$1) }
         case .stopping:

@@ -8,7 +8,7 @@ extension Workflows {
     static let logRoutes: [Route<Self>] = [
         Route(.get, "/api/logs", "List the log lines of agents, newest first", tag: traceTag, needs: [.read(.task)]) {
             (_, query: LogQuery, tx) -> Response<[LoggedLine]> in
-            try query.page.response(of: query.find(atMost: query.page.lookahead, tx), tx) { LoggedLine(at: $0, tx) }
+            try query.page.response(of: query.find(atMost: query.page.lookahead, tx), tx) { LoggedLine($0, tx) }
         },
         Route(
             .post, "/api/logs", "Log a line", about: "Keys, tokens, passwords and email addresses are removed.",
@@ -71,22 +71,18 @@ package struct LogQuery: JSONRecord {
     package init() {}
 
     /// The matching lines before the cursor, newest first.
-    package func find(atMost most: Int, _ tx: borrowing Transaction) -> EventPage {
-        let topics = (tx.keys(of: .workflow) + [Workflows.unnamed]).map {
-            JSONText.canonical(Workflows.logTopic + $0.text)
-        }
+    package func find(atMost most: Int, _ tx: borrowing Transaction) throws(NodeError) -> EventPage {
         let (agent, execution) = (agent?.canonical, execution?.canonical)
         let (prefix, level) = (Array(Workflows.logTopic.utf8), level.map { Array($0.rawValue.utf8) })
-        let candidates =
-            execution.map { tx.events.index.candidates(trace: $0.span.bytes) }
-            ?? topics.flatMap { tx.events.index.candidates(.bus, address: $0.span.bytes) }.sorted()
-        return tx.events.page(candidates, before: page.cursor, most: most) { view, json in
+        let lines = try Filter(scope: nil, topic: Workflows.logTopic + ">")
+        return try tx.search(execution.map { .trace($0) } ?? .filter(lines), before: page.cursor, most: most) {
+            view, json in
             let address = json.extracting(view.address)
             return view.kind == .bus && address.byteCount > prefix.count
                 && address.extracting(0..<prefix.count).isEqual(to: prefix)
                 && agent.map { json.extracting(view.agent).isEqual(to: $0) } ?? true
                 && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
-                && execution.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
+
         }
     }
 }
@@ -98,9 +94,9 @@ package struct LoggedLine: JSONView {
     package init(_ event: JSONValue) { self.event = event }
 
     /// Nil if the caller may not read the line.
-    package init?(at position: Int, _ tx: borrowing Transaction) {
+    package init?(_ line: FoundEvent, _ tx: borrowing Transaction) {
         tx.meter.charge(steps: 20)
-        guard let event = tx.events.read(at: position, for: tx.caller, tx.meter.parse) else { return nil }
+        guard let event = tx.events.read(line, for: tx.caller, tx.meter.parse) else { return nil }
         self.event = event
     }
 

@@ -39,21 +39,14 @@ extension Workflows {
             let parts = try events(of: try execution(id, for: reader, tx), below: [], for: reader, tx)
             return TraceTree(id.text, parts, execution: id)
         }
-        let text = id.canonical
-        let found = tx.events.page(
-            tx.events.index.candidates(trace: text.span.bytes), before: nil, most: TraceTree.maximumEvents
-        ) { view, json in
-            switch view.kind {
-            case .semp: json.extracting(view.trace).isEqual(to: text)
-            case .bus: json.extracting(view.correlation).isEqual(to: text)
-            case .message, .chat: false
-            }
+        let found = try tx.search(.trace(id.canonical), before: nil, most: TraceTree.maximumEvents) { view, _ in
+            !view.kind.isPrivate
         }
         var events: [TracedEvent] = []
-        for position in found.positions.reversed() {
+        for event in found.events.reversed() {
             try tx.meter.require(for: "showing this trace")
-            let atMs = tx.events.stamp(at: position).milliseconds
-            guard let json = tx.events.read(at: position, for: reader, tx.meter.parse) else { continue }
+            let atMs = event.stamp.milliseconds
+            guard let json = tx.events.read(event, for: reader, tx.meter.parse) else { continue }
             if let event = TracedEvent(json, atMs: atMs) { events.append(event) }
         }
         guard !events.isEmpty else {

@@ -124,6 +124,7 @@ extension Engine {
         else { return }
         skills.follow(.document(kind, key: key))
         if kind == .roster { hasNewRemovals = true }
+        if kind == .retention { history.hasNewRules = true }
         note(.document(kind, key: key))
     }
 

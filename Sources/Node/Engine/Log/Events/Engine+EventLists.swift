@@ -27,7 +27,9 @@ extension Engine {
         try checkWritable()
         let drafts = try readList(bytes)
         // Do a dry run first if an event could still be refused.
-        if !currentRequest.caller.isOperator || drafts.hasIDs || drafts.takesSignals && drafts.findsSignals {
+        if !currentRequest.caller.isOperator || !history.backlogs.isEmpty || drafts.hasIDs
+            || drafts.takesSignals && drafts.findsSignals
+        {
             beginDryRun()
             defer { endDryRun() }
             var tried: [UInt8] = []

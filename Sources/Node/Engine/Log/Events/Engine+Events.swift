@@ -2,18 +2,6 @@ import CRDT
 import Gossip
 import JSON
 
-/// One page of search results, newest first.
-package struct EventPage {
-    /// The step limit of one search. The rest of the request's budget is left for the response.
-    static let searchSteps = Meter.stepsPerUnit * 3 / 4
-
-    package var positions: [Int] = []
-    /// Set if the search ran out of steps. The next page continues with the events before this stamp.
-    package var next: HybridTimestamp?
-
-    package init() {}
-}
-
 /// Accepting, replicating and reading events.
 extension Engine {
     // MARK: - Accepting
@@ -95,6 +83,7 @@ extension Engine {
     @discardableResult private mutating func add(
         _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
     ) throws(NodeError) -> Bool {
+        try admitToBacklogs(draft, bytes)
         let id = draft.id ?? newID()
         let owner = patterns.isEmpty || currentRequest.caller.isOperator ? nil : Self.owner(currentRequest.caller)
         let before = owner == nil ? 0 : signals.byteCount
@@ -204,8 +193,14 @@ extension Engine {
         _ draft: some EventDraft, _ bytes: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) -> Range<Int>? {
         try checkMayWrite(draft, bytes)
-        guard let id = draft.id, let known = index.newest(id, log: cluster.log) else { return nil }
-        let isHeld = cluster.log.holds(known)
+        guard let id = draft.id else { return nil }
+        if history.rules.lastDeletion > 0 {
+            let address = draft.addressee(bytes).name
+            let time = history.rules.deletionTime(id, type(of: draft).kind, address.span.bytes)
+            index.forgetCopies(of: id, through: time, log: cluster.log)
+        }
+        guard let known = index.newest(id, log: cluster.log) else { return nil }
+        let isHeld = holds(known)
         let stamp = cluster.log.stamp(at: known)
         let origin = cluster.membership.member(writer(of: stamp))?.name ?? stamp.replica.description
         // Render the client's event with the stored event's metadata. The result is compared with the stored event, or
@@ -379,7 +374,7 @@ extension Engine {
     private mutating func insert(
         _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp
     ) -> (view: EventView, outcome: EventIndex.Outcome?)? {
-        let found = Self.insert(position, body, at: stamp, into: &index, of: cluster.log)
+        let found = Self.insert(position, body, at: stamp, into: &index, of: cluster.log, history.rules)
         if found == nil { counters.malformedEvents += 1 }
         return found
     }
@@ -387,7 +382,7 @@ extension Engine {
     /// The implementation of `insert`. It is static so that the log is borrowed instead of copied.
     private static func insert(
         _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, into index: inout EventIndex,
-        of log: ReplicatedLog
+        of log: ReplicatedLog, _ rules: borrowing RetentionRules
     ) -> (view: EventView, outcome: EventIndex.Outcome?)? {
         log.read(position) { entry in
             let json = entry.extracting(body)
@@ -395,7 +390,13 @@ extension Engine {
                 index.skip()
                 return nil
             }
-            return (view, index.insert(view, json, jsonOffset: body.lowerBound, stamp: stamp, log: log))
+            let deleted =
+                rules.lastDeletion == 0 ? 0 : rules.deletionTime(view.id, view.kind, json.extracting(view.address))
+
+            if deleted > 0, stamp.time > deleted { index.forgetCopies(of: view.id, through: deleted, log: log) }
+            let outcome = index.insert(view, json, jsonOffset: body.lowerBound, stamp: stamp, log: log)
+            if stamp.time <= deleted { index.delete(position, freesID: true) }
+            return (view, outcome)
         }
     }
 
@@ -483,6 +484,24 @@ extension Engine {
         return cluster.log.read(position) { body($0.extracting(offset..<$0.byteCount)) }
     }
 
+    func entryName(at position: Int) -> EntryName {
+        let record = cluster.log.record(at: position)
+        return EntryName(log: cluster.log.replica(in: Int(record.slot)), sequence: record.sequence)
+    }
+
+    /// The other copies of an event, which nodes have accepted under the same id within ten minutes.
+    func copies(of position: Int) -> [Int] {
+        guard let id = index.id(at: position) else { return [] }
+        let copies = index.positions(of: id)
+        guard copies.count > 1 else { return [] }
+        let time = cluster.log.stamp(at: position).milliseconds
+        return copies.filter { copy in
+            guard copy != position, copy >= cluster.log.remembered || cluster.log.isKept(copy) else { return false }
+            let other = cluster.log.stamp(at: copy).milliseconds
+            return max(time, other) - min(time, other) <= EventIndex.sameEventMs
+        }
+    }
+
     /// The log and sequence number of the event with this id.
     package func entry(of event: UUID) -> (log: ReplicaID, sequence: UInt64)? {
         guard let position = index.newest(event, log: cluster.log) else { return nil }
@@ -490,65 +509,6 @@ extension Engine {
         return (cluster.log.replica(in: Int(record.slot)), record.sequence)
     }
 
-    /// Returns up to `most` of the candidates that satisfy `matches` and that the caller may read, newest first. The
-    /// candidates come from a hash index, so they can include unrelated events.
-    package func page(
-        _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
-    ) -> EventPage {
-        var found = EventPage()
-        var (end, size) = (before, most)
-        let slice = meter.slice(steps: EventPage.searchSteps)
-        while found.positions.count < most {
-            let batch = highest(candidates, before: end, most: size)
-            meter.charge(steps: candidates.count / 16)
-            for key in batch {
-                let isWanted = readEvent(at: key.position, for: currentRequest.caller) { json in
-                    EventView(json).map { matches($0, json) }
-                }
-                if isWanted == true { found.positions.append(key.position) }
-                if found.positions.count == most { return found }
-                guard !meter.isOver(slice) else {
-                    found.next = key.stamp
-                    return found
-                }
-            }
-            guard batch.count == size else { break }
-            // Each round scans all candidates, so grow the batch quickly to keep the rounds few.
-            (end, size) = (batch.last?.stamp, size * 8)
-        }
-        return found
-    }
-
-    /// The candidates with the highest stamps. Avoids sorting all candidates for a small page.
-    private func highest(_ candidates: [Int], before: HybridTimestamp?, most: Int) -> [StampOrder.Key] {
-        var found: [StampOrder.Key] = []
-        var lowest: HybridTimestamp?
-        for position in candidates {
-            let stamp = cluster.log.stamp(at: position)
-            if let before, stamp >= before { continue }
-            if let lowest, stamp < lowest { continue }
-            found.append(StampOrder.Key(stamp: stamp, position: position))
-            guard found.count >= 2 * most else { continue }
-            found.sort(by: >)
-            found.removeSubrange(most...)
-            lowest = found.last?.stamp
-        }
-        found.sort(by: >)
-        return Array(found.prefix(most))
-    }
-
-    /// Resolves the query parameter `before`, which may be an event id, a stamp or a time, to a stamp.
-    package func stamp(before text: String?) throws(NodeError) -> HybridTimestamp? {
-        guard let text else { return nil }
-        if let id = UUID(text) {
-            guard let position = index.newest(id, log: cluster.log) else {
-                throw .badQuery("before", "no event \(text) is stored here; use its stamp or timestamp instead")
-            }
-            return cluster.log.stamp(at: position)
-        }
-        if let stamp = HybridTimestamp(stampOrTime: text, cluster.log.leads) { return stamp }
-        throw .badQuery("before", "expected an event's id, stamp or timestamp, found \"\(text.prefix(64))\"")
-    }
 }
 
 extension HybridTimestamp {

@@ -10,10 +10,26 @@ import Gossip
 ///
 /// There is one record per log position, including entries that are not events. An event is *held* while its entry is
 /// in the log. After retention has dropped the entry, the event is *remembered* for a while: its id and stamp remain,
-/// so that duplicates are still recognized.
+/// so that duplicates are still recognized. An event that the log keeps beyond its block stays in the index (`keep`).
 package struct EventIndex: Sendable {
     /// The deduplication window. Copies stamped within this many milliseconds of the lowest stamp are the same event.
     static let sameEventMs: UInt64 = 600_000
+
+    private struct Flags: OptionSet, BitwiseCopyable, Sendable {
+        let rawValue: UInt8
+
+        static var canonical: Flags { Flags(rawValue: 1) }
+        /// No client may read the event any more, although the log may still hold it.
+        static var deleted: Flags { Flags(rawValue: 2) }
+        /// The event's id may be used again.
+        static var forgotten: Flags { Flags(rawValue: 4) }
+    }
+
+    /// Identifies one hash chain.
+    private struct ChainKey: Hashable, Sendable {
+        let chain: ChainIndex.Chain
+        let hash: UInt32
+    }
 
     private struct Record: BitwiseCopyable, Sendable {
         var idHigh: UInt64 = 0
@@ -22,8 +38,18 @@ package struct EventIndex: Sendable {
         var traceHash: UInt32 = 0
         /// The offset of the JSON in the entry; zero if the entry is not an event.
         var json: UInt32 = 0
-        var isCanonical = false
+        /// The offset of the address in the JSON; zero if it does not fit.
+        var address: UInt16 = 0
+        var flags: Flags = []
         var kind = EventKind.semp
+
+        var isCanonical: Bool {
+            get { flags.contains(.canonical) }
+            set { flags = newValue ? flags.union(.canonical) : flags.subtracting(.canonical) }
+        }
+
+        /// Whether `eventCount` includes the event while it is held.
+        var isCounted: Bool { flags == .canonical && json != EventIndex.notHeld }
 
         var id: UUID { UUID(high: idHigh, low: idLow) }
 
@@ -36,12 +62,30 @@ package struct EventIndex: Sendable {
     }
 
     private var records: ChunkedQueue<Record>
+    /// The records of kept events. `records` is authoritative as long as it has the position.
+    private var kept: [Int: Record] = [:]
+    /// The positions of kept events by hash, in ascending order.
+    private var keptChains: [ChainKey: [Int]] = [:]
+
+    private subscript(position: Int) -> Record {
+        get { position >= records.start ? records[position] : kept[position] ?? Record() }
+        set {
+            if position >= records.start {
+                records[position] = newValue
+            } else if kept[position] != nil {
+                kept[position] = newValue
+            }
+        }
+    }
+
     /// The hash tables over the records. The newest records are not in them yet, because records are linked in batches.
     private var chains: ChainIndex
     /// A larger index that is being built to replace `chains`.
     private var larger: ChainIndex?
     private var order = StampOrder()
     private var addresses = Addresses()
+    /// Whether any event has ever had a duplicate.
+    private(set) var hasCopies = false
     /// The number of canonical events that are still in the log.
     private(set) var eventCount = 0
     /// The first position whose entry is still in the log. Earlier records keep only the ids.
@@ -83,7 +127,8 @@ package struct EventIndex: Sendable {
 
     /// The id of the event at a position; nil where there is none.
     package func id(at position: Int) -> UUID? {
-        position < records.start || records[position].json == 0 ? nil : records[position].id
+        let record = self[position]
+        return record.json == 0 || record.flags.contains(.forgotten) ? nil : record.id
     }
 
     /// Adds an empty record for an entry that is not an event.
@@ -112,7 +157,8 @@ package struct EventIndex: Sendable {
             Record(
                 idHigh: event.id.high, idLow: event.id.low, scopeHash: UInt32(truncatingIfNeeded: hash),
                 traceHash: Self.hash(json.extracting(event.kind == .semp ? event.trace : event.correlation)),
-                json: UInt32(jsonOffset), isCanonical: isFirstCopy, kind: event.kind))
+                json: UInt32(jsonOffset), address: UInt16(exactly: event.address.lowerBound) ?? 0,
+                flags: isFirstCopy ? .canonical : [], kind: event.kind))
     }
 
     /// The positions of the other events with this id. If a peer's snapshot has left a placeholder for the arriving
@@ -122,8 +168,8 @@ package struct EventIndex: Sendable {
         var others: [Int] = []
         for position in positions(of: id) {
             if log.stamp(at: position) == stamp {
-                records[position].json = 0
-                records[position].isCanonical = false
+                self[position].json = 0
+                self[position].isCanonical = false
             } else {
                 others.append(position)
             }
@@ -134,6 +180,7 @@ package struct EventIndex: Sendable {
     /// Decides which copies of an id are canonical. In timestamp order, the first copy is canonical and those within
     /// the next ten minutes are its duplicates. A later copy counts as a new event.
     private mutating func settle(_ copies: [Int], new: Int, log: borrowing ReplicatedLog) -> Outcome {
+        hasCopies = true
         var outcome = Outcome()
         let sorted = copies.map { StampOrder.Key(stamp: log.stamp(at: $0), position: $0) }.sorted()
         var first: StampOrder.Key?
@@ -157,15 +204,63 @@ package struct EventIndex: Sendable {
         copies.first { copy in
             guard copy != new else { return false }
             let record = log.record(at: copy)
-            return records[copy].json != Self.notHeld || log.hasRead(log.replica(in: Int(record.slot)), record.sequence)
+            return self[copy].json != Self.notHeld || log.hasRead(log.replica(in: Int(record.slot)), record.sequence)
         }
     }
 
     private mutating func set(_ position: Int, canonical: Bool, _ outcome: inout Outcome) {
-        guard records[position].isCanonical != canonical else { return }
-        records[position].isCanonical = canonical
-        if position >= heldStart, records[position].json != Self.notHeld { eventCount += canonical ? 1 : -1 }
+        guard self[position].isCanonical != canonical else { return }
+        update(position) { $0.isCanonical = canonical }
         if canonical { outcome.promoted.append(position) } else { outcome.demoted.append(position) }
+    }
+
+    /// Changes a record, and `eventCount` with it.
+    private mutating func update(_ position: Int, _ change: (inout Record) -> Void) {
+        let wasCounted = self[position].isCounted
+        change(&self[position])
+        guard position >= heldStart || kept[position] != nil else { return }
+        eventCount += (self[position].isCounted ? 1 : 0) - (wasCounted ? 1 : 0)
+    }
+
+    // MARK: - Retention
+
+    /// Hides an event from all readers. With `freesID`, a later event with its id is not a duplicate.
+    mutating func delete(_ position: Int, freesID: Bool) {
+        update(position) { $0.flags.formUnion(freesID ? [.deleted, .forgotten] : .deleted) }
+    }
+
+    func isDeleted(_ position: Int) -> Bool { position < records.end && self[position].flags.contains(.deleted) }
+
+    /// Exempts events from the next `drop`. Their positions must be ascending, and after those kept before.
+    mutating func keep(_ positions: [Int]) {
+        for position in positions {
+            kept[position] = records[position]
+            for key in Self.chains(of: records[position]) { keptChains[key, default: []].append(position) }
+        }
+    }
+
+    /// Drops events that were kept.
+    mutating func release(_ positions: [Int]) {
+        var touched: Set<ChainKey> = []
+        for position in positions where kept[position] != nil {
+            if self[position].isCounted { eventCount -= 1 }
+            if let record = kept.removeValue(forKey: position) { touched.formUnion(Self.chains(of: record)) }
+        }
+        let gone = Set(positions)
+        for key in touched {
+            keptChains[key]?.removeAll(where: gone.contains)
+            if keptChains[key]?.isEmpty == true { keptChains[key] = nil }
+        }
+    }
+
+    private static func chains(of record: Record) -> [ChainKey] {
+        guard let hashes = record.hashes else { return [] }
+        return [ChainIndex.Chain.id, .address, .trace].map { ChainKey(chain: $0, hash: hashes[$0]) }
+    }
+
+    /// The kept positions from `start` on whose records satisfy a condition, in ascending order.
+    private func keptPositions(from start: Int = 0, where isWanted: (Record) -> Bool) -> [Int] {
+        start >= heldStart ? [] : kept.keys.filter { $0 >= start && isWanted(self[$0]) }.sorted()
     }
 
     /// Applies the log's retention. Records before `held` keep only their ids, and records before `remembered` are
@@ -174,7 +269,7 @@ package struct EventIndex: Sendable {
         let held = min(held, records.end)
         if heldStart < held {
             for position in max(heldStart, records.start)..<held
-            where records[position].isCanonical && records[position].json != Self.notHeld { eventCount -= 1 }
+            where records[position].isCounted && (kept.isEmpty || kept[position] == nil) { eventCount -= 1 }
             heldStart = held
             order.drop(before: held)
             if addresses.isSweepDue {
@@ -182,6 +277,11 @@ package struct EventIndex: Sendable {
             }
         }
         guard remembered > records.start else { return }
+        if !kept.isEmpty {
+            for position in records.start..<min(remembered, records.end) where kept[position] != nil {
+                kept[position] = records[position]
+            }
+        }
         records.drop(before: remembered)
         chains.drop(before: records.start)
         larger?.drop(before: records.start)
@@ -191,22 +291,25 @@ package struct EventIndex: Sendable {
 
     /// The offset of an event's JSON in its entry; nil if the entry is not an event.
     package func jsonOffset(at position: Int) -> Int? {
-        let offset = Int(records[position].json)
+        let offset = Int(self[position].json)
         return offset == 0 ? nil : offset
     }
 
-    package func kind(at position: Int) -> EventKind { records[position].kind }
+    /// The offset of an event's address in its JSON; nil if the JSON must be parsed to find it.
+    func addressOffset(at position: Int) -> Int? {
+        let offset = Int(self[position].address)
+        return offset == 0 ? nil : offset
+    }
+
+    package func kind(at position: Int) -> EventKind { self[position].kind }
 
     /// The positions from `start` on of the stored events that may match the filters, including duplicates, in log
     /// order. Uses the index by scope and topic, unless it is cheaper to scan all records and filter only by kind.
     package func positions(from start: Int, wanting filters: [Filter]) -> [Int] {
-        let start = max(start, heldStart, records.start)
-        guard records.end - start > max(Self.fewRecords, addresses.count) else {
-            return (start..<records.end).filter { position in
-                let record = records[position]
-                return record.isEvent
-                    && filters.contains { $0.kind == record.kind }
-            }
+        let first = max(start, heldStart, records.start)
+        guard records.end - first + (start < first ? kept.count : 0) > max(Self.fewRecords, addresses.count) else {
+            func isWanted(_ record: Record) -> Bool { record.isEvent && filters.contains { $0.kind == record.kind } }
+            return keptPositions(from: start, where: isWanted) + (first..<records.end).filter { isWanted(records[$0]) }
         }
         var found: [Int] = []
         for address in addresses.matching(filters) {
@@ -223,7 +326,7 @@ package struct EventIndex: Sendable {
     /// Whether the log still has an event whose address has this hash.
     private func holdsEvents(on hash: UInt32) -> Bool {
         var isFound = false
-        walk(.address, hash, from: heldStart) { _, _ in
+        walk(.address, hash) { _, _ in
             isFound = true
             return false
         }
@@ -233,7 +336,6 @@ package struct EventIndex: Sendable {
     /// The positions from `start` on of the events of a kind at an address, newest first. The result includes
     /// duplicates and hash collisions.
     package func positions(from start: Int, _ kind: EventKind, address: RawSpan) -> [Int] {
-        let start = max(start, heldStart, records.start)
         let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
         var found: [Int] = []
         walk(.address, hash, from: start) { position, record in
@@ -246,7 +348,7 @@ package struct EventIndex: Sendable {
     /// Visits the events of a kind on an address, the newest in the log first, until `body` returns false.
     package func descending(_ kind: EventKind, address: RawSpan, _ body: (Int) -> Bool) {
         let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
-        walk(.address, hash, from: heldStart) { $1.kind != kind || !$1.isCanonical || body($0) }
+        walk(.address, hash) { $1.kind != kind || !$1.isCanonical || body($0) }
     }
 
     /// Up to this many records are scanned directly instead of through the address index.
@@ -254,14 +356,13 @@ package struct EventIndex: Sendable {
 
     /// The positions of all events of a kind that are still in the log, including duplicates. Scans every record.
     package func positions(of kind: EventKind) -> [Int] {
-        (max(heldStart, records.start)..<records.end).filter { position in
-            let record = records[position]
-            return record.isEvent && record.kind == kind
-        }
+        func isWanted(_ record: Record) -> Bool { record.isEvent && record.kind == kind }
+        return keptPositions(where: isWanted)
+            + (max(heldStart, records.start)..<records.end).filter { isWanted(records[$0]) }
     }
 
     /// Whether the event at a position is the canonical copy of its id.
-    package func isCanonical(_ position: Int) -> Bool { records[position].isCanonical }
+    package func isCanonical(_ position: Int) -> Bool { self[position].isCanonical }
 
     /// The positions of all non-canonical copies. Scans every record.
     package func copies() -> [Int] {
@@ -271,8 +372,10 @@ package struct EventIndex: Sendable {
     /// Every copy of an id, the newest in the log first.
     package func positions(of id: UUID) -> [Int] {
         var found: [Int] = []
-        walk(.id, Self.hash(id), from: records.start) { position, record in
-            if record.idHigh == id.high, record.idLow == id.low { found.append(position) }
+        walk(.id, Self.hash(id)) { position, record in
+            if record.idHigh == id.high, record.idLow == id.low, !record.flags.contains(.forgotten) {
+                found.append(position)
+            }
             return true
         }
         return found
@@ -282,7 +385,7 @@ package struct EventIndex: Sendable {
     /// the latest such event.
     package func newest(_ id: UUID, log: borrowing ReplicatedLog) -> Int? {
         var best: Int?
-        for position in positions(of: id) where records[position].isCanonical {
+        for position in positions(of: id) where self[position].isCanonical {
             if best.map({ log.stamp(at: $0) < log.stamp(at: position) }) ?? true { best = position }
         }
         return best
@@ -308,26 +411,31 @@ package struct EventIndex: Sendable {
 
     private func events(in chain: ChainIndex.Chain, _ hash: UInt32, most: Int) -> [Int] {
         var found: [Int] = []
-        walk(chain, hash, from: heldStart) { position, record in
+        walk(chain, hash) { position, record in
             if record.isCanonical, found.count < most { found.append(position) }
             return found.count < most
         }
         return found
     }
 
-    /// Visits the records with a hash from `start` on, the newest first, until `body` returns false.
+    /// Visits the records with a hash from `start` on, the newest first, until `body` returns false. Only the chain of
+    /// ids includes events that are no longer held.
     @inline(__always) private func walk(
-        _ chain: ChainIndex.Chain, _ hash: UInt32, from start: Int, _ body: (Int, Record) -> Bool
+        _ chain: ChainIndex.Chain, _ hash: UInt32, from start: Int = 0, _ body: (Int, Record) -> Bool
     ) {
-        let start = max(start, records.start)
+        let first = max(start, records.start, chain == .id ? 0 : heldStart)
         var position = records.end
         while true {
             position =
                 position > chains.end
                 ? position - 1 : position == chains.end ? chains.last(chain, hash) : chains.previous(chain, position)
-            guard position >= start else { return }
+            guard position >= first else { break }
             let record = records[position]
             if record.hashes?[chain] == hash, !body(position, record) { return }
+        }
+        guard !kept.isEmpty, start < first else { return }
+        for position in keptChains[ChainKey(chain: chain, hash: hash), default: []].reversed() where position < first {
+            if position < start || !body(position, self[position]) { return }
         }
     }
 

@@ -1,0 +1,220 @@
+import CRDT
+import JSON
+
+/// Repair, retention and merging. All of them rewrite segments, one step per job, so that reads wait only briefly.
+extension Archive {
+    /// The number of segments whose topics or index one step consults.
+    private static let checksPerStep = 64
+    /// Small segments are merged once this many are adjacent.
+    private static let mergedAtOnce = 8
+
+    /// Does the most urgent step. Returns false if there was none.
+    mutating func maintain(scrubs: Bool, _ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        do throws(Failure) {
+            if let at = segments.firstIndex(where: \.isDamaged) {
+                try rewrite([at], &files)
+                return true
+            }
+            if scrubs { try scrub(&files) }
+            if try removeDeleted(&files) { return true }
+            if try tally(&files) { return true }
+            if try removeExpired(&files) { return true }
+            if try applySizeLimit(&files) { return true }
+            return try mergeSmall(&files)
+        } catch {
+            guard case .damaged = error else { throw error }
+            return true
+        }
+    }
+
+    /// Verifies all checksums of the next segment, so that damage is found while a peer still has the events.
+    private mutating func scrub(_ files: inout some ArchiveFiles) throws(Failure) {
+        let order = segments.indices.sorted { segments[$0].number < segments[$1].number }
+        guard let at = order.first(where: { segments[$0].number > scrubbed }) ?? order.first else { return }
+        scrubbed = segments[at].number
+        try verify(at, &files)
+    }
+
+    mutating func verify(_ at: Int, _ files: inout some ArchiveFiles) throws(Failure) {
+        let hasSummaries: Bool
+        do { hasSummaries = try segments[at].hasIntactSummaries(&files) } catch { throw .files(error) }
+        guard hasSummaries else { throw noteDamage(at) }
+        for chunk in segments[at].blocks.map(\.chunk) + segments[at].indexChunks {
+            try read(chunk, of: at, &files) { _ in }
+        }
+    }
+
+    // MARK: - Retention
+
+    /// Rewrites a segment that holds a purged or erased event.
+    private mutating func removeDeleted(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        let suspects = segments.indices.filter { segments[$0].mayHavePurged || !segments[$0].mayHaveErased.isEmpty }
+        for at in suspects.prefix(Self.checksPerStep) {
+            if try holdsDeleted(at, &files) {
+                try rewrite([at], &files)
+                break
+            }
+            (segments[at].mayHavePurged, segments[at].mayHaveErased) = (false, [])
+        }
+        return !suspects.isEmpty
+    }
+
+    private mutating func holdsDeleted(_ at: Int, _ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        let rules = context.rules
+        for (kind, address, tally) in segments[at].mayHavePurged ? try topics(of: at, &files) : []
+        where tally.times.lowerBound <= rules.purgeTime(kind, address.span.bytes) { return true }
+        for id in segments[at].mayHaveErased {
+            for block in try blocks(for: ArchiveSegment.hash(id), of: at, &files) {
+                let events = try events(inBlock: block, of: at, &files)
+                if events.contains(where: { $0.time <= rules.erased[$0.view.id] ?? 0 }) { return true }
+            }
+        }
+        return false
+    }
+
+    /// Sums up the topics of new segments by rule. Once all are known, computes the cutoff for each `max_bytes`.
+    private mutating func tally(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        let unknown = segments.indices.filter { segments[$0].tallies == nil }
+        for at in unknown.prefix(Self.checksPerStep) {
+            var tallies: [Int: ArchiveSegment.TopicTally] = [:]
+            for (kind, address, tally) in try topics(of: at, &files) {
+                let rule = context.rules.index(kind, address.span.bytes)
+                if tallies[rule]?.add(tally) == nil { tallies[rule] = tally }
+            }
+            segments[at].tallies = tallies
+        }
+        guard unknown.count <= Self.checksPerStep else { return true }
+        for rule in context.rules.all.indices {
+            guard var room = context.rules.all[rule].policy.maxBytes else { continue }
+            if rule < context.usage.count { room = max(0, room - context.usage[rule].unarchivedBytes) }
+            for tally in segments.compactMap({ $0.tallies?[rule] }).sorted(by: {
+                $0.times.upperBound > $1.times.upperBound
+            }) {
+                room -= tally.bytes
+                guard room < 0 else { continue }
+                sizeCutoffs[rule] = max(
+                    sizeCutoffs[rule] ?? 0, try cutoff(ofRule: rule, in: tally, excess: -room, &files))
+                break
+            }
+        }
+        return false
+    }
+
+    /// The hybrid time up to which a rule's events must be deleted from the segment with this tally, to free `excess` bytes.
+    private mutating func cutoff(
+        ofRule rule: Int, in tally: ArchiveSegment.TopicTally, excess: Int, _ files: inout some ArchiveFiles
+    ) throws(Failure) -> UInt64 {
+        guard excess < tally.bytes, let at = segments.firstIndex(where: { $0.tallies?[rule]?.times == tally.times })
+        else { return tally.times.upperBound }
+        // Reading the segment is not worth it for a limit that spans many of them.
+        guard context.rules.all[rule].policy.maxBytes ?? 0 < 8 * tally.bytes else { return tally.times.lowerBound - 1 }
+        if let known = lastCutoffs[rule], known.segment == segments[at].number, known.excess == excess {
+            return known.time
+        }
+        var (rest, time) = (excess, UInt64(0))
+        for block in segments[at].blocks.indices where rest > 0 {
+            for event in try events(inBlock: block, of: at, &files)
+            where rest > 0 && event.withAddress({ context.rules.index($0, $1) }) == rule {
+                (rest, time) = (rest - event.json.count, event.time)
+            }
+        }
+        lastCutoffs[rule] = (segments[at].number, excess, time)
+        return time
+    }
+
+    /// Rewrites a segment in which half of the bytes, or all events of one rule, have expired.
+    private mutating func removeExpired(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        /// The part of a range that is before a point, assuming an even spread.
+        func share(of range: ClosedRange<UInt64>, before end: UInt64) -> Double {
+            end <= range.lowerBound
+                ? 0
+                : end > range.upperBound
+                    ? 1 : Double(end - range.lowerBound) / Double(range.upperBound - range.lowerBound + 1)
+        }
+        let cutoffs = context.rules.all.indices.map { cutoff(ofRule: $0) }
+        let due = segments.firstIndex { segment in
+            var expired = 0
+            for (rule, tally) in segment.tallies ?? [:] {
+                let (time, wallMs) = cutoffs[rule]
+                guard time < tally.times.upperBound, wallMs <= tally.wallMs.upperBound else { return true }
+                expired += Int(
+                    Double(tally.bytes)
+                        * max(share(of: tally.times, before: time + 1), share(of: tally.wallMs, before: wallMs)))
+            }
+            return expired > segment.size / 2
+        }
+        if let due { try rewrite([due], &files) }
+        return due != nil
+    }
+
+    /// Drops the events of the oldest segment while the archive is too large. Those of protected rules go last.
+    private mutating func applySizeLimit(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        guard segments.reduce(0, { $0 + $1.size }) > context.limitBytes else { return false }
+        let rules = context.rules
+        if let at = segments.firstIndex(where: { $0.tallies?.keys.contains { !rules.all[$0].isProtected } == true }) {
+            try rewrite([at], &files) { $0.withAddress { !rules.all[rules.index($0, $1)].isProtected } }
+        } else if let at = segments.firstIndex(where: { $0.eventCount > 0 }) {
+            try rewrite([at], &files) { _ in true }
+        } else {
+            return false
+        }
+        return true
+    }
+
+    private mutating func mergeSmall(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        // The size limit drops whole segments, so they must stay small compared to it.
+        let target = min(ArchiveSegment.targetBytes, max(context.limitBytes / 8, 1 << 14))
+        var (run, bytes) = ([Int](), 0)
+        for at in segments.indices {
+            let isSmall = segments[at].size < target / 2 || segments[at].eventCount == 0
+            (run, bytes) = isSmall ? (run + [at], bytes + segments[at].size) : ([], 0)
+            guard run.count >= Self.mergedAtOnce || run.count > 1 && bytes >= target * 3 / 4 else { continue }
+            try rewrite(run, &files)
+            return true
+        }
+        return false
+    }
+
+    // MARK: - Rewriting
+
+    /// Replaces segments by one without deleted events, those that `drops` selects, and those in damaged blocks.
+    private mutating func rewrite(
+        _ indexes: [Int], _ files: inout some ArchiveFiles, drops: ((ArchivedEvent) -> Bool)? = nil
+    ) throws(Failure) {
+        var (events, covered, dropped) = ([ArchivedEvent](), EntrySet(), EntrySet())
+        for at in indexes {
+            let intact = try salvage(at, into: &events, &files)
+            covered.formUnion(intact)
+            dropped.formUnion(drops == nil ? segments[at].dropped.intersection(intact) : intact)
+        }
+        let kept = drops.map { drops in events.filter { !drops($0) } } ?? events
+        try write(kept, covering: covered, dropped: dropped, replacing: indexes.map { segments[$0].number }, &files)
+        droppedEvents += events.count - kept.count
+    }
+
+    /// Reads the intact blocks of a segment, and returns the entries that they account for. A damaged block may have held
+    /// any entry of a log between the events before and after it.
+    private mutating func salvage(_ at: Int, into found: inout [ArchivedEvent], _ files: inout some ArchiveFiles)
+        throws(Failure) -> EntrySet
+    {
+        var (covered, last, interrupted) = (segments[at].covered, VersionVector(), Set<ReplicaID>())
+        let ends = covered.ends
+        for block in segments[at].blocks.indices {
+            let events: [ArchivedEvent]
+            do { events = try self.events(inBlock: block, of: at, &files) } catch {
+                guard case .damaged = error else { throw error }
+                interrupted = Set(ends.entries.map(\.replica))
+                continue
+            }
+            for name in events.map(\.name) {
+                if interrupted.remove(name.log) != nil, last[name.log] + 1 < name.sequence {
+                    covered.remove(name.log, last[name.log] + 1...name.sequence - 1)
+                }
+                last.advance(name.log, to: name.sequence)
+            }
+            found += events
+        }
+        for log in interrupted where last[log] < ends[log] { covered.remove(log, last[log] + 1...ends[log]) }
+        return covered
+    }
+}

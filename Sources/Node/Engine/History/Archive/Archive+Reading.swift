@@ -1,0 +1,144 @@
+import CRDT
+import JSON
+
+/// Searches, replays and copies. Each is a merge of blocks in stamp order that stops at a limit.
+extension Archive {
+    private struct Limits {
+        var events = Int.max
+        /// The size of the events that are returned, and of the data that is read to find them.
+        var foundBytes: Int
+        var readBytes: Int
+    }
+
+    mutating func search(_ query: ArchiveQuery, _ files: inout some ArchiveFiles) throws(Failure) -> ArchivePage {
+        let hash = ArchiveSegment.hash(query.key)
+        let candidates = segments.indices.filter { at in hash.map(segments[at].mayContain) ?? true }
+        let limits = Limits(events: query.most, foundBytes: 4 << 20, readBytes: 64 << 20)
+        var page = try merge(candidates, after: query.start, isAscending: query.isAscending, limits, &files) {
+            (archive, at, files) throws(Failure) in
+            guard case .filter(let filter) = query.key else {
+                return try archive.blocks(for: hash ?? 0, of: at, &files)
+            }
+            return try archive.blocks(matching: [filter], of: at, &files)
+        } isWanted: {
+            $0.isCanonical && $0.matches(query.key)
+        }
+        guard page.events.count >= query.most else { return page }
+        page.events.removeSubrange(query.most...)
+        page.next = page.events.last?.stamp
+        return page
+    }
+
+    mutating func replay(
+        _ entries: EntrySet, _ filters: [Filter], after start: HybridTimestamp?, _ files: inout some ArchiveFiles
+    ) throws(Failure) -> ArchivePage {
+        let time = start?.time ?? 0
+        let candidates = segments.indices.filter {
+            segments[$0].times.upperBound >= time && segments[$0].covered.intersects(entries)
+        }
+        return try merge(
+            candidates, after: start, isAscending: true, Limits(foundBytes: 256 << 10, readBytes: 4 << 20), &files
+        ) {
+            (archive, at, files) throws(Failure) in
+            // A replay that is already inside a segment has consulted its topics before.
+            guard archive.segments[at].times.lowerBound >= time else {
+                return Array(archive.segments[at].blocks.indices)
+            }
+            return try archive.blocks(matching: filters, of: at, &files)
+        } isWanted: { event in
+            entries.contains(event.name.log, event.name.sequence) && filters.contains { event.matches(.filter($0)) }
+        }
+    }
+
+    /// Reads the oldest of the entries that a peer lacks. Each copy starts at the beginning, because this archive may
+    /// have gained older events since the last one.
+    mutating func copy(_ entries: EntrySet, _ files: inout some ArchiveFiles) throws(Failure) -> ArchiveResult.Outcome {
+        let candidates = segments.indices.filter { segments[$0].covered.intersects(entries) }
+        let page = try merge(
+            candidates, after: nil, isAscending: true, Limits(foundBytes: 2 << 20, readBytes: .max), &files
+        ) {
+            archive, at, _ in
+            Array(archive.segments[at].blocks.indices)
+        } isWanted: {
+            entries.contains($0.name.log, $0.name.sequence)
+        }
+        var (found, encoded) = (EntrySet(), [UInt8]())
+        for event in page.events {
+            found.insert(event.name.log, event.name.sequence...event.name.sequence)
+            event.encode(withView: false, into: &encoded)
+        }
+        // Stamps increase within a log, so its earlier entries are either on this page or not events.
+        let passed =
+            page.next == nil ? entries : entries.intersection(EntrySet(after: VersionVector(), through: found.ends))
+        var covered = passed.intersection(contents.intact)
+        covered.formUnion(found)
+        return .copied(covered, events: encoded, hasMore: page.next != nil)
+    }
+
+    /// All blocks of a segment if one of its addresses matches a filter, and otherwise none.
+    private mutating func blocks(matching filters: [Filter], of at: Int, _ files: inout some ArchiveFiles)
+        throws(Failure) -> [Int]
+    {
+        let isMatch = try topics(of: at, &files).contains { kind, address, _ in
+            filters.contains { $0.kind == kind && $0.address?.matches(address.span.bytes) != false }
+        }
+        return isMatch ? Array(segments[at].blocks.indices) : []
+    }
+
+    /// Reads the blocks that `select` chooses from the segments at these indexes, in the order of their first events.
+    ///
+    /// The *horizon* is the first time in any unread block. All events before it have been read, so a page can end there.
+    /// A descending merge works on the bitwise complement of times.
+    private mutating func merge<Files: ArchiveFiles>(
+        _ candidates: [Int], after start: HybridTimestamp?, isAscending: Bool, _ limits: Limits, _ files: inout Files,
+        select: (inout Archive, Int, inout Files) throws(Failure) -> [Int], isWanted: (ArchivedEvent) -> Bool
+    ) throws(Failure) -> ArchivePage {
+        let flip: UInt64 = isAscending ? 0 : .max
+        func span(_ times: ClosedRange<UInt64>) -> ClosedRange<UInt64> {
+            isAscending ? times : ~times.upperBound...(~times.lowerBound)
+        }
+        // The last possible stamp of a time, in the direction of the merge.
+        let lastReplica = ReplicaID(~flip)
+        var first = start.map { $0.time ^ flip } ?? 0
+        if start?.replica == lastReplica, first < .max { first += 1 }
+        // The unread segments (without a block) and blocks, the next one last.
+        var queue: [(time: UInt64, segment: Int, block: Int?)] =
+            candidates
+            .filter { segments[$0].eventCount > 0 && span(segments[$0].times).upperBound >= first }
+            .map { (span(segments[$0].times).lowerBound, $0, nil) }.sorted { $0.time > $1.time }
+        var (page, foundBytes, readBytes) = (ArchivePage(), 0, 0)
+        while let (horizon, at, block) = queue.popLast() {
+            let isFull = page.events.count >= limits.events || foundBytes >= limits.foundBytes
+            if horizon > first,
+                readBytes >= limits.readBytes || isFull && page.events.contains(where: { $0.time ^ flip < horizon })
+            {
+                let complete = page.events.filter { $0.time ^ flip < horizon }
+                if complete.count >= limits.events || foundBytes >= limits.foundBytes || readBytes >= limits.readBytes {
+                    (page.events, page.next) = (
+                        complete, HybridTimestamp(time: (horizon - 1) ^ flip, replica: lastReplica)
+                    )
+                    break
+                }
+            }
+            guard let block else {
+                readBytes += 4_096
+                for block in try select(&self, at, &files) {
+                    let times = span(segments[at].blocks[block].times)
+                    guard times.upperBound >= first else { continue }
+                    queue.insert(
+                        (times.lowerBound, at, block), at: queue.partitionPoint { $0.time <= times.lowerBound })
+                }
+                continue
+            }
+            readBytes += segments[at].blocks[block].chunk.count
+            for event in try events(inBlock: block, of: at, &files) {
+                if let start, isAscending ? event.stamp <= start : event.stamp >= start { continue }
+                guard isWanted(event), !isDeleted(event) else { continue }
+                page.events.append(event)
+                foundBytes += event.json.count
+            }
+        }
+        page.events.sort { isAscending ? ArchivedEvent.isOrdered($0, $1) : ArchivedEvent.isOrdered($1, $0) }
+        return page
+    }
+}

@@ -1,0 +1,261 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The events that a durable node's log has evicted, in indexed, immutable files (docs/internals/archive.md).
+///
+/// The archive runs outside the core, on a thread of its own, so that no read or write stalls the event loop. It is a
+/// set of events keyed by log and sequence number. Segments may overlap in time, because history is also copied from
+/// peers; reads merge them in stamp order. Every change writes a new file before it removes an old one.
+package struct Archive: Sendable {
+    /// The reason why a job has failed.
+    enum Failure: Error {
+        case files(StoreError)
+        /// A checksum is wrong. The segment is marked for repair.
+        case damaged(UInt64)
+        case malformed(DecodeError)
+    }
+
+    /// By the time of their first event.
+    var segments: [ArchiveSegment] = []
+    var context = ArchiveContext(limitBytes: .max)
+    /// By rule: events up to this hybrid time exceed its `max_bytes`.
+    var sizeCutoffs: [Int: UInt64] = [:]
+    /// By rule: the last cutoff that was computed by reading a segment, and its inputs.
+    var lastCutoffs: [Int: (segment: UInt64, excess: Int, time: UInt64)] = [:]
+    /// The number of the segment that was last verified.
+    var scrubbed: UInt64 = 0
+    var droppedEvents = 0
+    var log: [(level: LogLevel, text: String)] = []
+    private var isOpen = false
+    private var hasChanged = false
+    private var lastNumber: UInt64 = 0
+    private var damagedSegments = 0
+    private var seal: RecordSeal?
+    /// For an address: its rule, and the hybrid time up to which it is purged.
+    private var verdicts = AddressCache<(rule: Int, purged: UInt64)>()
+
+    package init() {}
+
+    /// The name of a segment's file in the folder `history`.
+    package static func fileName(_ number: UInt64) -> String {
+        var digits: [UInt8] = []
+        digits.append(hex: number, digits: 16)
+        return "segment-" + String(decoding: digits, as: UTF8.self)
+    }
+
+    /// The inverse of `fileName`.
+    package static func number(ofFile name: String) -> UInt64? {
+        name.dropping(prefix: "segment-").flatMap { UInt64($0, radix: 16) }.flatMap { fileName($0) == name ? $0 : nil }
+    }
+
+    /// The only entry point. The first job also reads the summaries of all segments.
+    package mutating func perform(_ job: ArchiveJob, _ files: inout some ArchiveFiles) -> ArchiveResult {
+        var outcome: ArchiveResult.Outcome
+        do throws(Failure) {
+            if !isOpen { try open(&files) }
+            use(job.context)
+            outcome = try run(job.work, &files)
+        } catch {
+            switch error {
+            case .files(let error): outcome = .failed(error.message)
+            case .damaged(let number): outcome = .failed("history/\(Self.fileName(number)) is damaged")
+            case .malformed(let error): outcome = .failed("malformed events (\(error))")
+            }
+        }
+        let contents = exchange(&hasChanged, with: false) ? contents : nil
+        return ArchiveResult(ticket: job.ticket, outcome: outcome, contents: contents, log: exchange(&log, with: []))
+    }
+
+    private mutating func run(_ work: ArchiveJob.Work, _ files: inout some ArchiveFiles) throws(Failure)
+        -> ArchiveResult.Outcome
+    {
+        switch work {
+        case .store(let entries, let events):
+            try store(entries, events, &files)
+            return .stored
+        case .search(let query): return .page(try search(query, &files))
+        case .replay(let entries, let filters, let start):
+            return .page(try replay(entries, filters, after: start, &files))
+        case .copy(let entries): return try copy(entries, &files)
+        case .maintain(let scrubs): return .maintained(hasMore: try maintain(scrubs: scrubs, &files))
+        }
+    }
+
+    var contents: ArchiveContents {
+        var found = ArchiveContents(
+            segments: segments.count, damagedSegments: damagedSegments, droppedEvents: droppedEvents)
+        var dropped = EntrySet()
+        for segment in segments {
+            found.covered.formUnion(segment.covered)
+            dropped.formUnion(segment.dropped)
+            if segment.eventCount > 0 { found.newestTime = max(found.newestTime ?? 0, segment.times.upperBound) }
+            found.bytes += segment.size
+            found.events += segment.eventCount
+            if segment.isDamaged { found.needsRepair = true }
+        }
+        found.intact = found.covered.subtracting(dropped)
+        return found
+    }
+
+    // MARK: - Opening
+
+    private mutating func open(_ files: inout some ArchiveFiles) throws(Failure) {
+        var (found, unreadable) = ([ArchiveSegment](), [UInt64]())
+        do throws(StoreError) {
+            for (number, size) in try files.list().sorted(by: { $0.number < $1.number }) {
+                lastNumber = max(lastNumber, number)
+                if let segment = try ArchiveSegment.load(number, size: size, &files) {
+                    found.append(segment)
+                } else {
+                    unreadable.append(number)
+                }
+            }
+        } catch {
+            throw .files(error)
+        }
+        for number in unreadable {
+            report(damageIn: number)
+            files.quarantine(number)
+        }
+        let replaced = Set(found.flatMap(\.replaces))
+        for segment in found where replaced.contains(segment.number) { files.remove(segment.number) }
+        segments = found.filter { !replaced.contains($0.number) }.sorted(by: Self.isOrdered)
+        for segment in segments where segment.isDamaged { report(damageIn: segment.number) }
+        (isOpen, hasChanged) = (true, true)
+    }
+
+    private static func isOrdered(_ a: ArchiveSegment, _ b: ArchiveSegment) -> Bool {
+        (a.times.lowerBound, a.number) < (b.times.lowerBound, b.number)
+    }
+
+    private mutating func report(damageIn number: UInt64) {
+        damagedSegments += 1
+        hasChanged = true
+        log.append(
+            (
+                .error,
+                "history/\(Self.fileName(number)) is damaged; this node keeps its intact events, and copies the others from its peers"
+            ))
+    }
+
+    /// Adopts the core's current rules and keys.
+    private mutating func use(_ new: ArchiveContext) {
+        let old = exchange(&context, with: new).rules
+        if let secrets = new.secrets {
+            if seal == nil { seal = RecordSeal(secrets) } else { seal?.use(secrets) }
+        }
+        guard new.rules.version != old.version else { return }
+        verdicts = AddressCache()
+        if new.rules.policyVersion != old.policyVersion { (sizeCutoffs, lastCutoffs) = ([:], [:]) }
+        let erased = new.rules.erased.filter { old.erased[$0.key] != $0.value }.keys.sorted()
+        for at in segments.indices {
+            if new.rules.policyVersion != old.policyVersion { segments[at].tallies = nil }
+            if new.rules.purged != old.purged { segments[at].mayHavePurged = true }
+            segments[at].mayHaveErased += erased.filter { segments[at].mayContain(ArchiveSegment.hash($0)) }
+        }
+    }
+
+    // MARK: - Deleted events
+
+    /// The hybrid time up to which, and the wall time before which, the events of a rule are deleted.
+    func cutoff(ofRule rule: Int) -> (time: UInt64, wallMs: UInt64) {
+        let policy = context.rules.all[rule].policy
+        guard !policy.untilAcknowledged else { return (.max, .max) }
+        var wallMs: UInt64 = 0
+        if let now = context.nowMs, let age = policy.maxAgeMs, now > age { wallMs = now - age }
+        return (
+            max(sizeCutoffs[rule] ?? 0, rule < context.usage.count ? context.usage[rule].deletedThrough : 0), wallMs
+        )
+    }
+
+    /// Whether a policy, a purge or an erasure has deleted an event. Reads skip it, and the next rewrite removes it.
+    mutating func isDeleted(_ event: ArchivedEvent) -> Bool {
+        let verdict = event.withAddress { [rules = context.rules] kind, address in
+            verdicts.value(kind, address) { (rules.index(kind, address), rules.purgeTime(kind, address)) }
+        }
+        let cutoff = cutoff(ofRule: verdict.rule)
+        return event.time <= max(verdict.purged, cutoff.time) || event.wallMs < cutoff.wallMs
+            || event.time <= context.rules.lastDeletion && event.time <= context.rules.erased[event.view.id] ?? 0
+    }
+
+    // MARK: - Reading and writing segments
+
+    /// Reads and decodes a chunk of the segment at an index. Damage marks the segment for repair.
+    mutating func read<Value>(
+        _ chunk: Range<Int>, of at: Int, _ files: inout some ArchiveFiles,
+        _ decode: ([UInt8]) throws(DecodeError) -> Value
+    ) throws(Failure) -> Value {
+        let (number, bytes): (UInt64, [UInt8])
+        number = segments[at].number
+        do {
+            bytes = try files.read(number, from: segments[at].bodyOffset + chunk.lowerBound, count: chunk.count)
+        } catch { throw .files(error) }
+        guard let content = segments[at].content(of: bytes, at: chunk.lowerBound) else { throw noteDamage(at) }
+        let stored = content.bytes
+        guard let plain = content.isSealed ? seal?.open(stored.span.bytes) : stored else {
+            throw .files(
+                StoreError(
+                    .unreadable, "history/\(Self.fileName(number)) is encrypted with a key that this node does not have"
+                ))
+        }
+        do { return try decode(plain) } catch { throw noteDamage(at) }
+    }
+
+    mutating func noteDamage(_ at: Int) -> Failure {
+        if !exchange(&segments[at].isDamaged, with: true) { report(damageIn: segments[at].number) }
+        return .damaged(segments[at].number)
+    }
+
+    mutating func events(inBlock block: Int, of at: Int, _ files: inout some ArchiveFiles) throws(Failure)
+        -> [ArchivedEvent]
+    {
+        try read(segments[at].blocks[block].chunk, of: at, &files) { (bytes) throws(DecodeError) in
+            try ArchivedEvent.decodeAll(bytes, hasView: true)
+        }
+    }
+
+    mutating func topics(of at: Int, _ files: inout some ArchiveFiles) throws(Failure) -> [ArchiveSegment.Topic] {
+        try read(segments[at].topics, of: at, &files, ArchiveSegment.topics(in:))
+    }
+
+    /// The blocks of a segment that may have events with this hash in the index.
+    mutating func blocks(for hash: UInt64, of at: Int, _ files: inout some ArchiveFiles) throws(Failure) -> [Int] {
+        guard segments[at].mayContain(hash) else { return [] }
+        return try read(segments[at].bucket(of: hash), of: at, &files) {
+            [segment = segments[at]] (bytes) throws(DecodeError) in
+            try segment.blocks(in: bytes, for: hash)
+        }
+    }
+
+    private mutating func store(_ entries: EntrySet, _ encoded: [UInt8], _ files: inout some ArchiveFiles)
+        throws(Failure)
+    {
+        var new = entries
+        for segment in segments where segment.covered.intersects(new) { new = new.subtracting(segment.covered) }
+        guard !new.isEmpty else { return }
+        let events: [ArchivedEvent]
+        do { events = try ArchivedEvent.decodeAll(encoded, hasView: false) } catch { throw .malformed(error) }
+        try write(events.filter { new.contains($0.name.log, $0.name.sequence) }, covering: new, &files)
+    }
+
+    /// Writes a segment with those of the events that are not deleted, and then removes the segments that it replaces.
+    mutating func write(
+        _ events: [ArchivedEvent], covering covered: EntrySet, dropped: EntrySet = EntrySet(),
+        replacing old: [UInt64] = [],
+        _ files: inout some ArchiveFiles
+    ) throws(Failure) {
+        lastNumber += 1
+        var segment = ArchiveSegment(number: lastNumber)
+        (segment.covered, segment.dropped, segment.replaces) = (covered, dropped, old)
+        var kept: [ArchivedEvent] = []
+        for event in events.sorted(by: ArchivedEvent.isOrdered) where event.name != kept.last?.name && !isDeleted(event)
+        { kept.append(event) }
+        let bytes = segment.build(kept, &seal)
+        do { try files.write(segment.number, bytes) } catch { throw .files(error) }
+        for number in old { files.remove(number) }
+        segments.removeAll { old.contains($0.number) }
+        segments.insert(segment, at: segments.partitionPoint { Self.isOrdered(segment, $0) })
+        hasChanged = true
+    }
+}

@@ -1,0 +1,122 @@
+import CRDT
+import Gossip
+import JSON
+
+/// An event outside the log. It is only ever read, and never applied to the state.
+///
+/// | field | bytes | |
+/// |---|---|---|
+/// | log, sequence number | 8, varint | |
+/// | time | 8 | of the stamp |
+/// | wall time | varint | milliseconds since the Unix epoch |
+/// | canonical | 1 | 0 for a duplicate of an event with a lower stamp |
+/// | copies | varint count, then 8 + varint each | the other entries of the same event |
+/// | JSON | varint length, text | |
+/// | view | 18 + varints | only in segments, so that readers need not parse the JSON |
+package struct ArchivedEvent: Sendable {
+    package let name: EntryName
+    package let time: UInt64
+    let wallMs: UInt64
+    let isCanonical: Bool
+    let copies: [EntryName]
+    package let json: [UInt8]
+    package let view: EventView
+
+    package var stamp: HybridTimestamp { HybridTimestamp(time: time, replica: name.log) }
+
+    private static let maximumCopies = 64
+
+    /// Orders events by stamp, which is a causal order.
+    static func isOrdered(_ a: Self, _ b: Self) -> Bool {
+        (a.time, a.name.log, a.name.sequence) < (b.time, b.name.log, b.name.sequence)
+    }
+
+    /// Appends an event without its view, as the core and its peers pass it to the archive.
+    package static func encode(
+        _ name: EntryName, time: UInt64, wallMs: UInt64, isCanonical: Bool, copies: [EntryName], json: RawSpan,
+        into out: inout [UInt8]
+    ) {
+        out.append(replica: name.log)
+        out.append(varint: name.sequence)
+        out.append(littleEndian: time)
+        out.append(varint: wallMs)
+        out.append(isCanonical ? 1 : 0)
+        out.append(varint: UInt64(min(copies.count, maximumCopies)))
+        for copy in copies.prefix(maximumCopies) {
+            out.append(replica: copy.log)
+            out.append(varint: copy.sequence)
+        }
+        out.append(varint: UInt64(json.byteCount))
+        out.append(copying: json)
+    }
+
+    func encode(withView: Bool, into out: inout [UInt8]) {
+        let json = json
+        Self.encode(
+            name, time: time, wallMs: wallMs, isCanonical: isCanonical, copies: copies, json: json.span.bytes,
+            into: &out)
+        guard withView else { return }
+        out.append(littleEndian: view.id.high)
+        out.append(littleEndian: view.id.low)
+        out.append(view.kind.rawValue)
+        out.append(view.isPrivate ? 1 : 0)
+        func append(_ range: Range<Int>) {
+            out.append(varint: UInt64(range.lowerBound))
+            out.append(varint: UInt64(range.count))
+        }
+        append(view.typeText)
+        append(view.address)
+        append(view.trace)
+        append(view.agent)
+        append(view.correlation)
+        append(view.receiver)
+    }
+
+    /// Decodes one event. Without `hasView`, it parses the JSON, and throws if that is not an event.
+    init(_ cursor: inout ByteCursor, _ bytes: RawSpan, hasView: Bool) throws(DecodeError) {
+        name = EntryName(log: try cursor.replica(bytes), sequence: try cursor.varint(bytes))
+        (time, wallMs, isCanonical) = (try cursor.u64(bytes), try cursor.varint(bytes), try cursor.u8(bytes) != 0)
+        guard VersionVector.sequences.contains(name.sequence), time < HybridTimestamp.endOfTime, wallMs < 1 << 48 else {
+            throw .badValue(field: "archived event")
+        }
+        var copies: [EntryName] = []
+        for _ in 0..<(try cursor.count(bytes, limit: Self.maximumCopies)) {
+            copies.append(EntryName(log: try cursor.replica(bytes), sequence: try cursor.varint(bytes)))
+        }
+        self.copies = copies
+        let text = bytes.extracting(try cursor.block(bytes, limit: LogEntry.maximumBodyBytes))
+        json = text.array
+        guard hasView else {
+            guard let view = EventView(text) else { throw .badValue(field: "JSON of an archived event") }
+            self.view = view
+            return
+        }
+        let (id, size) = (UUID(high: try cursor.u64(bytes), low: try cursor.u64(bytes)), text.byteCount)
+        guard let kind = EventKind(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "kind") }
+        let isPrivate = try cursor.u8(bytes) != 0
+        func range(_ cursor: inout ByteCursor) throws(DecodeError) -> Range<Int> {
+            let start = try cursor.count(bytes, limit: size)
+            return start..<start + (try cursor.count(bytes, limit: size - start))
+        }
+        view = EventView(
+            id: id, kind: kind, typeText: try range(&cursor), address: try range(&cursor), trace: try range(&cursor),
+            agent: try range(&cursor), correlation: try range(&cursor), receiver: try range(&cursor),
+            isPrivate: isPrivate)
+    }
+
+    static func decodeAll(_ encoded: [UInt8], hasView: Bool) throws(DecodeError) -> [ArchivedEvent] {
+        var (cursor, events) = (ByteCursor(encoded.span.bytes), [ArchivedEvent]())
+        while cursor.remaining > 0 { events.append(try ArchivedEvent(&cursor, encoded.span.bytes, hasView: hasView)) }
+        return events
+    }
+
+    func withAddress<Result>(_ body: (EventKind, RawSpan) -> Result) -> Result {
+        let json = json
+        return body(view.kind, json.span.bytes.extracting(view.address))
+    }
+
+    func matches(_ key: SearchKey) -> Bool {
+        let json = json
+        return key.matches(view, json.span.bytes)
+    }
+}

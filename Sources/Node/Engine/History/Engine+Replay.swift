@@ -1,0 +1,128 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The part of a resuming client's missed events that comes from the archive.
+struct ArchiveReplay: Sendable {
+    /// The client has every entry up to this vector once the replay is complete.
+    let end: VersionVector
+    /// The entries to read.
+    let entries: EntrySet
+    /// The stamp after which the next read starts.
+    var next: HybridTimestamp?
+    /// The unfinished read, or the time to repeat a failed one.
+    var ticket: UInt64?
+    var retryAt: Instant?
+}
+
+/// Replays events from the archive in stamp order, until the client's cursor has reached the log in memory.
+extension Engine {
+    /// Whether a subscription is served from the archive. Chat messages are not, because their service decides who may
+    /// see them; such a client is told of a gap.
+    func replaysArchive(for filters: some Sequence<Filter>) -> Bool {
+        history.archive != nil && !filters.contains { $0.kind.isForMembers }
+    }
+
+    /// The entries after `covered` that are neither in the log nor in the archive. Nil while some may still turn up: the
+    /// archive is opening, storing, being repaired or being copied.
+    func lostEntries(after covered: VersionVector) -> EntrySet? {
+        let evicted = EntrySet(cluster.log.gaps(behind: covered))
+        guard !evicted.isEmpty else { return evicted }
+        guard let archive = history.archive, let contents = archive.contents, !contents.needsRepair,
+            archive.storedThrough >= cluster.log.unorderedEnd,
+            !archive.copying.isActive || evicted.subtracting(contents.covered).isEmpty
+        else { return nil }
+        return evicted.subtracting(contents.intact)
+    }
+
+    /// Continues a client's replay from the archive. Returns false if it needs no more archived events.
+    mutating func replayArchive(
+        _ session: SessionID, _ resume: inout Resume, _ filters: [Filter], _ reaction: inout Reaction
+    ) -> Bool {
+        if let replay = resume.replay, replay.ticket != nil || replay.retryAt ?? reaction.now > reaction.now {
+            return true
+        }
+        guard resume.replay != nil || resume.needsArchive || resume.next < cluster.log.start else { return false }
+        resume.needsArchive = true
+        guard reportLost(session, &resume, &reaction), history.archive?.acceptsReads == true else { return true }
+        if resume.replay == nil {
+            let evicted = EntrySet(
+                cluster.log.gaps(behind: resume.covered).filter { cluster.log.isBelowFloor($0.replica, $0.to) })
+            guard !evicted.isEmpty else {
+                resume.restart(at: cluster.log.firstMissing(from: resume.covered))
+                return false
+            }
+            // Take all that the archive has, not only the evicted entries. After a snapshot merge, the log may still hold
+            // the causes of evicted events.
+            var end = evicted.ends
+            for entry in history.archive?.contents?.intact.ends.entries ?? [] {
+                end.advance(entry.replica, to: min(entry.sequence, archivedHead(of: entry.replica)))
+            }
+            resume.replay = ArchiveReplay(end: end, entries: EntrySet(after: resume.covered, through: end))
+        }
+        guard let replay = resume.replay else { return true }
+        history.archive?.reads += 1
+        resume.replay?.ticket = submit(
+            .replay(replay.entries, filters, after: replay.next), for: .replay(session), &reaction)
+        return true
+    }
+
+    /// The sequence number up to which the archive has every entry of a log that is still in memory.
+    private func archivedHead(of log: ReplicaID) -> UInt64 {
+        cluster.log.head(of: log, through: max(history.archive?.storedThrough ?? 0, cluster.log.start) - 1)
+    }
+
+    /// Notifies the client of lost entries that it has not been told of. Returns false if the replay has to wait.
+    private mutating func reportLost(_ session: SessionID, _ resume: inout Resume, _ reaction: inout Reaction) -> Bool {
+        guard let lost = lostEntries(after: resume.covered) else { return false }
+        let new = lost.subtracting(resume.reported)
+        guard !new.isEmpty else { return true }
+        resume.reported.formUnion(new)
+        counters.gaps += 1
+        sendResumed(session, gaps: Resume.Gap.list(new), lost: [], &reaction)
+        return true
+    }
+
+    /// Sends a page of the archive to its client.
+    mutating func replayed(_ result: ArchiveResult, to session: SessionID, _ reaction: inout Reaction) {
+        guard let state = sessions[session], var resume = state.resume, var replay = resume.replay,
+            replay.ticket == result.ticket
+        else { return }
+        defer { sessions.setResume(session, resume) }
+        replay.ticket = nil
+        // Damage or the size limit may have removed entries from the range of this page.
+        guard case .page(let page) = result.outcome, reportLost(session, &resume, &reaction) else {
+            replay.retryAt = reaction.now.advanced(milliseconds: ArchiveClient.retryMs)
+            return resume.replay = replay
+        }
+        var cursor = resume.archiveCursor(cluster.log)
+        let before = reaction.bytes.count
+        for event in page.events {
+            let json = event.json
+            let isKnown =
+                resume.covered[event.name.log] >= event.name.sequence
+                || event.copies.contains { resume.covered[$0.log] >= $0.sequence }
+            guard !isKnown, mayRead(event.view, json.span.bytes, for: state.caller),
+                history.rules.lastDeletion < event.time
+                    || event.withAddress({ history.rules.deletionTime(event.view.id, $0, $1) }) < event.time
+            else { continue }
+            resume.covered.advance(event.name.log, to: event.name.sequence)
+            cursor.merge(CompactVector(event.name.log, sequence: event.name.sequence))
+            var text: [UInt8] = []
+            cursor.encode(into: &text)
+            let start = reaction.bytes.count
+            EventFrame.open(state.form, text, into: &reaction.bytes)
+            reaction.bytes += json
+            EventFrame.close(state.form, from: start, cursor: state.wantsCursors ? text : nil, into: &reaction.bytes)
+            reaction.effects.append(.send(session, start..<reaction.bytes.count))
+            counters.replayed += 1
+        }
+        meter.charge(steps: page.events.count, bytes: reaction.bytes.count - before)
+        replay.next = page.next
+        resume.replay = page.next == nil ? nil : replay
+        if page.next == nil { resume.covered.merge(replay.end) }
+        guard reaction.bytes.count > before else { return }
+        resume.isWaiting = true
+        reaction.effects.append(.notify(session))
+    }
+}

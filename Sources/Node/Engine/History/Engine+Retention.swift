@@ -1,0 +1,123 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The mechanisms of retention in memory. The service `Retention` makes the decisions.
+extension Engine {
+    /// Whether the entry at a position is in memory, and not deleted.
+    @inline(__always) func holds(_ position: Int) -> Bool { cluster.log.holds(position) && !index.isDeleted(position) }
+
+    /// Calls `body` with the kind and address of a held event, without parsing it. Nil for any other entry.
+    @inline(__always) func withAddress<Result>(at position: Int, _ body: (EventKind, RawSpan) -> Result) -> Result? {
+        guard holds(position), index.jsonOffset(at: position) != nil else { return nil }
+        return readEvent(at: position) { json in
+            guard let start = index.addressOffset(at: position) ?? EventView(json)?.address.lowerBound else {
+                return nil
+            }
+            var end = start
+            while case let byte = json.unsafeLoad(fromByteOffset: end, as: UInt8.self), byte != UInt8(ascii: "\"") {
+                end += byte == UInt8(ascii: "\\") ? 2 : 1
+            }
+            return body(index.kind(at: position), json.extracting(start..<end))
+        }
+    }
+
+    /// The positions of the held events that match a pattern. Scans all events.
+    func positions(matching pattern: TopicPattern) -> [Int] {
+        var cache = AddressCache<Bool>()
+        return EventKind.allCases.filter(pattern.applies).flatMap(index.positions(of:)).filter { position in
+            withAddress(at: position) { kind, address in cache.value(kind, address) { pattern.matches(kind, address) } }
+                == true
+        }
+    }
+
+    // MARK: - Evicting
+
+    /// The positions of the block that the log must evict now; nil if there is none, or it is not archived yet.
+    var evictableBlock: Range<Int>? {
+        guard let block = cluster.log.overdueBlock, !isCatchingUp, block.upperBound <= index.end,
+            block.upperBound <= history.archive?.storedThrough ?? .max
+        else { return nil }
+        return block
+    }
+
+    /// Evicts `evictableBlock`, except the events at these ascending positions.
+    mutating func evictBlock(keeping positions: [Int]) {
+        index.keep(positions)
+        cluster.evictOldestBlock(keeping: positions)
+        index.drop(held: cluster.log.start, remembered: cluster.log.remembered)
+        for kind in history.removals.indices { history.removals[kind] += 1 }
+    }
+
+    /// Drops kept events from memory. They stay in the archive.
+    mutating func release(_ positions: [Int]) {
+        for position in positions { history.removals[Int(index.kind(at: position).rawValue)] += 1 }
+        index.release(positions)
+        cluster.release(positions)
+    }
+
+    /// Hides events from all readers. Those in the log's blocks keep their bytes, because peers that are behind need
+    /// every entry.
+    mutating func delete(_ positions: [Int], freesIDs: Bool) {
+        guard !positions.isEmpty else { return }
+        for position in positions { index.delete(position, freesID: freesIDs) }
+        release(positions)
+        note(.eventsDeleted)
+    }
+
+    // MARK: - Purges and erasures
+
+    /// Reloads the rules, and applies new purges and erasures to the events in memory.
+    mutating func readRetentionRules() {
+        let old = history.rules
+        history.hasNewRules = false
+        history.rules.read(documents)
+        guard history.rules.version != old.version else { return }
+        if history.rules.policyVersion != old.policyVersion { (history.usage, history.backlogs) = ([], []) }
+        var deleted: [Int] = []
+        for purge in history.rules.purged where !old.purged.contains(purge) {
+            deleted += positions(matching: purge.pattern).filter { cluster.log.record(at: $0).time <= purge.time }
+        }
+        for (id, time) in history.rules.erased where old.erased[id] != time {
+            deleted += index.positions(of: id).filter { cluster.log.record(at: $0).time <= time }
+        }
+        delete(deleted.sorted(), freesIDs: true)
+    }
+
+    // MARK: - Backpressure
+
+    /// Refuses an event that would add to a full backlog.
+    func checkBacklogs(_ draft: some EventDraft, _ bytes: RawSpan) throws(NodeError) {
+        let stamp = HybridTimestamp(time: 0, replica: replica)
+        let accepted = Acceptance(
+            stamp: stamp, sequence: 1, opening: Acceptance.Opening(stamp, wallMs: 0, origin: []), signals: [])
+        var text: [UInt8] = []
+        let view = draft.render(bytes, id: UUID(high: 0, low: 0), accepted: accepted, into: &text)
+        let json = text.span.bytes
+        let rule = history.rules.index(view.kind, json.extracting(view.address))
+        guard history.rules.all[rule].policy.whenFull == .refuse else { return }
+        meter.charge(steps: history.backlogs.count)
+        for backlog in history.backlogs where backlog.rule ?? rule == rule && backlog.filter.matches(view, json) {
+            throw NodeError(.backlogFull, backlog.message)
+        }
+    }
+
+    /// Like `checkBacklogs`, and counts a refusal.
+    @inline(__always) mutating func admitToBacklogs(_ draft: some EventDraft, _ bytes: RawSpan) throws(NodeError) {
+        guard !history.backlogs.isEmpty else { return }
+        do { try checkBacklogs(draft, bytes) } catch {
+            history.refused += 1
+            throw error
+        }
+    }
+}
+
+extension EventIndex {
+    /// Frees an id whose earlier copies were purged or erased, so that it can be used again. This covers copies of
+    /// which only the id is remembered, and which a purge therefore could not find by their topic.
+    mutating func forgetCopies(of id: UUID, through time: UInt64, log: borrowing ReplicatedLog) {
+        for position in time == 0 ? [] : positions(of: id) where log.record(at: position).time <= time {
+            delete(position, freesID: true)
+        }
+    }
+}

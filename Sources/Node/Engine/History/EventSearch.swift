@@ -1,0 +1,184 @@
+import CRDT
+import Gossip
+import JSON
+
+/// An index lookup that narrows a search for events.
+package enum SearchKey: Hashable, Sendable {
+    case id(UUID)
+    /// A scope, topic, receiver or chat, as canonical text.
+    case address(EventKind, [UInt8])
+    /// A trace id or correlation id, as canonical text.
+    case trace([UInt8])
+    case filter(Filter)
+
+    func matches(_ view: EventView, _ json: RawSpan) -> Bool {
+        switch self {
+        case .id(let id): view.id == id
+        case .address(let kind, let text): view.kind == kind && json.extracting(view.address).isEqual(to: text)
+        case .trace(let text): json.extracting(view.traceOrCorrelation).isEqual(to: text)
+        case .filter(let filter): filter.matches(view, json)
+        }
+    }
+}
+
+extension EventView {
+    var traceOrCorrelation: Range<Int> { kind == .semp ? trace : correlation }
+}
+
+/// A search result. `LogReader.read` gives its JSON.
+package struct FoundEvent: Sendable {
+    enum Source: Sendable {
+        case memory(position: Int)
+        case archive(ArchivedEvent)
+    }
+
+    package let stamp: HybridTimestamp
+    let source: Source
+
+    package init(at position: Int, _ log: borrowing LogReader) {
+        self.init(stamp: log.stamp(at: position), source: .memory(position: position))
+    }
+
+    package init(_ event: ArchivedEvent) { self.init(stamp: event.stamp, source: .archive(event)) }
+
+    fileprivate init(stamp: HybridTimestamp, source: Source) { (self.stamp, self.source) = (stamp, source) }
+}
+
+/// One page of search results, newest first.
+package struct EventPage {
+    /// The step limit of one search. The rest of the request's budget is left for the response.
+    static let searchSteps = Meter.stepsPerUnit * 3 / 4
+
+    package var events: [FoundEvent] = []
+    /// Set if the search ran out of steps. The next page continues with the events before this stamp.
+    package var next: HybridTimestamp?
+
+    package init() {}
+}
+
+/// Searches in memory and in the archive. A search that has to wait for the archive throws, and the core runs the
+/// request's handler again when the result has arrived. A handler must therefore search before it writes.
+extension Transaction {
+    /// Returns up to `most` events that match `key` and `matches` and that the caller may read, newest first.
+    package func search(
+        _ key: SearchKey, before: HybridTimestamp?, most: Int,
+        where matches: (EventView, RawSpan) -> Bool = { _, _ in true }
+    ) throws(NodeError) -> EventPage {
+        var page = engine.searchMemory(key, before: before, most: most, where: matches)
+        let end = page.events.count == most ? page.events.last?.stamp : page.next
+        guard mayHaveArchived(from: end?.time ?? 0) else { return page }
+        let older = try archived(ArchiveQuery(key, before: before, most: most))
+        var ids = Set(
+            page.events.compactMap { event -> UUID? in
+                if case .memory(let position) = event.source { engine.index.id(at: position) } else { nil }
+            })
+        for event in older.events.reversed() {
+            let json = event.json
+            guard matches(event.view, json.span.bytes), engine.mayRead(event.view, json.span.bytes, for: caller),
+                ids.insert(event.view.id).inserted
+            else { continue }
+            page.events.append(FoundEvent(event))
+        }
+        // Below the point where either search has stopped, the other one's results would be incomplete.
+        let limit = [end, older.next].compactMap { $0 }.max()
+        page.events = Array(
+            page.events.filter { event in limit.map { event.stamp >= $0 } ?? true }.sorted { $0.stamp > $1.stamp }
+                .prefix(most))
+        page.next = page.events.count < most ? limit : nil
+        return page
+    }
+
+    /// The event with an id, if the caller may read it.
+    package func event(_ id: UUID) throws(NodeError) -> FoundEvent? {
+        if let position = events.position(of: id), events.holds(position) {
+            return events.isReadable(position, for: caller) ? FoundEvent(at: position, events) : nil
+        }
+        return try search(.id(id), before: nil, most: 1).events.first
+    }
+
+    /// Whether the archive may have events from a hybrid time on.
+    package func mayHaveArchived(from time: UInt64) -> Bool { max(time, 1) <= engine.history.archive?.newestTime ?? 0 }
+
+    /// Reads from the archive alone, without checking any grant. The page is empty at a node without an archive, and
+    /// outside a client's request.
+    package func archived(_ query: ArchiveQuery) throws(NodeError) -> ArchivePage {
+        guard call.request != nil || call.session != nil else { return ArchivePage() }
+        return try engine.archived(query, &reaction)
+    }
+
+    /// Resolves the query parameter `before`, which may be an event id, a stamp or a time, to a stamp.
+    package func stamp(before text: String?) throws(NodeError) -> HybridTimestamp? {
+        guard let text else { return nil }
+        if let id = UUID(text) {
+            if let position = events.position(of: id) { return events.stamp(at: position) }
+            guard let event = try event(id) else {
+                throw .badQuery("before", "no event \(text) is stored here; use its stamp or timestamp instead")
+            }
+            return event.stamp
+        }
+        if let stamp = HybridTimestamp(stampOrTime: text, engine.cluster.log.leads) { return stamp }
+        throw .badQuery("before", "expected an event's id, stamp or timestamp, found \"\(text.prefix(64))\"")
+    }
+}
+
+extension Engine {
+    fileprivate func searchMemory(
+        _ key: SearchKey, before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
+    ) -> EventPage {
+        var found = EventPage()
+        let slice = meter.slice(steps: EventPage.searchSteps)
+        /// Returns whether to continue.
+        func visit(_ position: Int) -> Bool {
+            let stamp = cluster.log.stamp(at: position)
+            let isWanted = readEvent(at: position, for: currentRequest.caller) { json in
+                EventView(json).map { key.matches($0, json) && matches($0, json) }
+            }
+            if isWanted == true { found.events.append(FoundEvent(stamp: stamp, source: .memory(position: position))) }
+            if found.events.count < most, meter.isOver(slice) { found.next = stamp }
+            return found.events.count < most && found.next == nil
+        }
+        guard key != .filter(.everySEMPEvent) else {
+            index.descending(before: before, log: cluster.log, visit)
+            return found
+        }
+        let candidates = candidates(for: key)
+        var (end, size) = (before, most)
+        while true {
+            let batch = highest(candidates, before: end, most: size)
+            meter.charge(steps: candidates.count / 16)
+            guard batch.allSatisfy({ visit($0.position) }), batch.count == size else { return found }
+            // Each round scans all candidates, so grow the batch quickly to keep the rounds few.
+            (end, size) = (batch.last?.stamp, size * 8)
+        }
+    }
+
+    /// The positions of the canonical events that may match a key.
+    private func candidates(for key: SearchKey) -> [Int] {
+        switch key {
+        case .id(let id): return index.positions(of: id).filter(index.isCanonical)
+        case .address(let kind, let text): return index.candidates(kind, address: text.span.bytes)
+        case .trace(let text): return index.candidates(trace: text.span.bytes)
+        case .filter(let filter):
+            meter.charge(steps: cluster.log.heldEntries / 16)
+            return index.positions(from: 0, wanting: [filter]).filter(index.isCanonical)
+        }
+    }
+
+    /// The candidates with the highest stamps. Avoids sorting all candidates for a small page.
+    private func highest(_ candidates: [Int], before: HybridTimestamp?, most: Int) -> [StampOrder.Key] {
+        var found: [StampOrder.Key] = []
+        var lowest: HybridTimestamp?
+        for position in candidates {
+            let stamp = cluster.log.stamp(at: position)
+            if let before, stamp >= before { continue }
+            if let lowest, stamp < lowest { continue }
+            found.append(StampOrder.Key(stamp: stamp, position: position))
+            guard found.count >= 2 * most else { continue }
+            found.sort(by: >)
+            found.removeSubrange(most...)
+            lowest = found.last?.stamp
+        }
+        found.sort(by: >)
+        return Array(found.prefix(most))
+    }
+}

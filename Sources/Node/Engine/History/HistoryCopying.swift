@@ -1,0 +1,140 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The progress of copying missing history from peers, by set difference.
+///
+/// A round asks each linked durable peer in turn for the missing entries, one page at a time, until it has no more. If
+/// entries are still missing afterwards, another round follows after a growing pause. The frame has these fields:
+///
+/// | field | bytes | |
+/// |---|---|---|
+/// | kind | 1 | 0: request; 1: a page, and more follow; 2: the last page; 3: the peer cannot respond now |
+/// | number | varint | of the request |
+/// | entries | `EntrySet` | those that are wanted, or that the page accounts for |
+/// | events | the rest | `ArchivedEvent`s without views |
+struct HistoryCopying: Sendable {
+    fileprivate enum Kind: UInt8 { case request, page, lastPage, busy }
+
+    static let frame = Frame.FrameType(rawValue: 26)
+    fileprivate static let timeoutMs: UInt64 = 10_000
+    fileprivate static let pausesMs: ClosedRange<UInt64> = 2_000...600_000
+    /// A round ends after this many requests have failed.
+    fileprivate static let maximumFailures = 10
+
+    /// When to continue; nil while a page is being stored, or nothing is missing.
+    fileprivate(set) var due: Instant?
+    /// Whether missing entries may still arrive soon. Replays wait for them instead of reporting a gap.
+    fileprivate(set) var isActive = true
+    fileprivate(set) var copied = 0
+    /// The peers that have nothing more in this round.
+    fileprivate var exhausted: Set<ReplicaID> = []
+    /// The peer that was asked last, until it has responded.
+    fileprivate var peer: ReplicaID?
+    fileprivate var isStoring = false
+    fileprivate var request: UInt64 = 0
+    fileprivate var failures = 0
+    fileprivate var pauseMs = pausesMs.lowerBound
+
+    /// Begins a new round, because more entries may be missing or another peer is reachable.
+    mutating func restart() {
+        (exhausted, failures, pauseMs, isActive) = ([], 0, Self.pausesMs.lowerBound, true)
+        if peer == nil, !isStoring { due = Instant(microseconds: 0) }
+    }
+}
+
+extension Engine {
+    /// The entries that the log cannot serve and the archive has never had.
+    var missingHistory: EntrySet {
+        EntrySet(cluster.log.gaps(behind: VersionVector())).subtracting(
+            history.archive?.contents?.covered ?? EntrySet())
+    }
+
+    /// Requests the next page, or ends the round.
+    mutating func advanceCopying(_ reaction: inout Reaction) {
+        guard var copying = history.archive?.copying else { return }
+        defer { history.archive?.copying = copying }
+        let now = reaction.now
+        if copying.peer.take() != nil { copying.failures += 1 }
+        copying.due = now.advanced(milliseconds: 100)
+        guard !isCatchingUp, history.archive?.contents?.needsRepair == false,
+            history.archive?.storedThrough ?? 0 >= cluster.log.unorderedEnd
+        else { return }
+        let missing = missingHistory
+        guard !missing.isEmpty else { return (copying.due, copying.isActive) = (nil, false) }
+        let peers = cluster.mesh.linkedPeers.filter {
+            cluster.membership.member($0)?.isDurable == true && !copying.exhausted.contains($0)
+        }.sorted()
+        guard !peers.isEmpty, copying.failures < HistoryCopying.maximumFailures else {
+            guard now >= settledAt else { return }
+            (copying.exhausted, copying.failures, copying.isActive) = ([], 0, false)
+            copying.due = now.advanced(milliseconds: copying.pauseMs)
+            return copying.pauseMs = min(2 * copying.pauseMs, HistoryCopying.pausesMs.upperBound)
+        }
+        let peer = peers[copying.failures % peers.count]
+        copying.request += 1
+        (copying.peer, copying.due) = (peer, now.advanced(milliseconds: HistoryCopying.timeoutMs))
+        sendHistory(.request, copying.request, missing, to: peer, &reaction)
+    }
+
+    private mutating func sendHistory(
+        _ kind: HistoryCopying.Kind, _ request: UInt64, _ entries: EntrySet = EntrySet(), events: [UInt8] = [],
+        to peer: ReplicaID, _ reaction: inout Reaction
+    ) {
+        _ = cluster.send(HistoryCopying.frame, to: peer, now: reaction.now, into: &clusterEffects, &reaction.bytes) {
+            out in
+            out.append(kind.rawValue)
+            out.append(varint: request)
+            entries.encode(into: &out)
+            out += events
+        }
+    }
+
+    mutating func receiveHistory(_ bytes: RawSpan, from peer: ReplicaID, _ reaction: inout Reaction) throws(DecodeError)
+    {
+        var cursor = ByteCursor(bytes)
+        guard let kind = HistoryCopying.Kind(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "kind") }
+        let (request, entries) = (try cursor.varint(bytes), try EntrySet(&cursor, bytes))
+        guard kind != .request else {
+            guard history.archive?.acceptsReads == true else {
+                return sendHistory(history.archive == nil ? .lastPage : .busy, request, to: peer, &reaction)
+            }
+            submit(.copy(entries), for: .copy(for: peer, request: request), &reaction)
+            return
+        }
+        guard history.archive?.copying.peer == peer, history.archive?.copying.request == request else { return }
+        guard kind != .busy else {
+            return history.archive!.copying.due = reaction.now.advanced(milliseconds: ArchiveClient.retryMs)
+        }
+        let new = entries.intersection(missingHistory)
+        history.archive?.copying.peer = nil
+        if kind == .lastPage || new.isEmpty { history.archive?.copying.exhausted.insert(peer) }
+        history.archive?.copying.due = new.isEmpty ? reaction.now : nil
+        guard !new.isEmpty else { return }
+        history.archive?.copying.isStoring = true
+        submit(
+            .store(new, events: bytes.extracting(cursor.offset..<cursor.end).array),
+            for: .storeCopy(entries: new.count), &reaction)
+    }
+
+    mutating func sendCopy(
+        _ outcome: ArchiveResult.Outcome, to peer: ReplicaID, request: UInt64, _ reaction: inout Reaction
+    ) {
+        guard case .copied(let entries, let events, let hasMore) = outcome else {
+            return sendHistory(.busy, request, to: peer, &reaction)
+        }
+        sendHistory(hasMore ? .page : .lastPage, request, entries, events: events, to: peer, &reaction)
+    }
+
+    /// Continues after a page was stored. `entries` is nil if that has failed.
+    mutating func storedCopy(_ entries: Int?, now: Instant) {
+        guard var copying = history.archive?.copying else { return }
+        if entries == nil { copying.exhausted = [] }
+        copying.failures = entries == nil ? copying.failures + 1 : 0
+        copying.copied += entries ?? 0
+        (copying.isStoring, copying.due) = (
+            false, now.advanced(milliseconds: entries == nil ? ArchiveClient.retryMs : 1)
+        )
+        history.archive?.copying = copying
+    }
+}

@@ -1,0 +1,105 @@
+import CRDT
+import JSON
+
+/// The limits for the events of the topics that match one pattern (docs/reference/retention.md).
+package struct RetentionPolicy: JSONRecord, Equatable {
+    /// The action when pending events reach a limit.
+    package enum WhenFull: String, CaseIterable, Sendable { case refuse, drop }
+
+    package var maxAgeMs: UInt64?
+    package var maxBytes: Int?
+    package var untilAcknowledged = false
+    package var whenFull = WhenFull.refuse
+
+    package static let fields: [JSONField<Self>] = [
+        .field("max_age_ms", \.maxAgeMs, .optional(.integer(1_000...1 << 46)), "Older events are deleted."),
+        .field(
+            "max_bytes", \.maxBytes, .optional(.integer(1_024...1 << 52)),
+            "The size of all topics of this policy together, above which the oldest events are deleted."),
+        .field(
+            "until_acknowledged", \.untilAcknowledged, .bool,
+            "Delete an event once all its queue groups have finished it."),
+        .field(
+            "when_full", \.whenFull, .choice,
+            "Whether to refuse new events or to drop the oldest when pending events reach a limit."),
+    ]
+
+    package init() {}
+
+    init(days: UInt64) { maxAgeMs = days * 86_400_000 }
+
+    package var hasLimits: Bool { maxAgeMs != nil || maxBytes != nil || untilAcknowledged }
+}
+
+/// A pattern of retention topics.
+///
+/// The retention topic of a bus event is its topic. Other events have their address after a prefix, such as
+/// `hypha.chats.`. A pattern that starts with a wildcard does not match system topics, so that a policy or purge for `>`
+/// cannot delete the audit log by accident.
+package struct TopicPattern: Equatable, Sendable {
+    package let pattern: AddressPattern
+    /// For each `EventKind`, the pattern of its addresses; nil if no event of that kind matches.
+    private let addresses: [AddressPattern?]
+    private let startsWithWildcard: Bool
+
+    private static let system = Array("hypha.".utf8)
+
+    /// Nil if the name is not a pattern.
+    package init?(_ name: Name) {
+        guard let pattern = AddressPattern(name.canonical) else { return nil }
+        let segments = pattern.segments
+        func rest(after prefix: String) -> AddressPattern? {
+            guard segments.count > 1, segments[0] == .text(Array("hypha".utf8)) else { return nil }
+            if segments[1] == .tail { return AddressPattern([.tail]) }
+            guard segments.count > 2, segments[1] == .any || segments[1] == .text(Array(prefix.utf8)) else {
+                return nil
+            }
+            return AddressPattern(Array(segments[2...]))
+        }
+        self.pattern = pattern
+        startsWithWildcard = segments[0] == .any || segments[0] == .tail
+        addresses = EventKind.allCases.map { kind in
+            switch kind {
+            case .bus: pattern
+            case .semp: rest(after: "scopes")
+            case .message: rest(after: "direct_messages")
+            case .chat: rest(after: "chats")
+            }
+        }
+    }
+
+    package func matches(_ kind: EventKind, _ address: RawSpan) -> Bool {
+        guard addresses[Int(kind.rawValue)]?.matches(address) == true else { return false }
+        let count = Self.system.count
+        return !startsWithWildcard || address.byteCount < count
+            || !address.extracting(0..<count).isEqual(to: Self.system)
+    }
+
+    /// Whether some event of this kind can match.
+    package func applies(to kind: EventKind) -> Bool { addresses[Int(kind.rawValue)] != nil }
+
+    /// Orders patterns segment by segment: a literal before `*`, and that before `>`.
+    func isMoreSpecific(than other: TopicPattern) -> Bool {
+        func ranks(_ pattern: AddressPattern) -> [Int] { pattern.segments.map { $0 == .tail ? 2 : $0 == .any ? 1 : 0 } }
+        let (mine, theirs) = (ranks(pattern), ranks(other.pattern))
+        return mine == theirs
+            ? pattern.text.lexicographicallyPrecedes(other.pattern.text) : mine.lexicographicallyPrecedes(theirs)
+    }
+}
+
+/// Caches a function of an event's kind and address. Consecutive events mostly have few distinct addresses.
+package struct AddressCache<Value: Sendable>: Sendable {
+    private var slots: [(kind: EventKind, address: [UInt8], value: Value)?] = Array(repeating: nil, count: 64)
+
+    package init() {}
+
+    @inline(__always) package mutating func value(_ kind: EventKind, _ address: RawSpan, _ compute: () -> Value)
+        -> Value
+    {
+        let at = Int(XXH64.hash(address) & 63)
+        if let slot = slots[at], slot.kind == kind, address.isEqual(to: slot.address) { return slot.value }
+        let value = compute()
+        slots[at] = (kind, address.array, value)
+        return value
+    }
+}

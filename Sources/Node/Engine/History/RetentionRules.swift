@@ -1,0 +1,106 @@
+import CRDT
+import JSON
+
+extension DocumentKind {
+    /// The three documents of `RetentionRules`.
+    package static let retention = DocumentKind(rawValue: "retention")
+}
+
+/// The cluster's retention policies, purges and erasures, as read from their documents.
+///
+/// | document | field | value |
+/// |---|---|---|
+/// | `retention/policies` | a pattern | `RetentionPolicy` as JSON |
+/// | `retention/purges` | a pattern | none; the field's stamp is the time of the purge |
+/// | `retention/erasures` | an event's id | none; the field's stamp is the time of the erasure |
+///
+/// Purges and erasures are never removed, because an absent node or an old backup may still hold their events.
+package struct RetentionRules: Sendable {
+    package static let policies = "retention/policies", purges = "retention/purges", erasures = "retention/erasures"
+
+    package struct Rule: Equatable, Sendable {
+        package let topic: Name
+        package let pattern: TopicPattern
+        package let policy: RetentionPolicy
+        /// Whether an operator has set the policy.
+        package let isStored: Bool
+        /// Whether the rule covers records that the node's own services serve, such as chats and the audit log. Other
+        /// topics must not push these out of memory or the archive.
+        package let isProtected: Bool
+    }
+
+    struct Purge: Equatable, Sendable {
+        let pattern: TopicPattern
+        /// Events up to this hybrid time are deleted.
+        let time: UInt64
+    }
+
+    private static let fallbacks: [Name: RetentionPolicy] = [">": RetentionPolicy(), "hypha.>": RetentionPolicy()]
+    private static let protected: [Name: RetentionPolicy] = [
+        "hypha.accounts": RetentionPolicy(), "hypha.audit": RetentionPolicy(days: 400),
+        "hypha.chats.>": RetentionPolicy(), "hypha.direct_messages.>": RetentionPolicy(days: 30),
+        "hypha.logs.>": RetentionPolicy(days: 30),
+    ]
+
+    /// The most specific first. Every event matches at least one.
+    package private(set) var all: [Rule] = []
+    private(set) var purged: [Purge] = []
+    /// For each erased id, the hybrid time up to which its events are deleted.
+    private(set) var erased: [UUID: UInt64] = [:]
+    /// The highest hybrid time of a purge or erasure; zero if there is none.
+    private(set) var lastDeletion: UInt64 = 0
+    /// Increases when `all` changes.
+    package private(set) var policyVersion = 0
+    /// Increases with every change.
+    private(set) var version = 0
+
+    init() { read(DocumentMap()) }
+
+    /// Updates the rules from the documents. A policy that cannot be read is replaced by one without limits.
+    mutating func read(_ documents: borrowing DocumentMap) {
+        var policies = Self.fallbacks.merging(Self.protected) { $1 }
+        var stored: Set<Name> = []
+        for field in documents.fields(of: Self.policies) {
+            policies[Name(field.name)] =
+                (try? RetentionPolicy(json: JSONValue(field.value), .stored)) ?? RetentionPolicy()
+            stored.insert(Name(field.name))
+        }
+        let protected = Self.protected.keys.compactMap { TopicPattern($0)?.pattern }
+        let rules = policies.compactMap { topic, policy in
+            TopicPattern(topic).map { pattern in
+                Rule(
+                    topic: topic, pattern: pattern, policy: policy, isStored: stored.contains(topic),
+                    isProtected: protected.contains { $0.covers(pattern.pattern) })
+            }
+        }.sorted { $0.pattern.isMoreSpecific(than: $1.pattern) }
+        let purges = documents.fields(of: Self.purges).compactMap { field in
+            TopicPattern(Name(field.name)).map { Purge(pattern: $0, time: field.stamp.time) }
+        }
+        var erasures: [UUID: UInt64] = [:]
+        for field in documents.fields(of: Self.erasures) {
+            if let id = UUID(field.name) { erasures[id] = field.stamp.time }
+        }
+        if rules != all { policyVersion += 1 }
+        if rules != all || purges != purged || erasures != erased { version += 1 }
+        (all, purged, erased) = (rules, purges, erasures)
+        lastDeletion = max(purges.map(\.time).max() ?? 0, erasures.values.max() ?? 0)
+    }
+
+    /// The index in `all` of the rule for an event.
+    package func index(_ kind: EventKind, _ address: RawSpan) -> Int {
+        for at in all.indices where all[at].pattern.matches(kind, address) { return at }
+        return all.count - 1
+    }
+
+    /// The hybrid time up to which the events at an address are purged; zero if none is.
+    func purgeTime(_ kind: EventKind, _ address: RawSpan) -> UInt64 {
+        var time: UInt64 = 0
+        for purge in purged where purge.time > time && purge.pattern.matches(kind, address) { time = purge.time }
+        return time
+    }
+
+    /// The hybrid time up to which an event is purged or erased.
+    func deletionTime(_ id: UUID, _ kind: EventKind, _ address: RawSpan) -> UInt64 {
+        max(erased[id] ?? 0, purgeTime(kind, address))
+    }
+}

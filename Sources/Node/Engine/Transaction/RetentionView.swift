@@ -1,0 +1,61 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The retention rules, and control over the events in memory (`History`).
+package struct RetentionView: ~Copyable, EngineView {
+    let scope: Transaction.Scope
+
+    package var rules: RetentionRules { _read { yield engine.history.rules } }
+
+    package func policy(_ kind: EventKind, _ address: RawSpan) -> RetentionPolicy {
+        engine.history.rules.all[engine.history.rules.index(kind, address)].policy
+    }
+
+    /// Calls `body` with the kind and address of an event in memory, without parsing it. Nil for any other entry.
+    @inline(__always) package func withAddress<Result>(at position: Int, _ body: (EventKind, RawSpan) -> Result)
+        -> Result?
+    {
+        engine.withAddress(at: position, body)
+    }
+
+    /// The positions of the events in memory that match a pattern. Scans all events.
+    package func positions(matching pattern: TopicPattern) -> [Int] { engine.positions(matching: pattern) }
+
+    /// Whether only nodes publish on a topic, which is canonical text.
+    package func isReserved(_ topic: RawSpan) -> Bool { engine.declarations.isReserved(topic) }
+
+    /// Entries before this position are in the archive; nil for a node without one.
+    package var archivedThrough: Int? { engine.history.archive?.storedThrough }
+
+    /// The positions of the block that the log must evict now; nil if there is none.
+    package var evictableBlock: Range<Int>? { engine.evictableBlock }
+
+    /// Evicts `evictableBlock`, except the events at these ascending positions. They stay readable until `release`.
+    package func evictBlock(keeping positions: [Int]) { engine.evictBlock(keeping: positions) }
+
+    /// Drops kept events from memory.
+    package func release(_ positions: [Int]) { engine.release(positions) }
+
+    /// Deletes events at this node. Their ids stay known, so that a retry is still a duplicate.
+    package func delete(_ positions: [Int]) { engine.delete(positions, freesIDs: false) }
+
+    /// Sets the backlogs for which new events are refused, and the usage of each rule.
+    package func report(_ backlogs: [FullBacklog], _ usage: [RuleUsage]) {
+        (engine.history.backlogs, engine.history.usage) = (backlogs, usage)
+    }
+
+    /// Counts a refusal, and returns its error.
+    package func refusal(_ message: String) -> NodeError {
+        engine.history.refused += 1
+        return NodeError(.backlogFull, message)
+    }
+
+    /// Announces that pending events of a consumer were dropped. `kind` is `group`, `mailbox` or `execution`.
+    package func announceDrop(of count: Int, kind: String, name: Name) throws(NodeError) {
+        try engine.publish(
+            topic: SystemTopic.cluster, "events.dropped", source: engine.settings.name,
+            [("kind", .string(kind)), ("name", .name(name)), ("count", .number(count))], &reaction)
+        engine.counters.pendingDropped += count
+    }
+}

@@ -1,0 +1,66 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// Tells retention which events the groups still need. The answers depend only on replicated state, so every node
+/// keeps the same events, whichever node coordinates them.
+extension Queues {
+    private static let droppedPrefix = "d/"
+
+    /// Whether the filter of some group can match events at this address.
+    package func mayAwait(_ kind: EventKind, _ address: RawSpan) -> Bool {
+        groups.values.contains { $0.filter.kind == kind && $0.filter.address?.matches(address) != false }
+    }
+
+    /// The groups that an event belongs to, whether or not they have finished it.
+    package func groups(of event: EventView, _ json: RawSpan, at position: Int, _ tx: borrowing Transaction) -> [String]
+    {
+        var names: [String] = []
+        _ = index.match(event, json, into: &names)
+        let (key, timeMs) = (tx.events.entryKey(at: position), tx.events.stamp(at: position).milliseconds)
+        return names.filter { groups[$0]?.includes(key, timeMs: timeMs) == true }
+    }
+
+    /// Whether a group has yet to finish an event that belongs to it.
+    package func awaits(_ position: Int, in name: String, _ tx: borrowing Transaction) -> Bool {
+        let key = tx.events.entryKey(at: position)
+        return groups[name]?.decider.isSettled(key) == false && tx.events.index.isCanonical(position)
+            && groups[name]?.includes(key, timeMs: tx.events.stamp(at: position).milliseconds) == true
+            && !Receipts.isExpired(key.log, key.sequence, tx)
+    }
+
+    /// The filter of a group whose backlog may hold up publishers. Nil for a temporary group, whose client may never
+    /// return.
+    package func blockingFilter(of name: String) -> Filter? { isTemporary(name) ? nil : groups[name]?.filter }
+
+    /// Adds to a group's count of dropped events.
+    package func noteDropped(_ count: Int, in name: String, _ tx: inout Transaction) throws(NodeError) {
+        guard groups[name] != nil else { return }
+        let field = Self.droppedPrefix + tx.cluster.me.description
+        var value: [UInt8] = []
+        value.append(varint: UInt64(Self.dropped(in: name, prefix: field, tx) + count))
+        try tx.put(Self.document(name), [.set(field: field, value: value)])
+    }
+
+    /// The number of a group's events that were dropped before it had finished them.
+    static func dropped(in name: String, prefix: String = droppedPrefix, _ tx: borrowing Transaction) -> Int {
+        tx.documents.fields(of: document(name), prefix: prefix).reduce(0) { sum, field in
+            var cursor = ByteCursor(field.value.span.bytes)
+            return sum + Int(min((try? cursor.varint(field.value.span.bytes)) ?? 0, 1 << 40))
+        }
+    }
+
+    /// Stops offering events that retention has deleted.
+    mutating func forgetDeleted(_ tx: inout Transaction) {
+        for name in groups.keys.sorted() {
+            let gone = groups[name]?.decider.items.filter { !tx.events.holds($0.value.position) } ?? [:]
+            for (key, item) in gone.sorted(by: { $0.key < $1.key }) {
+                // Finishing an entry that was never handed out would also settle the waiting ones before it.
+                if item.wasTried { decide(name, .void(key), &tx) } else { groups[name]?.decider.remove(key) }
+            }
+            if !gone.isEmpty { touch(name) }
+        }
+    }
+}

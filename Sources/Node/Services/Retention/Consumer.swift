@@ -1,0 +1,106 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Mailboxes
+import Queues
+import Workflows
+
+/// A queue group, mailbox or execution that waits for an event, which makes that event *pending*.
+struct Consumer: Hashable, Comparable, Sendable {
+    enum Kind: String, Sendable { case group, mailbox, execution }
+
+    let kind: Kind
+    /// For a mailbox, the receiver's canonical text.
+    let name: Name
+
+    static func < (a: Self, b: Self) -> Bool { (a.kind.rawValue, a.name) < (b.kind.rawValue, b.name) }
+}
+
+/// The services that own the consumers, borrowed for one step of retention.
+struct Consumers: ~Copyable {
+    private var queues: Queues
+    private var mailboxes: Mailboxes
+    private var workflows: Workflows
+    private var awaited = AddressCache<Bool>()
+
+    /// Moves the services here while `work` runs, which avoids a lookup for each event.
+    static func with<Result>(_ tx: inout Transaction, _ work: (inout Consumers, inout Transaction) -> Result) -> Result?
+    {
+        try? tx.with(Queues.self) { queues, tx in
+            try tx.with(Mailboxes.self) { mailboxes, tx in
+                try tx.with(Workflows.self) { workflows, tx in
+                    var all = Consumers(
+                        queues: exchange(&queues, with: Queues()), mailboxes: exchange(&mailboxes, with: Mailboxes()),
+                        workflows: exchange(&workflows, with: Workflows()))
+                    let result = work(&all, &tx)
+                    (queues, mailboxes, workflows) = (all.queues, all.mailboxes, all.workflows)
+                    return result
+                }
+            }
+        }
+    }
+
+    /// The consumers that wait for the event at a position, and whether any has ever been due to get it.
+    mutating func find(_ position: Int, _ tx: borrowing Transaction) -> (waiting: [Consumer], hasAny: Bool) {
+        let mayBeAwaited = tx.retention.withAddress(at: position) { kind, address in
+            awaited.value(kind, address) {
+                kind == .message || queues.mayAwait(kind, address)
+                    || kind == .bus && workflows.mayAwait(topic: address, tx)
+            }
+        }
+        guard mayBeAwaited == true else { return ([], false) }
+        return tx.events.read(at: position, for: .node) { json -> ([Consumer], Bool)? in
+            guard let view = EventView(json) else { return nil }
+            guard view.kind != .message else {
+                let mailbox = Consumer(kind: .mailbox, name: Name(bytes: json.extracting(view.address).array))
+                return (mailboxes.awaits(position, for: mailbox.name, tx) ? [mailbox] : [], true)
+            }
+            let groups = queues.groups(of: view, json, at: position, tx).sorted()
+            var waiting = groups.filter { queues.awaits(position, in: $0, tx) }.map {
+                Consumer(kind: .group, name: Name($0))
+            }
+            if view.kind == .bus, let id = workflows.execution(awaiting: view, json, at: position, tx) {
+                waiting.append(Consumer(kind: .execution, name: id))
+            }
+            return (waiting, !groups.isEmpty)
+        } ?? ([], false)
+    }
+
+    /// A quick check for a consumer that `find` has returned for this position. False may also mean unknown.
+    mutating func isStillWaiting(_ consumer: Consumer, for position: Int, _ tx: borrowing Transaction) -> Bool {
+        switch consumer.kind {
+        case .group: queues.awaits(position, in: consumer.name.text, tx)
+        case .mailbox: mailboxes.awaits(position, for: consumer.name, tx)
+        case .execution: false
+        }
+    }
+
+    /// The events to refuse because a consumer is behind with the event at a position. Nil if refusing is not possible,
+    /// so that the backlog can only be limited by dropping.
+    func filterToRefuse(for consumer: Consumer, _ position: Int, _ tx: borrowing Transaction) -> Filter? {
+        tx.retention.withAddress(at: position) { kind, address -> Filter? in
+            guard kind != .bus || !tx.retention.isReserved(address) else { return nil }
+            if consumer.kind == .group { return queues.blockingFilter(of: consumer.name.text) }
+            guard consumer.kind != .mailbox || Mailboxes.mayBlock(consumer.name) else { return nil }
+            var filter = Filter.everySEMPEvent
+            let segments = address.array.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false)
+            (filter.kind, filter.address) = (kind, AddressPattern(segments.map { .text(Array($0)) }))
+            return filter
+        } ?? nil
+    }
+
+    /// Counts and announces events that a consumer will never get.
+    mutating func report(dropped count: Int, for consumer: Consumer, _ tx: inout Transaction) throws(NodeError) {
+        var name = consumer.name
+        switch consumer.kind {
+        case .group: try queues.noteDropped(count, in: name.text, &tx)
+        case .mailbox:
+            mailboxes.noteDropped(count, for: name, &tx)
+            let key = name.bytes
+            name = Name(canonical: key.span.bytes) ?? name
+        case .execution: break
+        }
+        try tx.retention.announceDrop(of: count, kind: consumer.kind.rawValue, name: name)
+    }
+}

@@ -1,0 +1,164 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+extension Retention {
+    private static let tag = Tag("Retention", label: "retention", readsAgent: false)
+    private static let maximumPolicies = 256, maximumPurges = 4_096, maximumErasures = 100_000
+
+    package static let routes: [Route<Self>] = [
+        Route(
+            .get, "/api/retention", "List retention policies", about: "Ordered by topic, with the built-in ones.",
+            tag: tag, needs: [.read(.cluster, "retention")]
+        ) {
+            (_, page: Page<Name>, tx) in
+            try page.response(sorting: tx.retention.rules.all.map(\.topic), tx.meter) { try PolicyView(of: $0, tx) }
+        },
+        Route(
+            .get, "/api/retention/{topic...}", "Get a retention policy", tag: tag,
+            needs: [.read(.cluster, "retention")],
+            statuses: [200: "The policy.", 404: "No policy has exactly this pattern."]
+        ) { (_, target: Target, tx) in .ok(try PolicyView(of: target.topic, tx)) },
+        Route(
+            .put, "/api/retention/{topic...}", "Set a retention policy",
+            about:
+                "Replaces the policy for this pattern. An event follows the most specific pattern that matches its topic.",
+            tag: tag,
+            needs: [.manage("retention")], traits: .end, statuses: [200: "The policy."]
+        ) { (_, new: NewPolicy, tx) -> Response<PolicyView> in
+            let stamp = try set(
+                new.target.topic.text, to: new.policy.encoded(), in: RetentionRules.policies, limit: maximumPolicies,
+                &tx)
+            return .ok(try PolicyView(of: new.target.topic, tx), stamp: stamp)
+        },
+        Route(
+            .delete, "/api/retention/{topic...}", "Remove a retention policy",
+            about: "A built-in policy returns to its default.", tag: tag,
+            needs: [.manage("retention")], traits: .end,
+            statuses: [204: "The policy is removed.", 404: "No policy is stored for this pattern."]
+        ) { (_, target: Target, tx) -> Response<NoContent> in
+            guard tx.documents.value(of: target.topic.text, in: RetentionRules.policies) != nil else {
+                throw unknown(target.topic)
+            }
+            return .noContent(stamp: try tx.put(RetentionRules.policies, [.unset(field: target.topic.text)]))
+        },
+        Route(
+            .post, "/api/purges", "Purge topics",
+            about:
+                "Deletes the events that were accepted until now on all matching topics, at every node. This includes pending events.",
+            tag: tag, needs: [.manage("retention")], traits: .end, statuses: [200: "The purge."]
+        ) { (retention, target: Target, tx) in try retention.purge(target.topic, &tx) },
+        Route(
+            .delete, "/api/events/{id}", "Erase an event",
+            about:
+                "Deletes an event, a chat message or a direct message at every node, even if this node does not have it.",
+            tag: tag,
+            needs: [.manage("retention")], traits: .end, statuses: [204: "The event is erased."]
+        ) { (retention, erasure: Erasure, tx) in try retention.erase(erasure.id, &tx) },
+    ]
+
+    private struct Target: JSONRecord {
+        var topic: Name = ""
+
+        static let fields: [JSONField<Self>] = [
+            .required("topic", \.topic, .name, "A topic, or a pattern with `*` and `>`.")
+        ]
+
+        func validate() throws(NodeError) {
+            guard TopicPattern(topic) == nil else { return }
+            throw .invalid(
+                field: "topic", "expected dot-separated segments; * matches one segment, and a final > the rest")
+        }
+    }
+
+    private struct NewPolicy: JSONRecord {
+        var target = Target(), policy = RetentionPolicy()
+
+        static let fields: [JSONField<Self>] = [.inline(\.target), .inline(\.policy)]
+
+        func validate() throws(NodeError) { try target.validate() }
+    }
+
+    private struct Erasure: JSONRecord {
+        var id = UUID(high: 0, low: 0)
+
+        static let fields: [JSONField<Self>] = [.required("id", \.id, .uuid, "The event's id.")]
+    }
+
+    private struct PolicyView: JSONView {
+        let rule: RetentionRules.Rule
+
+        static let schemaName: String? = "RetentionPolicy"
+        static let fields: [JSONField<Self>] = [
+            .computed("topic", \.rule.topic, .anyName), .inline(computed: \.rule.policy),
+            .computed("built_in", { !$0.rule.isStored }, .bool, "Whether this is a default that no operator has set."),
+        ]
+
+        init(of topic: Name, _ tx: borrowing Transaction) throws(NodeError) {
+            guard let rule = tx.retention.rules.all.first(where: { $0.topic == topic }) else { throw unknown(topic) }
+            self.rule = rule
+        }
+    }
+
+    private struct Purge: JSONView {
+        let topic: Name, stamp: HybridTimestamp
+
+        static let schemaName: String? = "Purge"
+        static let fields: [JSONField<Self>] = [
+            .computed("topic", \.topic, .anyName),
+            .computed("stamp", \.stamp, HybridTimestamp.jsonType, "Events up to this stamp are deleted."),
+        ]
+    }
+
+    private static func unknown(_ topic: Name) -> NodeError {
+        .notFound("no retention policy is stored for \(topic.shown); GET /api/retention lists the policies")
+    }
+
+    private static func set(
+        _ field: String, to value: [UInt8], in document: String, limit: Int, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp {
+        guard tx.documents.fieldCount(of: document) < limit || tx.documents.value(of: field, in: document) != nil else {
+            throw NodeError(
+                .limitReached,
+                "\(document) has reached its limit of \(limit) entries; use a wider pattern, or one that is already there"
+            )
+        }
+        return try tx.putOrCreate(document, [.set(field: field, value: value)])
+    }
+
+    private mutating func purge(_ topic: Name, _ tx: inout Transaction) throws(NodeError) -> Response<Purge> {
+        let positions = TopicPattern(topic).map { tx.retention.positions(matching: $0) } ?? []
+        let stamp = try delete(positions, topic.text, in: RetentionRules.purges, limit: Self.maximumPurges, &tx)
+        try announce("topic.purged", "topic", topic, &tx)
+        return .ok(Purge(topic: topic, stamp: stamp), stamp: stamp)
+    }
+
+    private mutating func erase(_ id: UUID, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
+        let stamp = try delete(
+            tx.events.index.positions(of: id), id.text, in: RetentionRules.erasures, limit: Self.maximumErasures, &tx)
+        try announce("event.erased", "id", Name(id.text), &tx)
+        return .noContent(stamp: stamp)
+    }
+
+    /// Records a purge or an erasure, which the engine applies, and reports the pending events among its `positions`.
+    private mutating func delete(
+        _ positions: [Int], _ field: String, in document: String, limit: Int, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp {
+        var dropped: [Consumer: Int] = [:]
+        _ = Consumers.with(&tx) { consumers, tx in
+            for position in positions {
+                for consumer in consumers.find(position, tx).waiting { dropped[consumer, default: 0] += 1 }
+            }
+        }
+        let stamp = try Self.set(field, to: [], in: document, limit: limit, &tx)
+        unreported.merge(dropped, uniquingKeysWith: +)
+        reportDrops(&tx)
+        return stamp
+    }
+
+    private func announce(_ type: String, _ key: String, _ value: Name, _ tx: inout Transaction) throws(NodeError) {
+        let data = JSONValue.object([(key, .name(value)), ("by", .string(tx.caller.subject ?? "operator"))])
+        try tx.publish(topic: SystemTopic.cluster, type, source: Name(tx.settings.name), data)
+    }
+}

@@ -1,0 +1,249 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// Decides which events stay in memory, and when publishers are refused (docs/reference/retention.md).
+///
+/// The service tracks two kinds of events: those in the log whose policy has limits or a share of the reserve, and those
+/// that it has kept when the log evicted their block. A `Sweep` visits them newest first, and applies all limits.
+///
+/// Each node decides for itself, from replicated policies and replicated progress. Nothing is written, except the count
+/// and announcement of dropped events.
+package struct Retention: Service {
+    package static let declarations = Declarations(evictsBlocks: true)
+
+    /// The number of events that one event loop iteration tracks, evicts or sweeps.
+    private static let eventsPerTurn = 4_096
+    /// The pause between sweeps is at least `pauseMs`, and grows with their size so that they use about 1 % of a core.
+    private static let pauseMs: UInt64 = 20, eventsPerPauseMs = 100
+    /// The longest wait for an event to expire, in case the wall clock is changed.
+    private static let longestWaitMs: UInt64 = 60_000
+
+    /// An event in memory that needs decisions.
+    struct Tracked: Sendable {
+        enum Demand: Equatable, Sendable {
+            case unknown
+            /// No consumer has ever been due to get the event, or all have finished it.
+            case none, finished
+            case pending(Consumer)
+        }
+
+        let position: Int
+        var rule: Int
+        var demand = Demand.unknown
+    }
+
+    /// The tracked events that the log has evicted, and those that it has not. Both are in the order of their positions.
+    private var kept: [Tracked] = []
+    private var inLog: ArraySlice<Tracked> = []
+    /// Positions before this one have been considered for `inLog`.
+    private var trackedThrough = 0
+    private var policyVersion = -1
+    private var rules = AddressCache<Int?>()
+    private var sweep: Sweep?
+    /// The result of the last sweep, and the bytes that were tracked since it began.
+    private var last = Sweep.Totals()
+    private var newBytes = 0
+    private var sweepDue: Instant?
+    private var mayResweep = Instant(microseconds: 0)
+    /// Drops that could not be announced yet.
+    var unreported: [Consumer: Int] = [:]
+    private var deleted = 0
+    package private(set) var followedEvents: EventKinds = []
+    package private(set) var wake: Instant?
+
+    package init() {}
+
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        switch change {
+        case .everything: scheduleSweep(at: mayResweep)
+        case .document(let kind, _) where last.hasPending && Consumer.Kind(rawValue: kind.rawValue) != nil:
+            scheduleSweep(at: mayResweep)
+        case .document, .event: break
+        }
+    }
+
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        if case .eventsDeleted = occurrence { scheduleSweep(at: mayResweep) }
+    }
+
+    private mutating func scheduleSweep(at time: Instant) { sweepDue = .earliest(sweepDue, time) }
+
+    package mutating func advance(_ tx: inout Transaction) {
+        wake = nil
+        guard !tx.cluster.isCatchingUp else { return }
+        if policyVersion != tx.retention.rules.policyVersion { reclassify(tx) }
+        track(through: min(tx.events.index.end, trackedThrough + Self.eventsPerTurn), tx)
+        if tx.retention.evictableBlock != nil { _ = Consumers.with(&tx) { evict(&$0, $1) } }
+        if newBytes > last.bytes / 8 + (64 << 10) { scheduleSweep(at: tx.now) }
+        if sweep == nil, let due = sweepDue, due <= tx.now, trackedThrough == tx.events.index.end || newBytes > 0 {
+            (sweepDue, newBytes) = (nil, 0)
+            if kept.isEmpty, inLog.isEmpty {
+                finish(Sweep(after: last, tx), &tx)
+            } else {
+                sweep = Sweep(after: last, tx)
+            }
+        }
+        if sweep != nil, Consumers.with(&tx, { continueSweep(&$0, $1) }) == true, let done = sweep.take() {
+            finish(done, &tx)
+        }
+        if !unreported.isEmpty { reportDrops(&tx) }
+        let hasMore =
+            sweep != nil || trackedThrough + Self.eventsPerTurn / 2 < tx.events.index.end
+            || tx.retention.evictableBlock != nil
+        let soon = tx.now.advanced(milliseconds: 1)
+        wake = hasMore ? soon : sweepDue.map { max($0, soon) }
+        if !unreported.isEmpty { wake = .earliest(wake, tx.now.advanced(milliseconds: 1_000)) }
+    }
+
+    // MARK: - Tracking
+
+    /// Starts over after the policies have changed.
+    private mutating func reclassify(_ tx: borrowing Transaction) {
+        policyVersion = tx.retention.rules.policyVersion
+        (inLog, trackedThrough, rules, sweep, last) = (
+            [], tx.events.positions.lowerBound, AddressCache(), nil, Sweep.Totals()
+        )
+        for at in kept.indices { kept[at].rule = Self.rule(at: kept[at].position, tx) }
+        // An operator's limits are enforced as events arrive. The built-in ones are long, and can wait for other work.
+        followedEvents = []
+        for rule in tx.retention.rules.all where rule.isStored && rule.policy.hasLimits {
+            for kind in EventKind.allCases where rule.pattern.applies(to: kind) {
+                followedEvents.insert(EventKinds(kind))
+            }
+        }
+        if !kept.isEmpty { scheduleSweep(at: tx.now) }
+    }
+
+    private static func rule(at position: Int, _ tx: borrowing Transaction) -> Int {
+        tx.retention.withAddress(at: position) { tx.retention.rules.index($0, $1) } ?? 0
+    }
+
+    /// Whether a rule's events stay in memory, in the reserve, when the log evicts them. Without an archive, that
+    /// includes every topic with a policy of its own.
+    static func isReserved(_ rule: RetentionRules.Rule, _ tx: borrowing Transaction) -> Bool {
+        !rule.policy.untilAcknowledged
+            && (rule.isProtected || rule.isStored && rule.topic != ">" && tx.retention.archivedThrough == nil)
+    }
+
+    private mutating func track(through end: Int, _ tx: borrowing Transaction) {
+        guard trackedThrough < end else { return }
+        for position in trackedThrough..<end {
+            let found = tx.retention.withAddress(at: position) { kind, address in
+                rules.value(kind, address) {
+                    let index = tx.retention.rules.index(kind, address)
+                    let rule = tx.retention.rules.all[index]
+                    return rule.policy.hasLimits || Self.isReserved(rule, tx) ? index : nil
+                }
+            }
+            guard let rule = found ?? nil else { continue }
+            inLog.append(Tracked(position: position, rule: rule))
+            let policy = tx.retention.rules.all[rule].policy
+            if policy.maxBytes != nil || policy.untilAcknowledged {
+                newBytes += tx.events.byteCount(at: position)
+                scheduleSweep(at: mayResweep)
+            } else if let ageMs = policy.maxAgeMs {
+                let dueMs = tx.wallMs(of: tx.events.stamp(at: position)) + ageMs + 1
+                scheduleSweep(at: max(mayResweep, time(atMs: dueMs, tx)))
+            }
+        }
+        trackedThrough = end
+    }
+
+    private func time(atMs dueMs: UInt64, _ tx: borrowing Transaction) -> Instant {
+        tx.now.advanced(milliseconds: min(dueMs - min(dueMs, tx.nowMs), Self.longestWaitMs))
+    }
+
+    // MARK: - Evicting
+
+    /// Lets the log evict its overdue blocks, and keeps the pending and reserved events among them.
+    private mutating func evict(_ consumers: inout Consumers, _ tx: borrowing Transaction) {
+        var budget = Self.eventsPerTurn
+        while budget > 0, let block = tx.retention.evictableBlock {
+            track(through: block.upperBound, tx)
+            let first = kept.count
+            for position in block {
+                let tracked = inLog.first?.position == position ? inLog.removeFirst() : nil
+                guard tx.events.holds(position) else { continue }
+                let consumer = consumers.find(position, tx).waiting.first
+                guard consumer != nil || tracked.map({ Self.isReserved(tx.retention.rules.all[$0.rule], tx) }) == true
+                else { continue }
+                kept.append(
+                    Tracked(
+                        position: position, rule: tracked?.rule ?? Self.rule(at: position, tx),
+                        demand: consumer.map { .pending($0) } ?? .unknown))
+                newBytes += tx.events.byteCount(at: position)
+            }
+            tx.retention.evictBlock(keeping: kept[first...].map(\.position))
+            if kept.count > first { scheduleSweep(at: mayResweep) }
+            budget -= block.count
+        }
+        // A slice does not free the elements that were removed from its front.
+        if inLog.startIndex > inLog.count { inLog = Array(inLog)[...] }
+    }
+
+    // MARK: - Sweeping
+
+    /// Visits the next events. Returns true if none is left.
+    private mutating func continueSweep(_ consumers: inout Consumers, _ tx: borrowing Transaction) -> Bool {
+        guard var current = sweep.take() else { return true }
+        defer { sweep = current }
+        var budget = Self.eventsPerTurn
+        for at in (inLog.startIndex..<inLog.partitionPoint { $0.position >= current.end }).reversed().prefix(budget) {
+            current.visit(&inLog[at], isKept: false, &consumers, tx)
+            budget -= 1
+        }
+        for at in (0..<kept.partitionPoint { $0.position >= current.end }).reversed().prefix(budget) {
+            current.visit(&kept[at], isKept: true, &consumers, tx)
+            budget -= 1
+        }
+        return budget > 0
+    }
+
+    private mutating func finish(_ done: Sweep, _ tx: inout Transaction) {
+        tx.retention.release(done.released)
+        tx.retention.delete(done.deleted)
+        tx.retention.report(done.backlogs(tx), done.usage)
+        if done.hasRemovals {
+            kept.removeAll { !tx.events.holds($0.position) }
+            inLog.removeAll { !tx.events.holds($0.position) }
+        }
+        // The shares of memory were computed from the last sweep. Check again if they no longer fit.
+        mayResweep = tx.now.advanced(
+            milliseconds: Self.pauseMs + UInt64((kept.count + inLog.count) / Self.eventsPerPauseMs))
+        if done.isOverLimit, done.totals != last { scheduleSweep(at: mayResweep) }
+        // Progress that arrived during the sweep was ignored if nothing was pending before.
+        if done.totals.hasPending, !last.hasPending { scheduleSweep(at: mayResweep) }
+        last = done.totals
+        deleted += done.deleted.count
+        unreported.merge(done.dropped, uniquingKeysWith: +)
+        if let dueMs = done.nextExpiryMs { scheduleSweep(at: time(atMs: dueMs, tx)) }
+        sweepDue = sweepDue.map { max($0, mayResweep) }
+    }
+
+    mutating func reportDrops(_ tx: inout Transaction) {
+        guard (try? tx.cluster.checkWritable()) != nil else { return }
+        let drops = exchange(&unreported, with: [:]).sorted { $0.key < $1.key }
+        _ = Consumers.with(&tx) { consumers, tx in
+            for (consumer, count) in drops {
+                do throws(NodeError) { try consumers.report(dropped: count, for: consumer, &tx) } catch {
+                    tx.report(
+                        error,
+                        while:
+                            "announcing \(count) dropped events of the \(consumer.kind.rawValue) \(consumer.name.shown)"
+                    )
+                }
+            }
+        }
+    }
+
+    package func measure(into out: inout MetricsWriter) {
+        out.gauge("pinned_bytes", "Memory for pending events that the log has evicted.", last.pinned.total)
+        out.gauge(
+            "reserved_bytes", "Memory for events that their policy keeps after the log has evicted them.",
+            last.reserved.total)
+        out.counter("retention_deleted_total", "Events in memory that a retention policy has deleted.", deleted)
+    }
+}

@@ -1,0 +1,189 @@
+import CRDT
+import Engine
+import JSON
+
+/// One pass over the tracked events, from the newest to the oldest. An event is over a size limit if it and the newer
+/// ones exceed it.
+struct Sweep: Sendable {
+    /// The memory that a kept event needs besides its bytes.
+    private static let overheadBytes = 256
+
+    /// The bytes that each user takes from a shared limit.
+    struct Shares<User: Hashable & Sendable>: Equatable, Sendable {
+        private(set) var bytes: [User: Int] = [:]
+        private(set) var total = 0
+
+        mutating func add(_ count: Int, to user: User) {
+            bytes[user, default: 0] += count
+            total += count
+        }
+
+        /// The most that one user may take: an equal share, or all that the others leave.
+        func allowance(of user: User, limit: Int) -> Int {
+            max(limit / (bytes.count + (bytes[user] == nil ? 1 : 0)), limit - (total - bytes[user, default: 0]))
+        }
+    }
+
+    struct Totals: Equatable, Sendable {
+        /// The kept events: pending ones by consumer, and the others by rule.
+        var pinned = Shares<Consumer>(), reserved = Shares<Int>()
+        /// The size of all tracked events.
+        var bytes = 0
+        var hasPending = false
+    }
+
+    /// A consumer's pending events under one rule.
+    private struct Backlog: Hashable, Sendable {
+        let consumer: Consumer
+        let rule: Int
+    }
+
+    /// Events from this position on have been visited.
+    private(set) var end = Int.max
+    private(set) var totals = Totals()
+    private(set) var usage: [RuleUsage]
+    /// The events to drop from memory, and those to delete for good.
+    private(set) var released: [Int] = [], deleted: [Int] = []
+    private(set) var hasRemovals = false
+    /// The pending events among `deleted` that this node has to announce.
+    private(set) var dropped: [Consumer: Int] = [:]
+    private(set) var nextExpiryMs: UInt64?
+    private let last: Totals
+    private let pinnedLimit: Int, reserveLimit: Int
+    private let policies: [RetentionPolicy]
+    private let isReserved: [Bool]
+    /// The wall time; nil while the clock cannot be trusted.
+    private let nowMs: UInt64?
+    /// By rule: the size of the events so far, and of the pending ones among them.
+    private var sizes: [(all: Int, pending: Int)]
+    /// The events to refuse for a backlog that is past a limit.
+    private var filters: [Backlog: Filter] = [:]
+    /// Those among them that exceed their share of the memory, rather than their rule's `max_bytes`.
+    private var pinning: Set<Backlog> = []
+
+    init(after last: Totals, _ tx: borrowing Transaction) {
+        self.last = last
+        pinnedLimit = tx.settings.replication.retention.bytes
+        reserveLimit = pinnedLimit / 4
+        policies = tx.retention.rules.all.map(\.policy)
+        isReserved = tx.retention.rules.all.map { Retention.isReserved($0, tx) }
+        nowMs = tx.cluster.clockDoubtMs == nil && !tx.cluster.isStale ? tx.nowMs : nil
+        usage = Array(repeating: RuleUsage(), count: policies.count)
+        sizes = Array(repeating: (0, 0), count: policies.count)
+    }
+
+    var isOverLimit: Bool { totals.pinned.total > pinnedLimit || totals.reserved.total > reserveLimit }
+
+    mutating func visit(
+        _ event: inout Retention.Tracked, isKept: Bool, _ consumers: inout Consumers, _ tx: borrowing Transaction
+    ) {
+        let (position, rule, policy) = (event.position, event.rule, policies[event.rule])
+        end = position
+        guard tx.events.holds(position) else { return hasRemovals = true }
+        let (bytes, stamp) = (tx.events.byteCount(at: position), tx.events.stamp(at: position))
+        sizes[rule].all += bytes
+        let isOversized = sizes[rule].all > policy.maxBytes ?? .max
+        let expiryMs = policy.maxAgeMs.map { tx.wallMs(of: stamp) + $0 + 1 }
+        let isExpired = expiryMs ?? .max <= nowMs ?? 0
+        if let expiryMs, !isExpired {
+            nextExpiryMs = min(nextExpiryMs ?? expiryMs, max(expiryMs, tx.nowMs + (nowMs == nil ? 1_000 : 0)))
+        }
+        let share = bytes + Self.overheadBytes
+        let isUnreserved =
+            isKept
+            && (!isReserved[rule]
+                || totals.reserved.bytes[rule, default: 0] + share
+                    > last.reserved.allowance(of: rule, limit: reserveLimit))
+        // A known answer is checked again before the event is removed, because a consumer may have appeared since.
+        let isAtRisk = isOversized || isExpired || isUnreserved
+        if isAtRisk || event.demand != .unknown || policy.maxBytes != nil || policy.untilAcknowledged {
+            update(&event, isAtRisk: isAtRisk, &consumers, tx)
+        }
+        if case .pending(let consumer) = event.demand {
+            guard
+                retains(
+                    position, Backlog(consumer: consumer, rule: rule), isKept: isKept,
+                    isPastLimit: isOversized || isExpired, consumers, tx)
+            else {
+                if Self.announcesDrop(of: stamp, tx) {
+                    for other in consumers.find(position, tx).waiting { dropped[other, default: 0] += 1 }
+                }
+                return delete(position, stamp, rule: isOversized ? rule : nil)
+            }
+        } else if isOversized || isExpired || policy.untilAcknowledged && event.demand == .finished {
+            return delete(position, stamp, rule: isOversized ? rule : nil)
+        } else if isUnreserved {
+            hasRemovals = true
+            return released.append(position)
+        } else if isKept {
+            totals.reserved.add(share, to: rule)
+        }
+        totals.bytes += bytes
+        if position >= tx.retention.archivedThrough ?? .max { usage[rule].unarchivedBytes += bytes }
+    }
+
+    private func update(
+        _ event: inout Retention.Tracked, isAtRisk: Bool, _ consumers: inout Consumers, _ tx: borrowing Transaction
+    ) {
+        switch event.demand {
+        case .pending(let consumer): if consumers.isStillWaiting(consumer, for: event.position, tx) { return }
+        case .none, .finished: if !isAtRisk { return }
+        case .unknown: break
+        }
+        let (waiting, hasAny) = consumers.find(event.position, tx)
+        event.demand = waiting.first.map { .pending($0) } ?? (hasAny ? .finished : .none)
+    }
+
+    /// Counts a pending event. Returns false if it has to be dropped.
+    private mutating func retains(
+        _ position: Int, _ backlog: Backlog, isKept: Bool, isPastLimit: Bool, _ consumers: borrowing Consumers,
+        _ tx: borrowing Transaction
+    ) -> Bool {
+        let (consumer, policy, bytes) = (backlog.consumer, policies[backlog.rule], tx.events.byteCount(at: position))
+        let share = bytes + Self.overheadBytes
+        let isOverShare =
+            isKept
+            && totals.pinned.bytes[consumer, default: 0] + share
+                > last.pinned.allowance(of: consumer, limit: pinnedLimit)
+        let isOversized = sizes[backlog.rule].pending + bytes > policy.maxBytes ?? .max
+        if policy.whenFull == .drop, isOverShare || isPastLimit { return false }
+        if isOverShare || isOversized {
+            guard let filter = consumers.filterToRefuse(for: consumer, position, tx) else { return false }
+            filters[backlog] = filter
+            if isOverShare { pinning.insert(backlog) }
+        }
+        totals.hasPending = true
+        sizes[backlog.rule].pending += bytes
+        if isKept { totals.pinned.add(share, to: consumer) }
+        return true
+    }
+
+    /// `rule` is set if the event exceeds that rule's `max_bytes`, so that its older events in the archive do too.
+    private mutating func delete(_ position: Int, _ stamp: HybridTimestamp, rule: Int?) {
+        deleted.append(position)
+        hasRemovals = true
+        if let rule { usage[rule].deletedThrough = max(usage[rule].deletedThrough, stamp.time) }
+    }
+
+    /// All nodes drop an event at about the same time. The one that accepted it announces that, or a fixed substitute.
+    private static func announcesDrop(of stamp: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
+        let writer = tx.cluster.node(of: stamp.replica)
+        return writer == tx.cluster.me
+            || !tx.cluster.isPresent(writer) && tx.cluster.presentNodes.min() == tx.cluster.me
+    }
+
+    /// The backlogs for which publishers are refused until the next sweep.
+    func backlogs(_ tx: borrowing Transaction) -> [FullBacklog] {
+        filters.sorted { ($0.key.consumer, $0.key.rule) < ($1.key.consumer, $1.key.rule) }.map { backlog, filter in
+            let (consumer, isPinning) = (backlog.consumer, pinning.contains(backlog))
+            let limit =
+                isPinning
+                ? "this node's memory for pending events (--log-bytes)"
+                : "max_bytes of the retention policy \(tx.retention.rules.all[backlog.rule].topic.shown)"
+            return FullBacklog(
+                filter, rule: isPinning ? nil : backlog.rule,
+                "the \(consumer.kind.rawValue) \(consumer.name.shown) is too far behind: its pending events exceed \(limit); let it "
+                    + "catch up, remove it, or set the topic's retention policy to drop the oldest")
+        }
+    }
+}
