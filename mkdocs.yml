@@ -120,6 +120,7 @@ nav:
           - reference/nodes.md
           - reference/access.md
           - reference/storage.md
+          - reference/retention.md
           - reference/conflicts.md
           - reference/metrics.md
       - Soorma:
@@ -140,6 +141,7 @@ nav:
           - internals/architecture.md
           - internals/replication.md
           - internals/store.md
+          - internals/archive.md
           - internals/large-clusters.md
           - internals/cost.md
           - internals/simulator.md

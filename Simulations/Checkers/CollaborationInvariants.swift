@@ -83,9 +83,10 @@ extension Cluster {
         for node in survivors { if let broken = accountViolation(node) { throw broken } }
         var shown: [String: JSON] = [:]
         // Do not compare message lists if retention is limited or a disk has lost entries: nodes may then store
-        // different messages.
+        // different messages. Waiting mail is pinned, so retention does not excuse a difference in a mailbox.
         let views = Cluster.collaborationViews.filter {
-            options.keptEntries == 0 && !hadHoles || !$0.name.hasPrefix("messages")
+            !$0.name.hasPrefix("messages")
+                || !hadHoles && (options.keptEntries == 0 || $0.name.hasPrefix("messages for"))
         }
         for (name, request) in views {
             var (status, body) = try ask(first, request)
@@ -129,8 +130,11 @@ extension Cluster {
         try checkLastWrites(shown, survives)
         try checkParticipants(shown, survives)
         try checkTasks(shown, survives)
-        guard views.count == Cluster.collaborationViews.count else { return }
+        guard !hadHoles else { return }
         try checkChatMessages(shown, survives)
+        for view in Cluster.collaborationViews where view.name == Cluster.allMail && shown[view.name] == nil {
+            shown[view.name] = try response(view.request, at: first.index).1
+        }
         try checkMailboxes(shown, survives)
     }
 

@@ -49,7 +49,6 @@ extension Cluster {
             guard let place = collaboration.mail.letters[kept.copy.id], !collaboration.twins.contains(place) else {
                 continue
             }
-            if mayHaveLeftRetention(kept) { continue }
             throw Violation(
                 "a message can be taken at the node that accepted it", "\(name) missed \(kept.copy.id)")
         }
@@ -64,16 +63,24 @@ extension Cluster {
     /// Records that a node has accepted a direct message.
     func noteAccepted(_ copy: Mail.Copy, _ call: Call) {
         collaboration.mail.kept.append(
-            Mail.Kept(copy: copy, node: call.node, history: call.history, at: now, entriesRead: call.entriesRead))
+            Mail.Kept(copy: copy, node: call.node, history: call.history, at: now))
     }
 
-    /// Whether so many entries were written after a message that retention may have dropped it. The threshold is only
-    /// 3/4 of the retention limit, because logs drop entries in blocks of an eighth of the limit, and a block can
-    /// exceed that size by one request.
-    private func mayHaveLeftRetention(_ kept: Mail.Kept) -> Bool {
-        guard options.keptEntries > 0 else { return false }
-        for node in running { collaboration.mail.heads.merge(readPositions(node), uniquingKeysWith: max) }
-        return collaboration.mail.heads.values.reduce(0, +) > kept.entriesRead + UInt64(options.keptEntries * 3 / 4)
+    /// Checks a 507 response. `backlog_full` is allowed only for a message whose receiver was sent enough messages to
+    /// fill its mailbox. Any other 507 requires a full disk.
+    func refusalViolation(_ response: AgentResponse, _ call: Call, _ node: Node) -> Violation? {
+        guard let json = try? JSONReader.parse(response.body), json["code"] == .string("backlog_full") else {
+            return diskFullViolation(node)
+        }
+        if case .social(let place) = call.purpose,
+            case .send(_, let receiver?, _, _) = collaboration.acts[place].operation
+        {
+            let sent = collaboration.acts.count { act in
+                if case .send(_, let to, _, _) = act.operation { to == receiver } else { false }
+            }
+            if sent > Mail.mailboxSize { return nil }
+        }
+        return Violation("only a full mailbox refuses a write with backlog_full", "node \(node.index): \(json)")
     }
 
     /// Checks that no node of a converged cluster offers a message that was taken, even with short retention.

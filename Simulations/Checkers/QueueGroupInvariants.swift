@@ -28,18 +28,12 @@ extension Cluster {
             for (place, posting) in ledger.postings.enumerated() where kind.interest.wants(posting.traits) {
                 guard let asked = posting.requestedAt, asked > founded, asked < end, !isDone(place),
                     posting.otherBody == nil, posting.acknowledgements.contains(where: { survives($0) }),
-                    !hasLeftRetention(posting.key), !cannotOrder(posting, after: foundings)
+                    !cannotOrder(posting, after: foundings)
                 else { continue }
                 return "\(posting.key.text) on \(posting.scope), accepted by \(posting.acknowledgements.map(\.node))"
             }
         }
         return nil
-    }
-
-    /// Whether short retention has dropped an event at some node.
-    private func hasLeftRetention(_ key: EventKey) -> Bool {
-        options.keptEntries > 0
-            && running.contains { $0.core!.look(.get("/api/events/\(key.text)"), now: $0.clock(at: now)).status == 404 }
     }
 
     // MARK: Redeliveries

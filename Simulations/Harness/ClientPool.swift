@@ -29,8 +29,6 @@ struct Call {
     var commit = 0
     /// The time part of the node's latest hybrid timestamp before the request. A new write has a later one.
     var lastStamp: UInt64 = 0
-    /// The number of log entries that the node had applied before the request. Set only if retention is limited.
-    var entriesRead: UInt64 = 0
     /// `receivedAt` is the time when the node received this attempt, and `requestedAt` the time of the first attempt.
     var receivedAt: UInt64 = 0
     var requestedAt: UInt64 = 0

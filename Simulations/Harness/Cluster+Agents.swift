@@ -189,7 +189,9 @@ extension Cluster {
         if let broken = ackLevelViolation(response, clientPool.calls[call], node) {
             fail(broken.invariant, broken.detail)
         }
-        if response.status == 507, let broken = diskFullViolation(node) { fail(broken.invariant, broken.detail) }
+        if response.status == 507, let broken = refusalViolation(response, clientPool.calls[call], node) {
+            fail(broken.invariant, broken.detail)
+        }
         if let broken = clockWaitViolation(response, clientPool.calls[call], node) {
             fail(broken.invariant, broken.detail)
         }

@@ -111,9 +111,7 @@ extension Cluster {
         case .graph(let place):
             node.openWrites.insert(call)
             ledger.graph.asked(place)
-        case .social:
-            if options.keptEntries > 0 { clientPool.calls[call].entriesRead = readPositions(node).values.reduce(0, +) }
-        case .read: break
+        case .read, .social: break
         }
     }
 
@@ -148,7 +146,7 @@ extension Cluster {
                 "request \(call + 1) at node \(node.index), which needs commit \(clientPool.calls[call].commit) of "
                     + "\(node.commitsRequested), \(node.commitsSynced) are synced")
         case .notify, .close, .setChannel, .closeChannel, .resolveSeeds, .hangUp, .wake, .keys, .tenants, .removed,
-            .log, .disk,
+            .log, .disk, .archive,
             .leaving,
             .left:
             return nil

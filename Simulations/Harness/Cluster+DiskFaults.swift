@@ -22,6 +22,7 @@ extension Cluster {
                 trace.line(at: now, "n\(index) loses power")
                 recorder?.note(.killed(index), at: now)
             }
+            interruptArchive(node)
             node.disk?.losePower()
             guard node.isRunning else { continue }
             end(node, as: .down)
@@ -43,6 +44,7 @@ extension Cluster {
             node.disk!.capacity = node.disk!.usedBytes + Int(leftBytes)
             node.fillings += 1
             eventQueue.add(.spaceFreed(node: node.index, filling: node.fillings), at: now + ms * 1_000)
+        case .flakyArchive(let percent, let ms): node.archiveRunner.fault = (percent, now + ms * 1_000)
         case .failure(let downMs):
             node.disk!.isFailing = true
             node.failureDownMs = downMs
@@ -119,6 +121,7 @@ extension Cluster {
         freeSpace(node)
         node.disk!.isFailing = false
         node.disk!.slowUntil = 0
+        node.archiveRunner.fault = (0, 0)
         guard node.disk!.stuckUntil > now else { return }
         node.disk!.stuckUntil = 0
         node.calmSince = now

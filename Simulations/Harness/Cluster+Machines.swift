@@ -89,6 +89,7 @@ extension Cluster {
         settings.meshLimit = Int(options.meshLimit)
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
+        if node.disk != nil { settings.archiveBytes = options.archiveBytes }
         if options.statesSize { settings.clusterSize = nodes.count }
         settings.ackTimeoutMs = Cluster.ackTimeoutMs
         return settings
@@ -149,6 +150,7 @@ extension Cluster {
         statistics.add(.burstPosts, posts.count)
         if !posts.isEmpty { feed(node, .burst(.postEvent, by: .local, posts), bodies) }
         if node.hasPendingDiskResult, let turn = node.disk?.turn { diskIsDone(node, life, turn) }
+        if node.archiveRunner.isOverdue { archiveIsDone(node, life) }
     }
 
     /// Cleans up after a process has ended, and breaks its connections.
@@ -165,6 +167,7 @@ extension Cluster {
             losses.append(Loss(at: now, node: node.index))
         } else {
             // Pending disk jobs end with the process, because one of its threads runs them.
+            interruptArchive(node)
             node.disk!.kill()
             forgetRecentProgress(of: node)
         }
@@ -231,6 +234,7 @@ extension Node {
         scheduledAt = nil
         sessions = []
         logs = []
+        archiveRunner = ArchiveRunner(fault: archiveRunner.fault)
         (commitsRequested, commitsSynced, commitsCloned) = (0, 0, 0)
         (turnEndIsScheduled, hasPendingDiskResult, hasRecovered) = (false, false, false)
     }

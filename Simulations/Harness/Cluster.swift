@@ -141,6 +141,7 @@ final class Cluster {
         case .boot(let node, let life): boot(nodes[node], life)
         case .turnEnds(let node, let life): turnEnds(nodes[node], life)
         case .diskIsDone(let node, let life, let turn): diskIsDone(nodes[node], life, turn)
+        case .archiveIsDone(let node, let life): archiveIsDone(nodes[node], life)
         case .spaceFreed(let node, let filling): if filling == nodes[node].fillings { freeSpace(nodes[node]) }
         case .setBack(let node, let image, let downMs, let isReported):
             setBack(nodes[node], to: image, downMs: downMs, isReported: isReported)
@@ -322,6 +323,7 @@ final class Cluster {
         case .log(let level, let text):
             if level >= .warning, warnings.count < 1_000 { warnings.append("n\(node.index): \(text)") }
         case .disk(let job): takeJob(job, node)
+        case .archive(let job): takeArchiveJob(job, node)
         // Simulated seeds are addresses, so there are no host names to resolve.
         case .leaving, .resolveSeeds: break
         // Tenants are not simulated. Each would be a separate cluster like this one.

@@ -39,6 +39,8 @@ struct Disk: Sendable {
     /// The files that a node has quarantined as damaged.
     private(set) var quarantined: Set<DataFile> = []
 
+    var archive: ArchiveFolder
+
     /// The queued jobs. The first one is running while `isBusy` is true.
     private var jobs: [DiskJob] = []
     private(set) var isBusy = false
@@ -62,16 +64,18 @@ struct Disk: Sendable {
 
     init(rng: SeededRandom) {
         self.rng = rng
+        var copy = rng
+        archive = ArchiveFolder(rng: SeededRandom(seed: (copy.next(), 0x61_7263_6869_7665, 0, 0)))
         usualUs = ([50, 50, 200, 1_000, 4_000] as [UInt64])[Int(self.rng.below(5))]
         reserveBytes = [32 << 10, 128 << 10, 512 << 10][Int(self.rng.below(3))]
     }
 
     /// The used space, including preallocated zeros.
     var usedBytes: Int {
-        held.values.reduce(0) { $0 + $1.length } + (draft?.bytes.count ?? 0)
+        held.values.reduce(0) { $0 + $1.length } + (draft?.bytes.count ?? 0) + archive.usedBytes
     }
 
-    private var freeBytes: Int { capacity.map { max(0, $0 - usedBytes) } ?? .max / 2 }
+    var freeBytes: Int { capacity.map { max(0, $0 - usedBytes) } ?? .max / 2 }
 
     // MARK: Jobs
 
@@ -263,6 +267,7 @@ struct Disk: Sendable {
         // File systems persist removals in order, so only the latest ones can be undone.
         let gone = odds == 1 ? Int(rng.below(UInt64(removed.count + 1))) : odds == 2 ? removed.count : 0
         for (name, file) in removed[gone...] { held[name] = file }
+        archive.losePower()
         removed = []
         current = nil
     }
@@ -296,6 +301,7 @@ struct Disk: Sendable {
         removed = []
         current = nil
         draft = nil
+        archive.sync()
     }
 
     // MARK: Damage
@@ -304,9 +310,15 @@ struct Disk: Sendable {
     mutating func flipBits(_ count: Int) -> Bool {
         let names = held.keys.sorted()
         let total = names.reduce(0) { $0 + held[$1]!.length }
-        guard total > 0 else { return false }
+        let archived = archive.usedBytes
+        guard total + archived > 0 else { return false }
         for _ in 0..<count {
-            var at = Int(rng.below(UInt64(total)))
+            var at = Int(rng.below(UInt64(total + archived)))
+            guard at >= archived else {
+                archive.flip(at: at, bit: UInt8(rng.below(8)))
+                continue
+            }
+            at -= archived
             for name in names {
                 let length = held[name]!.length
                 guard at >= length else {
@@ -326,17 +338,20 @@ struct Disk: Sendable {
         held[file]!.bytes[at] ^= 1 << bit
     }
 
-    /// Deletes a random file and returns its name; nil if the disk is empty.
+    /// Deletes a random file and returns its name; nil if the disk is empty. Half of the time, it also deletes a segment
+    /// of the archive.
     mutating func loseFile() -> DataFile? {
         let names = held.keys.sorted()
         guard !names.isEmpty else { return nil }
         let name = names[Int(rng.below(UInt64(names.count)))]
         held[name] = nil
+        if archive.rng.below(2) == 0 { archive.loseFile() }
         return name
     }
 
     mutating func wipe() {
         (held, removed, draft, current, quarantined) = ([:], [], nil, nil, [])
+        archive.replace(with: [:])
     }
 
     /// Returns a crash-consistent copy: the state that a power failure at this moment would leave.
@@ -352,6 +367,7 @@ struct Disk: Sendable {
     mutating func adopt(_ image: Disk) {
         wipe()
         held = image.held
+        archive.replace(with: image.archive.segments)
     }
 }
 

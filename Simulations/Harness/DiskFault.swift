@@ -7,6 +7,8 @@ enum DiskFault: Equatable, Sendable {
     case stuck(ms: UInt64)
     /// Only `leftBytes` more bytes fit on the disk.
     case full(leftBytes: UInt64, ms: UInt64)
+    /// The archive's jobs take up to 200 ms, and this percentage of its reads and writes fails.
+    case flakyArchive(percent: UInt64, ms: UInt64)
     /// The next sync fails, which ends the node.
     case failure(downMs: UInt64)
     /// Random bits flip in the node's files.
@@ -27,6 +29,7 @@ extension DiskFault {
         case .slow(let ms): ("slowdisk", [ms])
         case .stuck(let ms): ("stuckdisk", [ms])
         case .full(let leftBytes, let ms): ("fulldisk", [leftBytes, ms])
+        case .flakyArchive(let percent, let ms): ("flakyarchive", [percent, ms])
         case .failure(let downMs): ("baddisk", [downMs])
         case .rot(let bits, let downMs): ("rot", [bits, downMs])
         case .lostFile(let downMs): ("lostfile", [downMs])
@@ -42,6 +45,7 @@ extension DiskFault {
         case ("slowdisk", 1): self = .slow(ms: numbers[0])
         case ("stuckdisk", 1): self = .stuck(ms: numbers[0])
         case ("fulldisk", 2): self = .full(leftBytes: numbers[0], ms: numbers[1])
+        case ("flakyarchive", 2) where numbers[0] <= 100: self = .flakyArchive(percent: numbers[0], ms: numbers[1])
         case ("baddisk", 1): self = .failure(downMs: numbers[0])
         case ("rot", 2) where 1...10_000 ~= numbers[0]: self = .rot(bits: numbers[0], downMs: numbers[1])
         case ("lostfile", 1): self = .lostFile(downMs: numbers[0])
@@ -59,6 +63,7 @@ extension DiskFault {
         case .slow(let ms): return half(ms) { .slow(ms: $0) }
         case .stuck(let ms): return half(ms) { .stuck(ms: $0) }
         case .full(let leftBytes, let ms): return half(ms) { .full(leftBytes: leftBytes, ms: $0) }
+        case .flakyArchive(let percent, let ms): return half(ms) { .flakyArchive(percent: percent, ms: $0) }
         case .failure(let downMs): return half(downMs) { .failure(downMs: $0) }
         case .rot(let bits, let downMs): return half(downMs) { .rot(bits: bits, downMs: $0) }
         case .lostFile(let downMs): return half(downMs) { .lostFile(downMs: $0) }
@@ -72,7 +77,7 @@ extension DiskFault {
     /// The duration of the fault in the HTML report; 0 for an instantaneous fault.
     var lastsMs: UInt64 {
         switch self {
-        case .slow(let ms), .stuck(let ms), .full(_, let ms): ms
+        case .slow(let ms), .stuck(let ms), .full(_, let ms), .flakyArchive(_, let ms): ms
         case .stale(let afterMs, _, _): afterMs
         case .failure, .rot, .lostFile, .wipe: 0
         }
@@ -86,6 +91,8 @@ extension DiskFault {
         case .stuck(let ms): return "the disk of n\(node) is stuck for \(seconds(ms))"
         case .full(let leftBytes, let ms):
             return "the disk of n\(node) has only \(leftBytes) free bytes for \(seconds(ms))"
+        case .flakyArchive(let percent, let ms):
+            return "the archive of n\(node) is slow, and \(percent) % of its reads and writes fail, for \(seconds(ms))"
         case .failure(let downMs):
             return "the disk of n\(node) fails once; the node starts again after \(seconds(downMs))"
         case .rot(let bits, let downMs):

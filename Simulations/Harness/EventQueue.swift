@@ -16,6 +16,8 @@ enum SimulationEvent {
     case turnEnds(node: Int, life: Int)
     /// The disk completes the job with the sequence number `turn`.
     case diskIsDone(node: Int, life: Int, turn: Int)
+    /// The archive completes its running job.
+    case archiveIsDone(node: Int, life: Int)
     /// A full disk gets free space, unless it was filled again in the meantime.
     case spaceFreed(node: Int, filling: Int)
     /// The node is killed and restarts from `Cluster.images[image]` after `downMs`.

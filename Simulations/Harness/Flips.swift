@@ -11,7 +11,7 @@ import NodeCore
 ///
 /// Short runs with crashes produce data directories. An isolated node is started on each directory, first intact and
 /// then repeatedly with one bit flipped. It must either return the same responses as before or report the damage, and
-/// it must not crash.
+/// it must not crash. Half of the runs have a short log and an archive, whose segments get half of the flips.
 struct Flips {
     /// The total number of bits to flip.
     let count: Int
@@ -45,14 +45,18 @@ struct Flips {
     private struct IsolatedNode: ~Copyable {
         var core: NodeCore
         var words: [String] = []
+        var archive = Archive()
+        var files: ArchiveFolder
+        var jobs: [ArchiveJob] = []
 
-        /// Starts a node on a directory. Its commits complete immediately.
+        /// Starts a node on a directory. Its commits and archive jobs complete immediately.
         init(_ settings: NodeSettings, _ disk: inout Disk, acceptsLoss: Bool) throws(StoreError) {
             var opening = Engine.Opening(freshReplica: ReplicaID(0xf1))
             opening.acceptsLoss = acceptsLoss
             core = try NodeCore.open(
                 settings, &disk, opening, wallMilliseconds: Flips.wallMs, now: Flips.moment,
                 rng: SeededRandom(seed: (1, 2, 3, 4)), progress: { _, _ in })
+            files = disk.archive
             // The first iteration creates the segment, and the second commits the records of the start.
             for input in [.tick, .turnEnded, .turnEnded] as [NodeCore.Input] { _ = give(input) }
         }
@@ -67,8 +71,15 @@ struct Flips {
                 case .reply(_, let reply, let body): response = reply.status == 200 ? Array(effects.bytes[body]) : nil
                 case .log(let level, let text): if level >= .warning { words.append(text) }
                 case .disk(.commit), .disk(.segment): response = give(.disk(.committed(hasCapacity: true))) ?? response
+                case .archive(let job): jobs.append(job)
                 default: break
                 }
+            }
+            while !jobs.isEmpty {
+                let job = jobs.removeFirst()
+                let result = archive.perform(job, &files)
+                response = give(.archive(result)) ?? response
+                response = give(.turnEnded) ?? response
             }
             return response
         }
@@ -76,10 +87,14 @@ struct Flips {
         /// The responses to reads of all events, graph nodes and signals; nil for a refused read.
         mutating func everything() -> [[UInt8]?] {
             let at = Flips.wallMs + 600_000
-            return [
-                Request.get("/api/events?limit=100000"), .get("/api/graph/nodes?limit=10000"),
+            var requests: [Request] = [
+                .get("/api/events?limit=100000"), .get("/api/graph/nodes?limit=10000"),
                 .get("/api/signals", query: ["at": at]),
-            ].map { give(.request(RequestID(1), $0, by: .local)) }
+            ]
+            // These lists use the indexes of the archive.
+            for scope in ClientPool.scopes { requests.append(.get("/api/events/scope/\(scope)")) }
+            for topic in ClientPool.topics { requests.append(.get("/api/events/topic/\(topic)")) }
+            return requests.map { give(.request(RequestID(1), $0, by: .local)) }
         }
     }
 
@@ -132,6 +147,8 @@ struct Flips {
         options.profile = .fast
         options.disks = (1 << UInt64(options.size)) - 1
         options.segmentBytes = rng.below(2) == 0 ? 8 << 10 : 1 << 20
+        var history = SeededRandom(seed: (seed, 0x61_7263_6869_7665, 0, 0))
+        if history.below(2) == 0 { (options.keptEntries, options.archiveBytes) = (60, 64 << 20) }
         let world = Cluster(seed: seed, options: options)
         do throws(Violation) {
             world.startAll()
@@ -174,6 +191,12 @@ struct Flips {
         let files = try? disk.files()
         for _ in 0..<count {
             var broken = whole
+            if whole.archive.usedBytes > 0, rng.below(2) == 0 {
+                let (at, bit) = (Int(rng.below(UInt64(whole.archive.usedBytes))), UInt8(rng.below(8)))
+                let place = broken.archive.flip(at: at, bit: bit)
+                outcomes.append(try outcome(settings, broken, before, place))
+                continue
+            }
             let file = (files ?? [])[Int(rng.below(UInt64(files?.count ?? 1)))]
             let size = (try? broken.size(of: file)) ?? 1
             let (at, bit) = (Int(rng.below(max(1, size))), UInt8(rng.below(8)))

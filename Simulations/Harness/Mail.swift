@@ -13,9 +13,10 @@ struct Mail: Sendable {
         let history: Int
         /// The simulated time of the acknowledgement.
         let at: UInt64
-        /// How many log entries the node had applied when it received the request.
-        let entriesRead: UInt64
     }
+
+    /// The default of `--mailbox-size`.
+    static let mailboxSize = 1_000
 
     /// The index of the action that sent each message, by message id.
     var letters: [String: Int] = [:]
@@ -27,8 +28,6 @@ struct Mail: Sendable {
     var taken: [Copy: [Acknowledgement]] = [:]
     /// The logs from which each message was taken. A message that was sent twice may be in two logs.
     var takenFrom: [Copy: Set<String>] = [:]
-    /// The highest sequence number that any node has applied from each log. Used only if retention is limited.
-    var heads: [UInt64: UInt64] = [:]
     /// The recent `take` requests of each agent. `isAlone` is false if another one was sent within `reservedUs`.
     private var takes: [Int: [(call: Int, at: UInt64, isAlone: Bool)]] = [:]
 

@@ -61,6 +61,7 @@ final class Node {
     var secrets: Gossip.Cluster.Secrets?
     /// Nil for a machine whose nodes run in memory.
     var disk: Disk?
+    var archiveRunner = ArchiveRunner()
     /// The number of entries that this node keeps, if it differs from `Options.keptEntries`.
     var keptEntries: Int?
     /// Increases whenever the machine loses state: at each start of an in-memory node, and when a disk is damaged.

@@ -58,6 +58,8 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
     var disks: UInt64 = 0
     /// The approximate size at which a durable node starts a new segment and writes a snapshot.
     var segmentBytes: Int = 32 << 10
+    /// `--history-bytes` of the durable nodes; 0 for no archive.
+    var archiveBytes = 0
     /// Whether agents also use chats, turns, tasks, accounts, mailboxes and queue groups.
     var usesServices = false
     /// Above this cluster size, nodes link to a few neighbours instead of forming a full mesh.
@@ -87,7 +89,7 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
     private var diskSummary: String {
         let durable = (0..<size).filter(hasDisk)
         if durable.isEmpty { return "all in memory" }
-        let segments = ", segments of \(segmentBytes) B"
+        let segments = ", segments of \(segmentBytes) B" + (archiveBytes > 0 ? ", archives of \(archiveBytes) B" : "")
         return
             (durable.count == size ? "all with disks" : "disks at \(durable.map { "n\($0)" }.joined(separator: ", "))")
             + segments

@@ -106,6 +106,7 @@ extension Plan {
         }
         if let jump = jump(seed: seed) { faults.append(jump) }
         faults += farClock(seed: seed)
+        addArchives(seed: seed)
         // Sort by time and then by index, so that faults with equal times keep their order.
         faults = faults.enumerated().sorted { ($0.element.atMs, $0.offset) < ($1.element.atMs, $1.offset) }
             .map(\.element)
@@ -138,6 +139,19 @@ extension Plan {
         let lengths: [UInt64] = [3_600_000, 4 * 86_400_000, 40 * 86_400_000, Plan.longestJumpMs]
         let ms = lengths[Int(rng.below(4))]
         return TimedFault(atMs: start.atMs + 1 + rng.below(start.lastsMs), fault: .jump(ms: ms))
+    }
+
+    /// In half of the plans with short retention, durable nodes have archives, which fail at times.
+    private mutating func addArchives(seed: UInt64) {
+        var rng = SeededRandom(seed: (seed, 0x61_7263_6869_7665, 0, 0))
+        let durable = (0..<options.size).filter(options.hasDisk)
+        guard options.keptEntries > 0, !durable.isEmpty, rng.below(2) == 0 else { return }
+        options.archiveBytes = rng.below(4) == 0 ? 256 << 10 : 64 << 20
+        for _ in 0..<rng.below(3) {
+            let node = durable[Int(rng.below(UInt64(durable.count)))]
+            let fault = DiskFault.flakyArchive(percent: rng.below(60), ms: 500 + rng.below(10_000))
+            faults.append(TimedFault(atMs: rng.below(durationMs), fault: .disk(node, fault)))
+        }
     }
 
     /// In one of eight plans, a machine restarts with a clock that is days ahead or behind.

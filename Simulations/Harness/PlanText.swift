@@ -98,7 +98,7 @@ struct OptionField {
             .init("social", \.usesServices), .init("sealed", \.isSealed),
             .init("keeps", \.keptEntries), .init("folds", \.operationsMs), .init("tombstones", \.tombstonesMs),
             .init("mesh", \.meshLimit), .init("forgets", \.forgetMs), .init("disks", \.disks),
-            .init("segments", \.segmentBytes), .init("sized", \.statesSize),
+            .init("segments", \.segmentBytes), .init("sized", \.statesSize), .init("archive", \.archiveBytes),
         ] + WorkloadKind.allCases.map { OptionField($0.rawValue, \.[runs: $0]) }
     }
 }

@@ -98,7 +98,7 @@ struct Shrinker {
             { $0.conflictRate = 0 }, { $0.filler = 0 }, { $0.hopRate = 0 }, { $0.roamers = 0 },
             { $0.clients = 0 }, { $0.clients = min($0.clients, 1) },
             { $0.subscribersPerNode = 0 }, { $0.bytesPerMs = 12_500 }, { $0.latencyUs = 150 },
-            { $0.knowsAll = true }, { $0.disks = 0 }, { $0.disks = Options.allDisks($0.size) },
+            { $0.archiveBytes = 0 }, { $0.knowsAll = true }, { $0.disks = 0 }, { $0.disks = Options.allDisks($0.size) },
             { $0.postIntervalMs = max($0.postIntervalMs, 1_000) },
         ]
         for change in plain { _ = adopt { change(&$0.options) } }

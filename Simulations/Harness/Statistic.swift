@@ -28,6 +28,8 @@ enum Statistic: String, CaseIterable, Sendable {
     case diskFailures = "nodes that died of a failed sync"
     case rottenDisks = "disks with flipped bits"
     case lostFiles = "files lost"
+    case archiveJobs = "archive jobs"
+    case archiveFailures = "archive jobs that failed"
     case wipedDisks = "disks wiped"
     case staleDisks = "machines set back to a stale disk"
     case restoredDisks = "disks restored from a copy"

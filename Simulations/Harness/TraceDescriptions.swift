@@ -33,6 +33,7 @@ extension NodeCore.Input {
         case .subjects: 42
         case .turnEnded: 14
         case .disk: 15
+        case .archive(let result): 48 ^ result.ticket << 32
         case .sessionEmptied(let id): 16 ^ id.rawValue << 32
         case .sessionOverran(let id, let mark): 17 ^ id.rawValue << 32 ^ (mark ?? 0) << 8
         }
@@ -68,6 +69,7 @@ extension NodeCore.Input {
         case .subjects: "message from a NATS client"
         case .turnEnded: "the turn ends"
         case .disk(let result): "disk: \(result)"
+        case .archive(let result): "archive: \(result.summary)"
         }
     }
 }
@@ -94,6 +96,7 @@ extension Effect {
         case .removed: 47
         case .tenants(let names): 40 ^ UInt64(names.count) << 8
         case .disk: 34
+        case .archive(let job): 49 ^ job.ticket << 32
         case .stream(let id): 35 ^ id.rawValue << 32
         case .notify(let id): 36 ^ id.rawValue << 32
         case .message(let id, let subscription, _): 43 ^ id.rawValue << 32 ^ UInt64(subscription) << 8
@@ -111,7 +114,7 @@ extension Effect {
             .tenants, .removed,
             .log,
             .leaving,
-            .left, .disk:
+            .left, .disk, .archive:
             nil
         }
     }
@@ -153,6 +156,7 @@ extension Effect {
         case .stream(let id): "request \(id.rawValue) becomes a stream"
         case .notify(let id): "notify when session \(id.rawValue) has drained"
         case .disk(let job): "disk: \(job.summary)"
+        case .archive(let job): "archive: \(job.summary)"
         }
     }
 }

@@ -3,7 +3,9 @@ import Gossip
 /// One agent takes its messages at several nodes, one request after the other. Then its mailbox overflows.
 struct MailboxOrder: Scenario {
     static let name = "mailbox-order"
-    static let invariant = "Messages are taken once, by priority and then by age. A full mailbox drops the oldest."
+    static let invariant =
+        "Messages are taken once, by priority and then by age. A full mailbox refuses messages, or drops the oldest "
+        + "if its policy says so."
 
     func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
 
@@ -22,9 +24,20 @@ struct MailboxOrder: Scenario {
         let broadcast = try cluster.sendMail(at: 0, to: nil)
         try cluster.expectMail([broadcast], by: receivers[0], "an agent gets the broadcasts of others only")
 
-        for _ in 0..<1_003 { ids.append(try cluster.sendMail(at: 0)) }
+        for _ in 0..<Mail.mailboxSize { ids.append(try cluster.sendMail(at: 0)) }
         try cluster.run(milliseconds: 2_000)
-        try cluster.expectWaitingMail(Array(ids.suffix(1_000)), "a full mailbox drops its oldest messages")
+        let extra = AgentAction(operation: .send(from: 0, to: 1, id: EventKey(&cluster.faults).text, priority: nil))
+        for node in 0..<3 {
+            try cluster.expect(507..<508, "a full mailbox refuses messages", extra.request, extra.body(0), at: node)
+        }
+        try cluster.expectWaitingMail(ids, "a full mailbox keeps its messages")
+
+        try cluster.expect(
+            200..<201, "an operator can set a policy", .put("/api/retention/hypha.direct_messages.agent-1"),
+            Array(#"{"when_full":"drop"}"#.utf8), at: 0)
+        for _ in 0..<3 { ids.append(try cluster.sendMail(at: 0)) }
+        try cluster.run(milliseconds: 2_000)
+        try cluster.expectWaitingMail(Array(ids.suffix(Mail.mailboxSize)), "the policy drops the oldest messages")
     }
 }
 

@@ -152,6 +152,11 @@ enum Scenarios {
         StaleReports.self,
         PartialSurvey.self,
         CursorAfterRestore.self,
+        PinnedBacklog.self,
+        DurablePinnedBacklog.self,
+        RetentionPowerCuts.self,
+        ArchiveRepair.self,
+        ErasedEverywhere.self,
         RandomRun.self,
     ]
 

@@ -25,7 +25,7 @@ struct PlanTests {
         let menu: Set = [
             "partition", "oneway", "bridge", "heal", "crash", "pause", "leave", "join", "step", "drift", "burst",
             "slow", "rotate", "jump", "clone", "power", "slowdisk", "stuckdisk", "fulldisk", "baddisk", "rot",
-            "lostfile",
+            "lostfile", "flakyarchive",
             "wipe", "stale", "restore",
         ]
         #expect(drawn == menu)

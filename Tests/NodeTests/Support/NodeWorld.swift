@@ -484,7 +484,7 @@ struct NodeWorld {
             case .disk(.commit), .disk(.segment):
                 inputs.append((i, .disk(.committed(hasCapacity: !fullDisks.contains(i))), []))
             case .disk(.probeSpace): inputs.append((i, .disk(.room(!fullDisks.contains(i))), []))
-            case .disk, .leaving, .left: break
+            case .disk, .archive, .leaving, .left: break
             }
         }
         return response
