@@ -220,7 +220,7 @@ final class Cluster {
         trace.fold(bytes.span.bytes)
         trace.line(at: now, "n\(node.index) <- \(input.summary) \(bytes.count) B")
         if case .request(let id, _, _, _, _) = input, id.rawValue < 1 << 42 { received(Int(id.rawValue) - 1, node) }
-        if case .burst(_, _, let posts) = input { for post in posts { received(Int(post.id.rawValue) - 1, node) } }
+        if case .burst(_, _, let posts, _) = input { for post in posts { received(Int(post.id.rawValue) - 1, node) } }
         var effects = Effects()
         swap(&effects, &spare)
         let work = node.core!.engine.meter.total

@@ -1,4 +1,6 @@
 import Gossip
+import JSON
+import NodeCore
 
 /// One agent takes its messages at several nodes, one request after the other. Then its mailbox overflows.
 struct MailboxOrder: Scenario {

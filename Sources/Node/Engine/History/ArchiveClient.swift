@@ -89,7 +89,8 @@ extension Engine {
             let scrubDue = history.archive?.scrubDue
             history.archive?.maintenanceDue = nil
             if scrubDue ?? now <= now { history.archive?.scrubDue = now.advanced(milliseconds: ArchiveClient.scrubMs) }
-            history.archive?.answers = history.archive?.answers.filter { $0.value.expires > now } ?? [:]
+            let answers = history.archive?.answers.filter { $0.value.expires > now } ?? [:]
+            history.archive?.answers = answers
             submit(.maintain(scrubs: scrubDue.map { $0 <= now } ?? false), for: .maintain, &reaction)
         }
         if let due = history.archive?.storeDue, due <= now { history.archive?.storeDue = nil }

@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import Gossip
 import JSON
 
 /// One pass over the tracked events, from the newest to the oldest. An event is over a size limit if it and the newer

@@ -7,7 +7,7 @@ import Kit
 /// Finds the events that the parts of one execution wait for, as far as its authors may see them.
 struct EventFinder {
     /// Without a correlation id, an event counts if it is older than the execution by no more than this, as clocks differ.
-    private static let earlyMs: UInt64 = 2_000
+    static let earlyMs: UInt64 = 2_000
     /// The most events that are considered for one correlation id or topic.
     private static let maximumCandidates = 10_000
 

@@ -450,6 +450,40 @@ struct Execution: Sendable {
         return named
     }
 
+    /// The events that can still end a wait. An event counts even if it arrives before its step begins, so this includes
+    /// the steps that have not begun.
+    var awaitedEvents: Set<AwaitedEvent> {
+        guard end == nil else { return [] }
+        let budget = Budget()
+        func text(_ template: Template, _ part: Part?) -> AwaitedEvent.Text {
+            let isKnown =
+                part != nil
+                || template.names.allSatisfy { name in
+                    name == "input" || name == "execution" || workflow.numbers[name].map { steps[$0].isOver } == true
+                }
+            if isKnown, let value = try? template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes) {
+                return .exactly(Name(value.plain))
+            }
+            if case .text(let pieces) = template, case .plain(let prefix) = pieces[0] { return .prefixed(prefix) }
+            return .prefixed("")
+        }
+        var all: Set<AwaitedEvent> = []
+        func add(_ work: Step.Work, _ part: Part?) {
+            if case .event(let topic, let correlation, _) = work {
+                all.insert(AwaitedEvent(topic: text(topic, part), correlation: correlation.map { text($0, part) }))
+            } else if case .request = work, let part, let claim = claim(part.name) {
+                let asked = Workflows.correlation(self, part, claim.attempt)
+                all.insert(AwaitedEvent(topic: .exactly(Workflows.answerTopic), correlation: .exactly(asked)))
+            }
+        }
+        for part in open { add(work(part), part) }
+        for (step, view) in zip(workflow.steps, steps) where !view.isOver {
+            // The elements beyond `max_parallel` are not open yet.
+            if view.open.isEmpty || view.open.count == step.maximumParallel { add(step.work, nil) }
+        }
+        return all
+    }
+
     private static let maximumParts = 10_000
 
     private func fill(_ view: inout StepView, _ parts: [Part]) {

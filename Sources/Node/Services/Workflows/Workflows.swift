@@ -67,6 +67,7 @@ package struct Workflows: Service {
     /// Executions that wait for an event on a topic.
     var listening: [Name: Set<Name>] = [:]
     var expiredWaits = ExpiredWaits()
+    var awaited = AwaitedEvents()
     var counters = (started: 0, ended: 0, given: 0, lost: 0, refused: 0, dropped: 0)
 
     package init() {}
@@ -375,6 +376,7 @@ package struct Workflows: Service {
     }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        awaited.note(change)
         if authors.note(change) {
             documents.recheckLive()
             schedules.recheckLive()

@@ -107,6 +107,8 @@ extension Archive {
             .filter { segments[$0].eventCount > 0 && span(segments[$0].times).upperBound >= first }
             .map { (span(segments[$0].times).lowerBound, $0, nil) }.sorted { $0.time > $1.time }
         var (page, foundBytes, readBytes) = (ArchivePage(), 0, 0)
+        // A crash can bring back the file of a failed write, whose events were then written again.
+        var seen: Set<EntryName> = []
         while let (horizon, at, block) = queue.popLast() {
             let isFull = page.events.count >= limits.events || foundBytes >= limits.foundBytes
             if horizon > first,
@@ -133,7 +135,7 @@ extension Archive {
             readBytes += segments[at].blocks[block].chunk.count
             for event in try events(inBlock: block, of: at, &files) {
                 if let start, isAscending ? event.stamp <= start : event.stamp >= start { continue }
-                guard isWanted(event), !isDeleted(event) else { continue }
+                guard isWanted(event), !isDeleted(event), seen.insert(event.name).inserted else { continue }
                 page.events.append(event)
                 foundBytes += event.json.count
             }

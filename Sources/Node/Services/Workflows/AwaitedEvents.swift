@@ -1,0 +1,135 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+/// An event that an execution waits for, or may wait for in a later step.
+struct AwaitedEvent: Hashable, Sendable {
+    /// A topic or correlation id. Only its beginning is known while it depends on a step that has not ended.
+    enum Text: Hashable, Sendable {
+        case exactly(Name)
+        case prefixed(String)
+
+        func matches(_ name: Name) -> Bool {
+            switch self {
+            case .exactly(let wanted): name == wanted
+            case .prefixed(let prefix): name.text.utf8.starts(with: prefix.utf8)
+            }
+        }
+    }
+
+    let topic: Text
+    /// Nil if any event on the topic ends the wait.
+    let correlation: Text?
+
+    /// Whether the oldest matching event will end the wait, so that later ones are not needed.
+    var isDefinite: Bool {
+        switch (topic, correlation) {
+        case (.exactly, nil), (.exactly, .exactly): true
+        default: false
+        }
+    }
+}
+
+/// The waits of all running executions, from which retention learns the events to pin.
+///
+/// Every node computes them from the replicated executions, so a node that takes an execution over has its events.
+/// Executions are read only when retention asks, and only if they have changed.
+struct AwaitedEvents: Sendable {
+    /// The events that are pinned for a definite wait. One would do, but the execution may not be allowed to read it.
+    private static let eventsPerWait = 16
+
+    private struct Waiter: Sendable {
+        let createdMs: UInt64
+        /// The waits by their exact correlation id, or under nil.
+        let waits: [Name?: [AwaitedEvent]]
+        /// For each definite wait: the lowest positions that have matched it, in ascending order.
+        var oldest: [AwaitedEvent: [Int]]
+    }
+
+    /// The executions to read again; nil for all.
+    fileprivate var stale: Set<Name>?
+    private var waiters: [Name: Waiter] = [:]
+    /// The executions by the keys of their `waits`.
+    private var byCorrelation: [Name?: Set<Name>] = [:]
+    /// The number of waits on each topic.
+    private var topics: [AwaitedEvent.Text: Int] = [:]
+
+    mutating func note(_ change: Change) {
+        switch change {
+        case .everything: self = AwaitedEvents()
+        case .document(.execution, let id):
+            stale?.insert(id)
+            if stale?.count ?? 0 > Workflows.maximumExecutions { self = AwaitedEvents() }
+        case .document, .event: break
+        }
+    }
+
+    fileprivate mutating func update(_ id: Name, _ execution: Execution?) {
+        let old = waiters.removeValue(forKey: id)
+        for (key, waits) in old?.waits ?? [:] {
+            byCorrelation[key]?.remove(id)
+            if byCorrelation[key]?.isEmpty == true { byCorrelation[key] = nil }
+            for wait in waits { topics[wait.topic] = topics[wait.topic].flatMap { $0 > 1 ? $0 - 1 : nil } }
+        }
+        guard let execution, case let all = execution.awaitedEvents, !all.isEmpty else { return }
+        let waits = Dictionary(grouping: all) {
+            if case .exactly(let name) = $0.correlation { name } else { Name?.none }
+        }
+        waiters[id] = Waiter(
+            createdMs: execution.created.milliseconds, waits: waits,
+            oldest: old?.oldest.filter { all.contains($0.key) } ?? [:])
+        for key in waits.keys { byCorrelation[key, default: []].insert(id) }
+        for wait in all { topics[wait.topic, default: 0] += 1 }
+    }
+
+    fileprivate func includes(topic: RawSpan) -> Bool {
+        !topics.isEmpty && Name(canonical: topic).map { name in topics.keys.contains { $0.matches(name) } } == true
+    }
+
+    fileprivate mutating func execution(
+        awaiting topic: Name, correlation: Name?, at position: Int, _ tx: borrowing Transaction
+    ) -> Name? {
+        let timeMs = tx.events.stamp(at: position).milliseconds
+        for key in correlation == nil ? [nil] : [correlation, nil] {
+            for id in byCorrelation[key]?.sorted() ?? [] {
+                guard let createdMs = waiters[id]?.createdMs else { continue }
+                for wait in waiters[id]?.waits[key] ?? [] where wait.topic.matches(topic) {
+                    let counts =
+                        wait.correlation.map { correlation.map($0.matches) ?? false }
+                        ?? (timeMs + EventFinder.earlyMs > createdMs)
+                    guard counts else { continue }
+                    guard wait.isDefinite else { return id }
+                    let known = waiters[id]?.oldest[wait]?.filter { $0 != position && tx.events.holds($0) } ?? []
+                    let oldest = Array((known + [position]).sorted().prefix(Self.eventsPerWait))
+                    waiters[id]?.oldest[wait] = oldest
+                    if oldest.contains(position) { return id }
+                }
+            }
+        }
+        return nil
+    }
+}
+
+extension Workflows {
+    /// Whether some execution may wait for events on a topic, which is given as canonical text.
+    package mutating func mayAwait(topic: RawSpan, _ tx: borrowing Transaction) -> Bool {
+        for id in awaited.stale?.sorted() ?? tx.keys(of: .execution) {
+            let isOver = index.all[id]?.status.isFinal == true && awaited.stale == nil
+            awaited.update(id, isOver ? nil : try? execution(id, for: .node, tx))
+        }
+        awaited.stale = []
+        return awaited.includes(topic: topic)
+    }
+
+    /// An execution that needs a bus event to end a wait, now or in a later step.
+    package mutating func execution(
+        awaiting event: EventView, _ json: RawSpan, at position: Int, _ tx: borrowing Transaction
+    ) -> Name? {
+        guard mayAwait(topic: json.extracting(event.address), tx),
+            let topic = Name(canonical: json.extracting(event.address))
+        else { return nil }
+        let correlation = Name(canonical: json.extracting(event.correlation))
+        return awaited.execution(awaiting: topic, correlation: correlation, at: position, tx)
+    }
+}
