@@ -14,6 +14,10 @@ package enum Commands {
     package static let events: [any Command.Type] = [
         EmitCommand.self, EventsCommand.self, WatchCommand.self, SignalsCommand.self, GroupsCommand.self,
     ]
+    package static let retention: [any Command.Type] = [
+        RetentionListCommand.self, RetentionSetCommand.self, RetentionRemoveCommand.self, RetentionPurgeCommand.self,
+        RetentionEraseCommand.self,
+    ]
     package static let agents: [any Command.Type] = [
         AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
         WorkflowCommand.self, ExecutionCommand.self,

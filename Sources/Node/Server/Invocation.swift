@@ -11,7 +11,7 @@ enum Invocation {
     static var groups: [CommandGroup] {
         [
             CommandGroup("nodes and clusters", [ServeCommand.self] + Commands.nodes),
-            CommandGroup("events and signals", Commands.events),
+            CommandGroup("events and signals", Commands.events), CommandGroup("retention", Commands.retention),
             CommandGroup("agents and their work", Commands.agents),
             CommandGroup("runners and gateways", Commands.daemons), CommandGroup("access", Commands.access),
             CommandGroup("cluster keys", [KeyNewCommand.self] + Commands.keys),

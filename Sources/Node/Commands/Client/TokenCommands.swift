@@ -9,13 +9,13 @@ struct OperatorOptions {
     var source = KeySource()
     var tenant = ""
 
-    /// The flags that the operator's commands share. `includesTenant` adds `--tenant`, which selects one tenant's
-    /// tokens and roles.
+    /// The flags that the operator's commands share. `includesTenant` adds `--tenant`, which applies the command to
+    /// one tenant.
     static func flags<Settings>(
         _ path: WritableKeyPath<Settings, OperatorOptions>, includesTenant: Bool = true
     ) -> [Flag<Settings>] {
         let tenant = Flag<Settings>.value(
-            "tenant", "NAME", path.appending(path: \.tenant), "Manage the tokens and roles of this tenant",
+            "tenant", "NAME", path.appending(path: \.tenant), "The tenant that the command applies to",
             default: "none", variable: false, Read.text)
         return (includesTenant ? [tenant] : []) + KeySource.flags(path.appending(path: \.source))
             + ClientOptions.flags(path.appending(path: \.options))
