@@ -4,12 +4,13 @@ import Gossip
 /// A report on a data directory, for operators. Building it verifies every record of every file and changes nothing.
 package struct DataReport: Sendable {
     package struct File: Sendable {
-        package let file: DataFile
+        /// The path inside the directory.
+        package let name: String
         /// In bytes.
         package let size: UInt64
-        /// The number of intact records.
+        /// The number of intact records, or chunks in a file of the archive.
         package var records = 0
-        /// How many of the records are log entries.
+        /// The number of log entries, or events in a file of the archive.
         package var entries = 0
         /// The damage and its location; nil if there is none.
         package var problem: String?
@@ -27,6 +28,8 @@ package struct DataReport: Sendable {
     package var logs: [(replica: ReplicaID, head: UInt64)] = []
     /// The number of stored SEMP events.
     package var events = 0
+    /// The number of events in the archive. The newest may also be in the log.
+    package var archivedEvents = 0
     package var documents = 0
     package var signals = 0
     /// One sentence for each damaged or missing part that recovery would find; empty if the data is intact.
@@ -62,7 +65,7 @@ package struct DataReport: Sendable {
         report.signals = recovery.engine.signals.count
         report.damage = recovery.damage
         for (file, note) in recovery.notes {
-            guard let at = report.files.firstIndex(where: { $0.file == file }) else { continue }
+            guard let at = report.files.firstIndex(where: { $0.name == file.name }) else { continue }
             report.files[at].note = note
             if file.kind == .segment { report.files[at].problem = nil }
         }
@@ -72,7 +75,7 @@ package struct DataReport: Sendable {
     private static func look(
         at file: DataFile, _ directory: inout some DataDirectory, _ cluster: inout String
     ) throws(StoreError) -> File {
-        var found = File(file: file, size: try directory.size(of: file))
+        var found = File(name: file.name, size: try directory.size(of: file))
         var reader = RecordReader(file, size: found.size)
         if try reader.preamble(&directory) == .damaged { found.problem = "its header cannot be read" }
         while true {

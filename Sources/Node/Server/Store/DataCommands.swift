@@ -6,7 +6,7 @@ struct DataCheckCommand: Command {
     var directory = ""
 
     static let page = HelpPage(
-        name: "data check", summary: "Read every record of a data directory and report any damage.",
+        name: "data check", summary: "Verify the records and the archive of a data directory.",
         detail:
             "Changes nothing, and may run while the node runs. Exits with 0 if the data is intact, and with 1 if it is "
             + "damaged.",

@@ -23,14 +23,17 @@ extension DataReport {
         defer { close(directory) }
         var reader = try DirectoryReader(directory, path: path)
         guard !(try reader.files()).isEmpty else { throw Problem("\(path) is not a data directory") }
-        return (try DataReport.of(&reader, secrets), DirectoryLock.state(directory))
+        var report = try DataReport.of(&reader, secrets)
+        var archive = ArchiveDirectory(parent: path, isReadOnly: true)
+        try report.addArchive(&archive)
+        return (report, DirectoryLock.state(directory))
     }
 
     /// The files of the node and of its tenants, with their paths inside the data directory.
     var allFiles: [(path: String, file: DataReport.File)] {
-        files.map { ($0.file.name, $0) }
+        files.map { ($0.name, $0) }
             + tenants.flatMap { realm, report in
-                report.files.map { ("\(TenantDirectories.name)/\(realm)/\($0.file.name)", $0) }
+                report.files.map { ("\(TenantDirectories.name)/\(realm)/\($0.name)", $0) }
             }
     }
 
@@ -74,10 +77,11 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
         case .copying: "a copy that was never finished"
         case nil: "unknown: its lock file is missing or damaged"
         }
-    let rows = [
+    let rows: [(String, String)] = [
         ("cluster", report.cluster), ("replica", report.replica.map { "\($0)" } ?? "none yet"),
         ("epoch", "\(report.epoch)"), ("purpose", meaning), ("events", "\(report.events)"),
-        ("documents", "\(report.documents)"), ("signals", "\(report.signals)"), ("files", report.size),
+        ("archived", "\(report.archivedEvents)"), ("documents", "\(report.documents)"),
+        ("signals", "\(report.signals)"), ("files", report.size),
         ("state", report.isComplete ? "intact" : "damaged; see hypha data check"),
     ]
     var table = Table(["LOG", "HEAD"], rightAligned: [1])
@@ -86,9 +90,10 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
     }
     let text = rows.map { "\(padded($0.0, 9))  \(printable($0.1))\n" }.joined() + table.text
     guard !report.tenants.isEmpty else { return text }
-    var tenants = Table(["TENANT", "EVENTS", "DOCUMENTS", "STATE"], rightAligned: [1, 2])
+    var tenants = Table(["TENANT", "EVENTS", "DOCUMENTS", "STATE", "ARCHIVED"], rightAligned: [1, 2, 4])
     for (realm, tenant) in report.tenants {
-        tenants.add([realm, "\(tenant.events)", "\(tenant.documents)", tenant.isComplete ? "intact" : "damaged"])
+        let state = tenant.isComplete ? "intact" : "damaged"
+        tenants.add([realm, "\(tenant.events)", "\(tenant.documents)", state, "\(tenant.archivedEvents)"])
     }
     return text + tenants.text
 }
@@ -98,14 +103,15 @@ func showJSON(_ report: DataReport, _ purpose: LockMark.State?) -> JSONValue {
     func number(_ value: some BinaryInteger) -> JSONValue { .number("\(value)") }
     let files = report.files.map { file in
         JSONValue.members([
-            "name": .string(file.file.name), "bytes": number(file.size), "records": number(file.records),
+            "name": .string(file.name), "bytes": number(file.size), "records": number(file.records),
             "entries": number(file.entries), "problem": .optional(file.problem), "note": .optional(file.note),
         ])
     }
     return [
         "cluster": .string(report.cluster), "replica": .optional(report.replica.map { "\($0)" }),
         "epoch": number(report.epoch), "purpose": .optional(purpose?.rawValue), "events": number(report.events),
-        "documents": number(report.documents), "signals": number(report.signals),
+        "archived": number(report.archivedEvents), "documents": number(report.documents),
+        "signals": number(report.signals),
         "logs": .object(report.logs.map { ("\($0.replica)", number($0.head)) }), "files": .array(files),
         "damage": .texts(report.allDamage),
         "tenants": .object(report.tenants.map { ($0.realm, showJSON($0.report, purpose)) }),

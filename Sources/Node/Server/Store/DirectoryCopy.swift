@@ -6,6 +6,7 @@ import Gossip
 /// Copies data directories, to back them up and to restore them.
 enum DirectoryCopy {
     private static let chunk = 1 << 20
+    private static let archivePasses = 100
 
     /// Copies the current data files of `source` and its tenants to `target`, syncs them, and verifies the copy. The
     /// copy is removed if this fails, or if it is damaged and `acceptsLoss` is false.
@@ -42,7 +43,7 @@ enum DirectoryCopy {
         }
     }
 
-    /// Copies the data files of one directory, and reports on the copy. It stays marked as unfinished.
+    /// Copies the data files and the archive of one directory, and reports on the copy. It stays marked as unfinished.
     private static func copyFiles(
         of source: String, to target: String, _ secrets: Cluster.Secrets?, undo: inout [() -> Void]
     ) throws -> DataReport {
@@ -69,8 +70,42 @@ enum DirectoryCopy {
             undo.append { unlink("\(target)/\(file.name)") }
             try copy(file, of: reader, to, target)
         }
+        // The archive is copied last. A node archives an event before it evicts it, so the archive now has every event
+        // that had left the files above.
+        var archive = ArchiveDirectory(parent: target)
+        undo.append { [archive] in
+            for file in (try? archive.list()) ?? [] { archive.remove(file.number) }
+            rmdir("\(target)/\(ArchiveDirectory.name)")
+        }
+        try copyArchive(ArchiveDirectory(parent: source, isReadOnly: true), to: archive)
         var copied = try DirectoryReader(to, path: target)
-        return try DataReport.of(&copied, secrets)
+        var report = try DataReport.of(&copied, secrets)
+        try report.addArchive(&archive)
+        return report
+    }
+
+    /// Copies the segments that an archive has at one point in time.
+    ///
+    /// A running node may replace segments meanwhile. It writes the new file before it removes the old ones, so the next
+    /// listing has their events. Each pass copies only new files, and the first pass that misses none is the last.
+    private static func copyArchive(_ source: ArchiveDirectory, to target: ArchiveDirectory) throws {
+        var copied: Set<UInt64> = []
+        for _ in 0..<archivePasses {
+            // Listing a directory is not atomic, and could miss both a segment and its replacement.
+            let files = try source.list()
+            let listed = Set(files.map { $0.number })
+            guard listed == Set(try source.list().map { $0.number }) else { continue }
+            for (number, size) in files.sorted(by: { $0.number < $1.number }) where !copied.contains(number) {
+                let bytes = try source.read(number, from: 0, count: size)
+                guard bytes.count == size else { continue }
+                try target.write(number, bytes)
+                copied.insert(number)
+            }
+            guard listed.isSubset(of: copied) else { continue }
+            for number in copied.subtracting(listed) { target.remove(number) }
+            return
+        }
+        throw Problem("\(source.parent)/\(ArchiveDirectory.name) changes faster than it can be copied; try again later")
     }
 
     private static func refusal(

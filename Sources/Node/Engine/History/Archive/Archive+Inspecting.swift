@@ -1,0 +1,46 @@
+extension ArchiveFiles {
+    /// The numbers of all segments.
+    package mutating func numbers() throws(StoreError) -> Set<UInt64> { Set(try list().map { $0.number }) }
+}
+
+extension DataReport {
+    /// Verifies every checksum of an archive, and adds its files to the report. Encrypted blocks need no key for this.
+    /// It changes no file, and may run while a node uses the archive.
+    package mutating func addArchive(_ archive: inout some ArchiveFiles) throws(StoreError) {
+        for (number, size) in try archive.list().sorted(by: { $0.number < $1.number }) {
+            let file = try Self.inspect(number, size: size, &archive)
+            if let problem = file.problem {
+                // A file that a running node has just removed reads as empty.
+                guard try archive.numbers().contains(number) else { continue }
+                damage.append("\(file.name) is damaged: \(problem)")
+            }
+            files.append(file)
+            archivedEvents += file.entries
+        }
+    }
+
+    private static func inspect(_ number: UInt64, size: Int, _ archive: inout some ArchiveFiles) throws(StoreError)
+        -> File
+    {
+        var file = File(name: "history/\(Archive.fileName(number))", size: UInt64(size))
+        guard let segment = try ArchiveSegment.load(number, size: size, &archive) else {
+            file.problem = "its summary cannot be read"
+            return file
+        }
+        file.entries = segment.eventCount
+        for chunk in segment.blocks.map(\.chunk) + segment.indexChunks {
+            let offset = segment.bodyOffset + chunk.lowerBound
+            let bytes = try archive.read(number, from: offset, count: chunk.count)
+            if segment.content(of: bytes, at: chunk.lowerBound) != nil {
+                file.records += 1
+            } else if file.problem == nil {
+                file.problem = "\(chunk.count) bytes at offset \(offset) are corrupt"
+            }
+        }
+        let hasSummaries = try segment.hasIntactSummaries(&archive)
+        if file.problem == nil, segment.isDamaged || !hasSummaries {
+            file.problem = "one copy of its summary is corrupt, or its size is wrong"
+        }
+        return file
+    }
+}
