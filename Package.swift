@@ -116,7 +116,9 @@ let package = Package(
         module("Commands", uses: system + programs),
         .executableTarget(
             name: "Server",
-            dependencies: kit + ["NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access"],
+            dependencies: kit + [
+                "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access", "Context",
+            ],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(
             name: "Simulate", dependencies: node, path: "Simulations", exclude: ["Seeds.txt", "Mutants/Edits"],

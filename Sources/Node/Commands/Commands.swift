@@ -34,6 +34,7 @@ package enum Commands {
     package static let keys: [any Command.Type] = [
         KeyListCommand.self, KeyRotateCommand.self, KeyDropCommand.self, KeyShowCommand.self,
     ]
+    package static let data: [any Command.Type] = [DataImportCommand.self]
     package static let benchmarks: [any Command.Type] = [
         BenchPostCommand.self, BenchFanoutCommand.self, BenchExecutionsCommand.self,
     ]

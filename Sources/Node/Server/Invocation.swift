@@ -15,11 +15,16 @@ enum Invocation {
             CommandGroup("agents and their work", Commands.agents),
             CommandGroup("runners and gateways", Commands.daemons), CommandGroup("access", Commands.access),
             CommandGroup("cluster keys", [KeyNewCommand.self] + Commands.keys),
-            CommandGroup(
-                "data directories",
-                [DataCheckCommand.self, DataShowCommand.self, DataBackupCommand.self, DataRestoreCommand.self]),
+            CommandGroup("data directories", dataCommands + Commands.data),
             CommandGroup("benchmarks", Commands.benchmarks + [BenchMergeCommand.self]),
             CommandGroup("shell support", [CompletionsCommand.self, ManCommand.self]),
+        ]
+    }
+
+    private static var dataCommands: [any Command.Type] {
+        [
+            DataCheckCommand.self, DataShowCommand.self, DataBackupCommand.self, DataRestoreCommand.self,
+            DataExportCommand.self,
         ]
     }
 

@@ -218,8 +218,11 @@ struct InvocationTests {
         #expect(restore.source == "s" && restore.directory == "d" && restore.acceptsLoss)
         #expect(show.directory == "d" && show.json && check.directory == "d")
         let rows = [
-            ("data", "data: expected check, show, backup or restore"),
-            ("data chekc d", "data: expected check, show, backup or restore, not 'chekc'; did you mean check?"),
+            ("data", "data: expected check, show, backup, restore, export or import"),
+            (
+                "data chekc d",
+                "data: expected check, show, backup, restore, export or import, not 'chekc'; did you mean check?"
+            ),
             ("data check", "DIR is missing; usage: hypha data check DIR"),
             ("data backup d", "TARGET is missing; usage: hypha data backup DIR TARGET"),
             ("data check d e", "unexpected argument 'e'; usage: hypha data check DIR"),

@@ -46,16 +46,7 @@ package struct DataReport: Sendable {
         var report = DataReport()
         for file in try directory.files() { report.files.append(try look(at: file, &directory, &report.cluster)) }
         guard !report.files.isEmpty else { return report }
-        let moment = Instant(microseconds: 0)
-        var opening = Engine.Opening(freshReplica: ReplicaID(1))
-        opening.acceptsLoss = true
-        var settings = NodeSettings(
-            name: "", replica: ReplicaID(1), advertise: Address(ipv4: 0, port: 0), cluster: report.cluster)
-        settings.secrets = secrets
-        var recovery = try Recovery(
-            settings, Declarations(), &directory, opening, wallMs: 0, now: moment, rng: SeededRandom(seed: (0, 0, 0, 0))
-        )
-        try recovery.read(&directory) { _, _ in }
+        let recovery = try Recovery.offline(&directory, cluster: report.cluster, secrets, Declarations())
         report.replica = recovery.node
         report.epoch = recovery.epoch
         let log = recovery.engine.cluster.log
@@ -93,5 +84,24 @@ package struct DataReport: Sendable {
             }
             reader.release()
         }
+    }
+}
+
+extension Recovery {
+    /// Reads a directory for inspection, without changing it or starting a node.
+    static func offline(
+        _ directory: inout some DataDirectory, cluster: String, _ secrets: Cluster.Secrets?,
+        _ declarations: Declarations
+    ) throws(StoreError) -> Recovery {
+        var opening = Engine.Opening(freshReplica: ReplicaID(1))
+        opening.acceptsLoss = true
+        var settings = NodeSettings(
+            name: "", replica: ReplicaID(1), advertise: Address(ipv4: 0, port: 0), cluster: cluster)
+        settings.secrets = secrets
+        var recovery = try Recovery(
+            settings, declarations, &directory, opening, wallMs: 0, now: Instant(microseconds: 0),
+            rng: SeededRandom(seed: (0, 0, 0, 0)))
+        try recovery.read(&directory) { _, _ in }
+        return recovery
     }
 }

@@ -64,7 +64,7 @@ struct Recovery: ~Copyable {
     /// Decrypts sealed records; nil for a cluster without a key.
     private var seal: RecordSeal?
     /// Set if there are sealed records but no key. Entries then only appear to be missing.
-    private var lacksKey = false
+    private(set) var lacksKey = false
     /// The total number of bytes to read, and the number read so far.
     private var total: UInt64 = 0
     private var done: UInt64 = 0
@@ -106,7 +106,7 @@ struct Recovery: ~Copyable {
         found.segment = max(segments.last?.file.number ?? 0, snapshots.last?.file.number ?? 0)
     }
 
-    private static func head(
+    static func head(
         of file: DataFile, _ size: UInt64, _ directory: inout some DataDirectory
     ) throws(StoreError) -> SegmentHead? {
         var reader = RecordReader(file, size: size)

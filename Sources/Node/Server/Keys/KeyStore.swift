@@ -24,6 +24,24 @@ struct KeyStore {
         return Cluster.Secrets(ring, sealing: first, cipher: SystemCipher(library: library))
     }
 
+    /// The keys for reading stored data: all those in `keyFile`, or the stored ones if that is empty, and the one in
+    /// `HYPHA_KEY`. Nil if there are none. Nothing is saved.
+    func secretsForReading(keyFile: String) throws -> Cluster.Secrets? {
+        var ring = KeyRing()
+        let file = keyFile.isEmpty ? path : keyFile
+        if !keyFile.isEmpty || access(file, F_OK) == 0 {
+            ring = try Self.read(ProcessEnvironment.current.text(of: file), file).0
+        }
+        if let given = try KeySource().key() {
+            guard let key = ClusterKey(given) else {
+                throw Problem("HYPHA_KEY is not a cluster key: a key starts with hyk1_ and has 53 characters")
+            }
+            ring.add(key)
+        }
+        guard let newest = ring.live.first else { return nil }
+        return Cluster.Secrets(ring, sealing: newest.id, cipher: SystemCipher(library: try OpenSSL.shared.get()))
+    }
+
     /// The keys for a node with these options: its stored keys and the one that was given. A LAN node without any
     /// generates a key (`isNew`) or, if it joins a cluster, asks for that cluster's key.
     func open(_ options: ServeCommand) throws -> (secrets: Cluster.Secrets?, isNew: Bool) {

@@ -1,0 +1,205 @@
+import HyphaClient
+import CLISupport
+import Glibc
+import JSON
+import Transport
+
+struct DataImportCommand: AsyncCommand {
+    var settings = OperatorOptions()
+    var file = ""
+    var overwrites = false
+
+    private static let maximumLineBytes = 16 << 20
+
+    static let page = HelpPage(
+        name: "data import", summary: "Post the output of hypha data export to a running node.",
+        detail: """
+            Skips events that are still stored, and keys that exist or have expired, so it is safe to repeat. Events keep
+            their ids, get new timestamps, and are delivered as new events. Exits with 1 if a line was refused.
+            """,
+        examples: [
+            ("data import monday.ndjson", "bring back deleted events and keys"),
+            ("data import --overwrite monday.ndjson", "also replace keys that exist"),
+        ])
+    static var operands: [Operand<Self>] { [Operand("FILE", \.file, "The exported lines; - for standard input")] }
+    static var flags: [Flag<Self>] {
+        let overwrite = Flag<Self>.toggle("overwrite", \.overwrites, "Replace context keys that exist", variable: false)
+        return [overwrite] + OperatorOptions.flags(\.settings)
+    }
+
+    func execute() async throws {
+        let descriptor = file == "-" ? STDIN_FILENO : open(file, O_RDONLY | O_CLOEXEC)
+        guard descriptor >= 0 else { throw Problem("cannot read \(file): \(systemMessage(errno))") }
+        defer { close(descriptor) }
+        var client = try settings.client()
+        // A long import should survive a brief 503. All its requests are safe to repeat.
+        client.retryTimeout = .seconds(5)
+        var importer = Importer(client: client, file: file, overwrites: overwrites)
+        defer { printOutput(settings.options.json ? line(importer.countsJSON) : importer.countsText) }
+
+        var splitter = LineSplitter(maximum: Self.maximumLineBytes)
+        var (chunk, number) = ([UInt8](repeating: 0, count: 1 << 16), 0)
+        while true {
+            let count = chunk.withUnsafeMutableBytes { Glibc.read(descriptor, $0.baseAddress, $0.count) }
+            if count < 0, errno == EINTR { continue }
+            guard count >= 0 else { throw Problem("cannot read \(file): \(systemMessage(errno))") }
+            var lines: [[UInt8]] = []
+            splitter.feed(chunk[..<count]) { lines.append(Array($0)) }
+            if count == 0 { splitter.finish { lines.append(Array($0)) } }
+            for text in lines {
+                number += 1
+                if !text.isEmpty { try await importer.add(text, line: number) }
+            }
+            if count == 0 { break }
+        }
+        try await importer.flush()
+        guard importer.refused == 0 else { throw ExitCode.failure }
+    }
+}
+
+/// Sends exported lines to a node, in their order.
+///
+/// A node deduplicates only against the events in its memory, so each id is looked up first, which also searches the
+/// archive. The missing events are then posted in batches. A refused line is reported and skipped. An error that would
+/// affect the later lines too, such as a full backlog or a lost connection, ends the import.
+private struct Importer {
+    struct Pending: Sendable {
+        let line: Int
+        let id: String
+        let event: JSONValue
+    }
+
+    private static let batchEvents = 256, batchBytes = 512 << 10, concurrentLookups = 16
+    /// The fields that the accepting node sets in all events, and in SEMP events only.
+    private static let nodeFields = ["timestamp", "origin", "replica", "seq", "stamp"]
+    private static let sempNodeFields = ["signals", "alpha"]
+
+    let client: Client
+    let file: String
+    let overwrites: Bool
+    var batch: [Pending] = []
+    var bytesInBatch = 0
+    var events = 0, keys = 0, skipped = 0, refused = 0
+
+    var countsText: String {
+        "imported \(events) \(events == 1 ? "event" : "events") and \(keys) \(keys == 1 ? "key" : "keys"); "
+            + "\(skipped) skipped, \(refused) refused\n"
+    }
+
+    var countsJSON: JSONValue {
+        .members([
+            "events": JSONValue(events), "keys": JSONValue(keys), "skipped": JSONValue(skipped),
+            "refused": JSONValue(refused),
+        ])
+    }
+
+    mutating func add(_ text: [UInt8], line: Int) async throws {
+        guard let item = try? JSONValue(text) else { return refuse(line, "this is not JSON") }
+        if item["kind"]?.string == "context", let namespace = item["namespace"]?.string, let key = item["key"]?.string {
+            try await flush()
+            return try await put(item, at: "/api/context/\(namespace)/\(key)", line: line)
+        }
+        guard item["kind"]?.string == "event", case .object(let fields)? = item["event"],
+            let id = item["event"]?["id"]?.string
+        else { return refuse(line, "expected an event with an id or a context key, as hypha data export prints them") }
+        let kind = item["event_kind"]?.string ?? "bus"
+        guard kind == "bus" || kind == "semp" else {
+            return refuse(line, "chat messages and direct messages cannot be imported")
+        }
+        let omitted = kind == "semp" ? Self.nodeFields + Self.sempNodeFields : Self.nodeFields
+        if batch.count >= Self.batchEvents || bytesInBatch + text.count > Self.batchBytes { try await flush() }
+        batch.append(Pending(line: line, id: id, event: .object(fields.filter { !omitted.contains($0.key) })))
+        bytesInBatch += text.count
+    }
+
+    /// Posts those events of the batch that the node does not have.
+    mutating func flush() async throws {
+        let all = batch
+        (batch, bytesInBatch) = ([], 0)
+        guard let first = all.first else { return }
+        let stored: Set<String>
+        do { stored = try await Self.storedIDs(among: all.map { $0.id }, client) } catch {
+            throw stop(at: first.line, error)
+        }
+        let missing = all.filter { !stored.contains($0.id) }
+        skipped += all.count - missing.count
+        if missing.count > 1, (try? await post(missing)) != nil { return }
+        // An array is accepted or refused as a whole, so single posts are needed to find the lines at fault.
+        for pending in missing {
+            do { try await post([pending]) } catch { try handle(error, line: pending.line) }
+        }
+    }
+
+    private mutating func post(_ list: [Pending]) async throws {
+        let body = list.count == 1 ? list[0].event : JSONValue.array(list.map { $0.event })
+        let response = try await client.send(Client.Request(.post, "/api/events", body: body, retry: .idempotent))
+        var created = response.status == 201 ? 1 : 0
+        if list.count > 1 {
+            let results = try response.json().elements ?? []
+            created = results.filter { $0["status"]?.wholeNumber == 201 }.count
+        }
+        events += created
+        skipped += list.count - created
+    }
+
+    private static func storedIDs(among ids: [String], _ client: Client) async throws -> Set<String> {
+        try await withThrowingTaskGroup(of: String?.self, returning: Set<String>.self) { group in
+            var stored: Set<String> = []
+            for (index, id) in ids.enumerated() {
+                if index >= concurrentLookups, let done = try await group.next(), let found = done {
+                    stored.insert(found)
+                }
+                group.addTask {
+                    do {
+                        try await client.request(.get, "/api/events/\(id)")
+                        return id
+                    } catch let error as APIError where error.status == 404 {
+                        return nil
+                    }
+                }
+            }
+            for try await result in group { if let result { stored.insert(result) } }
+            return stored
+        }
+    }
+
+    /// Sets a context key. A batch cannot do this, because its writes have no conditions.
+    private mutating func put(_ item: JSONValue, at path: Client.Path, line: Int) async throws {
+        var ttl: JSONValue?
+        if let text = item["expires_at"]?.string, let untilMs = ISOTime.milliseconds(text) {
+            let nowMs = WallClock.milliseconds()
+            guard untilMs > nowMs else {
+                skipped += 1
+                return
+            }
+            ttl = JSONValue(Int(untilMs - nowMs))
+        }
+        let body = JSONValue.members(["value": item["value"], "agent_id": item["agent_id"], "ttl_ms": ttl])
+        var request = Client.Request(.put, path, body: body)
+        if !overwrites { request.headers.append((name: "If-None-Match", value: "*")) }
+        do {
+            _ = try await client.send(request)
+            keys += 1
+        } catch let error as APIError where error.status == 412 {
+            skipped += 1
+        } catch {
+            try handle(error, line: line)
+        }
+    }
+
+    /// Reports an error that concerns only one line, and throws any other.
+    private mutating func handle(_ error: any Error, line: Int) throws {
+        guard let refusal = error as? APIError, refusal.status < 500, refusal.status != 401, refusal.status != 429
+        else { throw stop(at: line, error) }
+        refuse(line, describe(refusal))
+    }
+
+    private mutating func refuse(_ line: Int, _ reason: String) {
+        refused += 1
+        printError("\(file): line \(line): \(reason)")
+    }
+
+    private func stop(at line: Int, _ error: any Error) -> Problem {
+        Problem("\(file): line \(line): \(describe(error)); the import stopped here, and is safe to repeat")
+    }
+}

@@ -1,0 +1,107 @@
+import CLISupport
+import Commands
+import Context
+import Engine
+import Glibc
+import Gossip
+import JSON
+import Transport
+
+struct DataExportCommand: Command {
+    var directory = ""
+    var topics: [TopicPattern] = []
+    var namespaces: [String] = []
+    var tenant = ""
+    var keyFile = ""
+
+    static let page = HelpPage(
+        name: "data export", summary: "Print the events and context of a data directory, for hypha data import.",
+        detail: """
+            Prints one JSON object per line: events from the oldest to the newest, and then context keys. Without --topic
+            and --namespace, it prints all bus events outside `hypha.`, and all context. Changes nothing, and needs no
+            running node. If the data is damaged, it prints the readable part and exits with 1.
+            """,
+        examples: [
+            ("data export backups/monday --topic 'orders.>' > orders.ndjson", "the events of some topics"),
+            ("data export backups/monday --namespace plans > plans.ndjson", "the keys of one namespace"),
+        ])
+    static var operands: [Operand<Self>] { [Operand("DIR", \.directory, "A node's directory or a backup of one")] }
+    static var flags: [Flag<Self>] {
+        [
+            .list(
+                "topic", "PATTERN", \.topics, "Export the events of these topics", variable: false, splits: false,
+                pattern),
+            .list(
+                "namespace", "NAME", \.namespaces, "Export this context namespace", variable: false, splits: false,
+                Read.text),
+            .value("tenant", "NAME", \.tenant, "Export the data of this tenant", variable: false, Read.text),
+            .value("key-file", "FILE", \.keyFile, "File with the cluster's keys; or use HYPHA_KEY", Read.text),
+        ]
+    }
+
+    private static func pattern(_ text: String) throws(BadValue) -> TopicPattern {
+        guard let pattern = TopicPattern(Name(text)) else {
+            throw BadValue(expected: "a topic or a pattern, such as orders.new or 'orders.>'")
+        }
+        return pattern
+    }
+
+    func run() throws {
+        var (path, secrets) = (directory, try KeyStore(directory: directory).secretsForReading(keyFile: keyFile))
+        if !tenant.isEmpty {
+            let realm = try newestRealm()
+            path = TenantDirectories.path(of: realm, in: directory)
+            secrets = TenantDirectories.secrets(of: realm, from: secrets)
+        }
+        let descriptor = try DirectoryPath.open(path)
+        defer { close(descriptor) }
+        var reader = try DirectoryReader(descriptor, path: path)
+        guard !(try reader.files()).isEmpty else { throw Problem("\(path) is not a data directory") }
+        var archive = ArchiveDirectory(parent: path, isReadOnly: true)
+
+        let exportsAll = topics.isEmpty && namespaces.isEmpty
+        var patterns = topics
+        if exportsAll, let all = TopicPattern(Name(">")) { patterns = [all] }
+        var output = Output()
+        let (documents, damage) = try DataExport.read(&reader, &archive, secrets, topics: patterns) { kind, json in
+            // The event is nested, because a client may have given it a field `kind` of its own.
+            var line = Array("{\"kind\":\"event\",\"event_kind\":\"\(kind)\",\"event\":".utf8)
+            line += json
+            line.append(UInt8(ascii: "}"))
+            try output.add(line)
+        }
+        let wanted: [Name]? = exportsAll ? nil : namespaces.map { Name($0) }
+        try Contexts.export(wanted, from: documents) { try output.add($0.encoded()) }
+        try output.flush()
+        guard damage.isEmpty else {
+            for text in damage { printError("damaged: \(text)") }
+            throw Problem("the export may be incomplete; see \(programName) data check \(shellQuoted(directory))")
+        }
+    }
+
+    /// The id of the last tenant with the name `tenant`. Ids have the form `NAME.N`.
+    private func newestRealm() throws -> String {
+        let realms = try TenantDirectories.realms(in: directory)
+        let numbers = realms.compactMap { realm in realm.dropping(prefix: "\(tenant).").flatMap { Int($0) } }
+        guard let number = numbers.max() else { throw Problem("\(directory) has no data of the tenant \(tenant)") }
+        return "\(tenant).\(number)"
+    }
+
+    /// Buffers lines for standard output. Unlike `printOutput`, it throws if a write fails, as on a full disk.
+    private struct Output {
+        var buffer: [UInt8] = []
+
+        mutating func add(_ line: [UInt8]) throws {
+            buffer += line
+            buffer.append(UInt8(ascii: "\n"))
+            if buffer.count >= 1 << 16 { try flush() }
+        }
+
+        mutating func flush() throws {
+            guard writeFile(buffer, to: STDOUT_FILENO) else {
+                throw Problem("cannot write to standard output: \(systemMessage(errno))")
+            }
+            buffer.removeAll(keepingCapacity: true)
+        }
+    }
+}
