@@ -7,6 +7,8 @@ import Kit
 extension DocumentKind {
     /// An agent's account, by agent id. It holds the `BoundedCounter` named `credits`.
     static let account = DocumentKind(rawValue: "account")
+    /// An executed grant or transfer, by the id that its client chose. It is deleted after 30 days.
+    static let payment = DocumentKind(rawValue: "payment")
 }
 
 /// Accounts (docs/reference/agents.md): agents earn and spend credits. An account is a `BoundedCounter`, so it never
@@ -16,7 +18,10 @@ extension DocumentKind {
 /// create credits.
 package struct Accounts: Service {
     package static let declarations = Declarations(reports: [Report(topic, on: .agent)])
-    package static let reconcilers = [Reconciler<Self>(\.documents) { try $0.checkBalance(of: $1, &$3) }]
+    package static let reconcilers = [
+        Reconciler<Self>(\.documents) { try $0.checkBalance(of: $1, &$3) },
+        Reconciler<Self>(\.payments) { try $0.expirePayment($1, &$3) },
+    ]
     /// The topic on which nodes publish credits and debits. The correlation id of each event is the agent's name.
     static let topic = "hypha.accounts"
     /// The counter of credits granted by operators. Its total equals all balances plus the rewards reserved for tasks.
@@ -29,6 +34,7 @@ package struct Accounts: Service {
     private static let maximumEarned: UInt64 = 1 << 52
 
     private var documents = ReconcileQueue(.account)
+    private var payments = ReconcileQueue(.payment)
     private var overdrawn: Set<Name> = []
     private var moved = 0, refused = 0
 
@@ -196,9 +202,11 @@ package struct Accounts: Service {
             throw .forbidden("only operators grant credits, and the request comes from an agent (Hypha-Agent)")
         }
         try tx.agents.check(grant.agent)
-        if try !Self.isKnown(grant.id, grant.agent, grant.amount, Reason(.grant, note: grant.note), tx) {
+        let terms = Terms(agent: grant.agent, amount: grant.amount, reason: Reason(.grant, note: grant.note))
+        if try !Self.isKnown(grant.id, terms, tx) {
             try Self.checkMayEarn(grant.amount, grant.agent, tx)
-            try Self.add(grant.amount, to: grant.agent, Reason(.grant, note: grant.note), id: grant.id, &tx)
+            try Self.add(grant.amount, to: grant.agent, terms.reason, id: grant.id, &tx)
+            try Self.remember(grant.id, terms, &tx)
             moved += 1
         }
         return .ok(try Account(of: grant.agent, tx))
@@ -214,29 +222,64 @@ package struct Accounts: Service {
         for agent in [from, to] { try tx.agents.check(agent) }
         guard to != from else { throw NodeError.invalid(field: "to", "must differ from the paying agent") }
         let id = transfer.payment.id ?? tx.newID()
+        let terms = Terms(agent: from, amount: -amount, reason: Reason(.transfer, other: to, note: note))
         return try .spending(&self, &tx, refusals: \Self.refused) { accounts, tx in
-            if try !Self.isKnown(id, from, -amount, Reason(.transfer, other: to, note: note), tx) {
+            if try !Self.isKnown(id, terms, tx) {
                 try Self.checkMayEarn(amount, to, tx)
-                guard try Self.take(amount, from: from, Reason(.transfer, other: to, note: note), id: id, &tx) else {
+                guard try Self.take(amount, from: from, terms.reason, id: id, &tx) else {
                     return try Self.lacking(amount, of: from, tx)
                 }
                 try Self.add(amount, to: to, Reason(.transfer, other: from, note: note), &tx)
+                try Self.remember(transfer.payment.id, terms, &tx)
                 accounts.moved += 1
             }
             return .done(.ok(try Account(of: from, tx)))
         }
     }
 
-    /// Whether a request with this id was already executed.
-    private static func isKnown(
-        _ id: UUID?, _ agent: Name, _ amount: Int, _ reason: Reason, _ tx: borrowing Transaction
-    ) throws(NodeError) -> Bool {
-        guard let id, let position = tx.events.position(of: id) else { return false }
-        guard let known = try movement(in: FoundEvent(at: position, tx.events), for: .node, tx)?.movement,
-            known.agent == agent,
-            known.entry.amount == amount, known.entry.reason == reason
-        else { throw .conflict("the id \(id.text) is already in use; give each transfer a unique id") }
-        return true
+    // MARK: - Idempotency
+
+    /// The arguments of a grant or transfer, which a repeated request must match.
+    private struct Terms: JSONRecord, Equatable {
+        var agent: Name = "", amount = 0, reason = Reason()
+
+        static let fields: [JSONField<Self>] = [
+            .required("agent_id", \.agent, .anyName), .required("amount", \.amount, .integer), .inline(\.reason),
+        ]
+    }
+
+    private static let paymentTerms = Stored<Terms>(.payment, "terms", .record)
+    /// How long the id of a grant or transfer is remembered: 30 days.
+    private static let paymentKeptMs: UInt64 = 30 * 86_400_000
+
+    /// Whether a request with this id was already executed. Throws 409 if the id was used for something else.
+    private static func isKnown(_ id: UUID?, _ terms: Terms, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+        guard let id else { return false }
+        let known = try paymentTerms.value(of: Name(id.text), tx)
+        if known == terms { return true }
+        // The id also becomes that of the statement's event, which must not be a duplicate of another event.
+        guard known == nil, tx.events.position(of: id) == nil else {
+            throw .conflict("the id \(id.text) is already in use; give each transfer a unique id")
+        }
+        return false
+    }
+
+    /// Records a client's id. Call it in the request that moves the credits, so that peers apply both or neither.
+    private static func remember(_ id: UUID?, _ terms: Terms, _ tx: inout Transaction) throws(NodeError) {
+        if let id { try tx.set(paymentTerms, in: Name(id.text), to: terms) }
+    }
+
+    /// Deletes the record of a payment once it has expired, if this node is its coordinator.
+    private mutating func expirePayment(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        let name = DocumentKind.payment.name(id)
+        guard let field = tx.documents.fields(of: name).first else { return .onChange }
+        let dueMs = field.wallMs + Self.paymentKeptMs
+        let untilMs = payments.keptUntilMs(id, dueMs: dueMs, keptMs: Self.paymentKeptMs, tx)
+        // Every node keeps a timer, so a new coordinator takes over without a pass over all payments.
+        guard untilMs == nil, tx.cluster.canDecide, tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me
+        else { return NextCheck(atMs: untilMs ?? dueMs, isLive: false) }
+        try tx.cluster.forgetFinished(name)
+        return .onChange
     }
 
     // MARK: - Peers
