@@ -14,6 +14,10 @@ package enum Commands {
     package static let events: [any Command.Type] = [
         EmitCommand.self, EventsCommand.self, WatchCommand.self, SignalsCommand.self, GroupsCommand.self,
     ]
+    package static let retention: [any Command.Type] = [
+        RetentionListCommand.self, RetentionSetCommand.self, RetentionRemoveCommand.self, RetentionPurgeCommand.self,
+        RetentionEraseCommand.self,
+    ]
     package static let agents: [any Command.Type] = [
         AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
         WorkflowCommand.self, ExecutionCommand.self,
@@ -30,6 +34,7 @@ package enum Commands {
     package static let keys: [any Command.Type] = [
         KeyListCommand.self, KeyRotateCommand.self, KeyDropCommand.self, KeyShowCommand.self,
     ]
+    package static let data: [any Command.Type] = [DataImportCommand.self]
     package static let benchmarks: [any Command.Type] = [
         BenchPostCommand.self, BenchFanoutCommand.self, BenchExecutionsCommand.self,
     ]

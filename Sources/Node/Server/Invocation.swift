@@ -11,15 +11,20 @@ enum Invocation {
     static var groups: [CommandGroup] {
         [
             CommandGroup("nodes and clusters", [ServeCommand.self] + Commands.nodes),
-            CommandGroup("events and signals", Commands.events),
+            CommandGroup("events and signals", Commands.events), CommandGroup("retention", Commands.retention),
             CommandGroup("agents and their work", Commands.agents),
             CommandGroup("runners and gateways", Commands.daemons), CommandGroup("access", Commands.access),
             CommandGroup("cluster keys", [KeyNewCommand.self] + Commands.keys),
-            CommandGroup(
-                "data directories",
-                [DataCheckCommand.self, DataShowCommand.self, DataBackupCommand.self, DataRestoreCommand.self]),
+            CommandGroup("data directories", dataCommands + Commands.data),
             CommandGroup("benchmarks", Commands.benchmarks + [BenchMergeCommand.self]),
             CommandGroup("shell support", [CompletionsCommand.self, ManCommand.self]),
+        ]
+    }
+
+    private static var dataCommands: [any Command.Type] {
+        [
+            DataCheckCommand.self, DataShowCommand.self, DataBackupCommand.self, DataRestoreCommand.self,
+            DataExportCommand.self,
         ]
     }
 
