@@ -23,6 +23,7 @@ COMMANDS = ["serve", "cluster", "members", "emit", "signals", "events", "watch",
             "context", "messages", "health", "demo", "token create", "token list",
             "token revoke", "role set", "role list", "role remove", "can", "tenant create", "tenant list", "tenant remove", "cert", "login", "env", "key new", "key list", "key rotate", "key drop", "key show",
             "retention list", "retention set", "retention remove", "retention purge", "retention erase", "data export", "data import",
+            "retention list", "retention set", "retention remove", "retention purge", "retention erase", "data export", "data import",
             "bench post", "bench fanout", "bench executions", "completions", "man"]
 
 

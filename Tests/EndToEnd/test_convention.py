@@ -73,7 +73,7 @@ def lists(document: dict) -> list[str]:
 
 
 def identity(item: dict) -> str:
-    return str(next(item[key] for key in ("id", "key", "name", "group", "namespace", "agent_id") if key in item))
+    return str(next(item[key] for key in ("id", "key", "name", "group", "namespace", "agent_id", "topic") if key in item))
 
 
 def test_every_list_can_be_read_page_by_page_at_changing_nodes(make_cluster, openapi):

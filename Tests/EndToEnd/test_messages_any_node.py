@@ -123,8 +123,10 @@ def test_a_broadcast_reaches_all_agents_except_its_sender(three):
     assert sent["id"] not in ids(take(three[2], ada))
 
 
-def test_a_full_mailbox_drops_and_counts_the_oldest_messages(three):
+def test_a_full_mailbox_with_a_drop_policy_drops_and_counts_the_oldest_messages(three):
     bob = agent("bob")
+    policy = three[0].request("PUT", f"/api/retention/hypha.direct_messages.{bob}?ack=mem:3", json={"when_full": "drop"})
+    assert policy.status_code == 200, policy.text
     body = json.dumps(message("ada", bob)).encode()
     with Wire(three[0].host, three[0].http) as wire:
         for _ in range(11):

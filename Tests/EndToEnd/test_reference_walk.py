@@ -53,6 +53,7 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     walk = Walker(three)
     ada, bob = (f"{name}/{uuid.uuid4().hex[:8]}" for name in ("ada", "bob"))
     events(walk)
+    retention(walk)
     graph(walk)
     groups(walk, ada)
     messages(walk, ada, bob)
@@ -85,6 +86,18 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     sent_on = {(method.upper(), path) for path, methods in walk.document["paths"].items()
                for method, operation in methods.items() if "307" in operation["responses"]}
     assert described - walk.walked == ENDLESS | sent_on
+
+
+def retention(walk):
+    topic = f"walk.{uuid.uuid4().hex[:8]}"
+    policy = walk("PUT", "/api/retention/{topic}", topic, body={"max_age_ms": 3_600_000})
+    assert policy in walk("GET", "/api/retention") and policy == walk("GET", "/api/retention/{topic}", topic)
+    walk("DELETE", "/api/retention/{topic}", topic)
+    erased, purged = (walk("POST", "/api/events", body={"topic": topic, "type": "t", "source": "ada"}) for _ in range(2))
+    walk("DELETE", "/api/events/{id}", erased["id"])
+    assert walk("GET", "/api/events/topic/{topic}", topic) == [purged]
+    walk("POST", "/api/purges", body={"topic": topic})
+    assert walk("GET", "/api/events/topic/{topic}", topic) == []
 
 
 def quarantine(walk, make_cluster):

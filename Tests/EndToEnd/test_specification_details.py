@@ -87,6 +87,7 @@ def test_event_versioning_and_schema_registry(nodes):
 def test_message_bus_configurable_queue_size_and_retention(tmp_path):
     """Seed 001, "Configurable queue size and retention"."""
     cluster = Cluster(1, tmp_path, extra=["--mailbox-size", "10", "--mailbox-history", "12"]).start()
+    assert cluster[0].request("PUT", "/api/retention/hypha.direct_messages.bob", json={"when_full": "drop"}).status_code == 200
     for number in range(20):
         cluster[0].post("/api/bus/messages", {"sender": "ada", "receiver": "bob", "message_type": "query", "content": number})
     poll(lambda: cluster[0].get("/api/bus/count?agent_id=bob").json() == {"agent_id": "bob", "count": 10, "dropped": 10}, 5, "the oldest are dropped")

@@ -396,6 +396,8 @@ def group_frames(t):
 
 probe = Section("Messages and requests")
 
+DROP_OLDEST_MAIL = PUT("/api/retention/hypha.direct_messages.%3E", {"when_full": "drop"})
+
 
 def mail(receiver: str = "bob", content=0, sender: str = "ada", **more) -> bytes:
     return POST("/api/bus/messages", {"sender": sender, "receiver": receiver, "message_type": "query", "content": content} | more)
@@ -415,7 +417,10 @@ def mailboxes(t):
 
 @probe("messages in a mailbox", "messages taken at once")
 def mailbox(t):
-    t.fill(1_001, lambda number: mail(content=number))
+    t.fill(1_000, lambda number: mail(content=number), 507)
+    assert t.metric("backlog_refused_total") == 1 and t.metric("messages_dropped_total") == 0
+    t.send(DROP_OLDEST_MAIL)
+    t.send(mail(content=1_000))
     t.await_metric("messages_dropped_total", 1)
     assert [message["content"] for message in t.send(take())] == list(range(1, 1_001))
     t.fill(10, lambda _: mail(content="x" * 1_000_000))
@@ -426,6 +431,7 @@ def mailbox(t):
 
 @probe("messages of a mailbox in memory, at a node that does not coordinate it", peer=True)
 def remote_mailbox(t):
+    t.send(DROP_OLDEST_MAIL)
     agent = remote_agent(t)
     with t.frozen_peer():
         # The message that `remote_agent` took can still be in memory.
@@ -471,6 +477,7 @@ def history_search(t):
 
 @probe("agents that have sent or received messages", slow=True)
 def message_senders(t):
+    t.send(DROP_OLDEST_MAIL)
     t.fill(131_071, lambda number: mail(sender=name(number)))
     assert t.metric("mailbox_agents") == 131_072
     t.read("/api/bus/stats")
