@@ -272,7 +272,7 @@ struct GroupDeciderTests {
         #expect(it.decider.freshCount == GroupDecider.window)
         it.feed(.joined(seat(ada, 1), limit: 1))
         #expect(it.decider.hasCapacity)
-        it.feed(.dropped(ada, before: 500))
+        for sequence in 1..<500 { it.decider.remove(entry(UInt64(sequence))) }
         #expect(it.decider.items.keys.allSatisfy { $0.sequence >= 500 })
         #expect(it.decider.freshCount == it.decider.items.count { !$0.value.wasTried })
     }
