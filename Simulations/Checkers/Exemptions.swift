@@ -81,6 +81,16 @@ extension Cluster {
         }
     }
 
+    /// Whether an event may have been evicted before any node knew both it and a queue group. Retention is short, and the
+    /// nodes that accepted the event had not received the group yet. `foundings` has the entries that each node had applied
+    /// when it confirmed a subscription to the group.
+    func cannotPin(_ posting: PostedEvent, for foundings: [VersionVector]) -> Bool {
+        guard options.keptEntries > 0, posting.requestedAt ?? 0 < faultFreeSince else { return false }
+        return !posting.readAtAcceptance.contains { read in
+            foundings.contains { $0.entries.allSatisfy { read[$0.replica] >= $0.sequence } }
+        }
+    }
+
     /// Whether a node may have died with entries that no other node had.
     var hasLostMemory: Bool {
         statistics[.crashes] > 0 || statistics[.powerLosses] > 0 && nodes.contains { $0.disk == nil }

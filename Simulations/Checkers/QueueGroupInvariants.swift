@@ -22,13 +22,12 @@ extension Cluster {
     func unfinishedJob(before end: UInt64) -> String? {
         for kind in [Worker.Kind.group, .soorma] {
             let since = kind == .soorma ? workerPool.soormaExpiredAt : 0
-            let foundings = workerPool.foundings.filter { $0.kind == kind && $0.by.at >= since && survives($0.by) }.map(
-                \.by)
-            let founded = foundings.map(\.at).min() ?? .max
+            let foundings = workerPool.foundings.filter { $0.kind == kind && $0.by.at >= since && survives($0.by) }
+            let founded = foundings.map(\.by.at).min() ?? .max
             for (place, posting) in ledger.postings.enumerated() where kind.interest.wants(posting.traits) {
                 guard let asked = posting.requestedAt, asked > founded, asked < end, !isDone(place),
                     posting.otherBody == nil, posting.acknowledgements.contains(where: { survives($0) }),
-                    !cannotOrder(posting, after: foundings)
+                    !cannotOrder(posting, after: foundings.map(\.by)), !cannotPin(posting, for: foundings.map(\.read))
                 else { continue }
                 return "\(posting.key.text) on \(posting.scope), accepted by \(posting.acknowledgements.map(\.node))"
             }

@@ -34,7 +34,13 @@ enum ReadConsistency {
         _ finalState: FinalState, events: Int?, nodes: Int, sessions: Int, history: (accepted: Int, readOfOthers: Int)?
     ) throws(Violation) {
         var expected = [("hypha_sessions", sessions)]
-        if let events { expected.append(("hypha_events", events)) }
+        if let events {
+            // Lists also have archived events, which may or may not be in memory too.
+            let (held, archived) = (
+                finalState.metrics["hypha_events"] ?? 0, finalState.metrics["hypha_archive_events"] ?? 0
+            )
+            expected.append(("hypha_events", min(events, max(held, events - archived))))
+        }
         if let history {
             expected.append(("hypha_events_accepted_total", history.accepted))
             // Check the count of replicated entries only if no log was retired. The expected value is computed from the

@@ -299,6 +299,7 @@ extension Cluster {
             }
             if response.status == 200 { statistics.add(.repeats) }
             ledger[place].acknowledgements.append(call.acknowledgement(nodes.count))
+            ledger[place].readAtAcceptance.append(nodes[call.node].read)
             if let request = workerPool.responses[place] { answered(request, isTaken: true) }
             clientPool.remember(place)
             remember(.event(place), response, call)

@@ -137,7 +137,7 @@ extension Cluster {
         switch type {
         case "subscribed", "connected":
             workerPool.foundings.append(
-                (worker.kind, Acknowledgement(node: node.index, history: node.history, at: now)))
+                (worker.kind, Acknowledgement(node: node.index, history: node.history, at: now), node.read))
         case "event":
             if let broken = noteDelivery(json, at: node) { return fail(broken.invariant, broken.detail) }
             take(json["data"], worker)

@@ -1,3 +1,4 @@
+import CRDT
 import Gossip
 
 /// One logical event. Several nodes may have accepted a copy of it.
@@ -10,6 +11,8 @@ struct PostedEvent {
     var otherBody: [UInt8]?
     /// The successful responses that agents have received.
     var acknowledgements: [Acknowledgement] = []
+    /// For each of those responses, the entries that its node had applied.
+    var readAtAcceptance: [VersionVector] = []
     /// The number of nodes that accepted the event as new, whether or not their response arrived.
     var copies = 0
     /// The simulated time of the first request.

@@ -94,7 +94,7 @@ struct WorkerPool {
     private(set) var workers: [Worker]
     var rng: SeededRandom
     /// The confirmed subscriptions of workers. Jobs that are published after one of them must be finished.
-    var foundings: [(kind: Worker.Kind, by: Acknowledgement)] = []
+    var foundings: [(kind: Worker.Kind, by: Acknowledgement, read: VersionVector)] = []
     /// The time of the last time jump that expired the Soorma agent's queue group. Such a group is deleted after an
     /// hour without a client.
     var soormaExpiredAt: UInt64 = 0
