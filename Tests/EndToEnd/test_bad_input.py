@@ -230,7 +230,7 @@ def test_an_unknown_route_is_not_found(one, path):
 @pytest.mark.parametrize("method, path, allowed", [
     ("DELETE", "/api/events", {"GET", "POST"}), ("PUT", "/api/events", {"GET", "POST"}),
     ("POST", "/api/signals", {"GET"}), ("POST", "/health", {"GET"}), ("PATCH", "/api/cluster", {"GET"}),
-    ("DELETE", f"/api/events/{uuid.UUID(int=1)}", {"GET"}), ("BREW", "/api/events", {"GET", "POST"}),
+    ("PUT", f"/api/events/{uuid.UUID(int=1)}", {"GET", "DELETE"}), ("BREW", "/api/events", {"GET", "POST"}),
     ("GET", f"/api/graph/nodes/{uuid.UUID(int=1)}/edges", {"POST"}), ("POST", "/ws", {"GET"}),
 ])
 def test_a_wrong_method_is_refused_with_the_allowed_methods(one, method, path, allowed):

@@ -58,7 +58,7 @@ def test_pending_and_protected_events_survive_a_flood(world, names, durable):
     call(last, "POST", "/api/accounts/ada/transfers", transfer)
     call(first, "POST", "/api/workflows", {"name": "order", "steps": [
         {"id": "check", "approve": {}},
-        {"id": "paid", "dependsOn": ["check"], "wait": {"topic": "payments", "correlation_id": "7", "within_ms": DAY * 1_000}},
+        {"id": "paid", "depends_on": ["check"], "wait": {"topic": "payments", "correlation_id": "7", "within_ms": DAY * 1_000}},
     ]})
     call(first, "POST", "/api/workflows/order/execute?wait_ms=0", {"id": "seven"})
     call(first, "POST", "/api/events", bus("payments", correlation_id="7"))
@@ -289,7 +289,8 @@ def test_until_acknowledged_deletes_an_event_after_its_last_group(one):
 
 def test_a_policy_is_replicated_replaced_and_removed(three):
     pattern = f"{topic()}.>"
-    expected = {"topic": pattern, "max_age_ms": 5_000, "until_acknowledged": False, "when_full": "refuse", "built_in": False}
+    expected = {"topic": pattern, "max_age_ms": 5_000, "max_bytes": None, "until_acknowledged": False,
+                "when_full": "refuse", "built_in": False}
     assert set_policy(three[0], pattern, max_age_ms=5_000) == expected
     eventually(lambda: call(three[1], "GET", policy_path(pattern)), expected, "n2 has the policy")
     replaced = set_policy(three[1], pattern, max_bytes=2_048)
@@ -307,7 +308,7 @@ def test_a_built_in_policy_returns_to_its_default(one):
 
     day = DAY * 1_000
     defaults = {">": None, "hypha.>": None, "hypha.accounts": None, "hypha.audit": 400 * day, "hypha.chats.>": None,
-                "hypha.direct_messages.>": 30 * day, "hypha.logs.>": 30 * day}
+                "hypha.cluster": None, "hypha.direct_messages.>": 30 * day, "hypha.logs.>": 30 * day}
     assert built_in() == defaults
     assert one.request("DELETE", policy_path("hypha.audit")).status_code == 404
     assert set_policy(one, "hypha.audit", max_age_ms=day)["built_in"] is False

@@ -146,13 +146,13 @@ struct ServeCommand: Command, Equatable {
                 "max-skew", "DURATION", \.maxSkewMs, "Maximum tolerated clock skew of a peer", default: "2s",
                 Read.duration(10...3_600_000)),
             .value(
-                "log-bytes", "SIZE", \.logBytes, "Memory for the newest events, and as much again for pending ones",
+                "log-bytes", "SIZE", \.logBytes, "Memory for new events, and again for pending ones",
                 default: "1GiB", Read.size(1 << 20...1 << 40)),
             .value(
-                "history-bytes", "SIZE", \.historyBytes, "Disk space for older events, with --data; 0 keeps none",
-                default: "half of the file system", Read.size(0...1 << 52)),
+                "history-bytes", "SIZE", \.historyBytes, "Disk space for older events; 0 for none",
+                default: "half the disk", Read.size(0...1 << 52)),
             .value(
-                "log-events", "COUNT", \.logEvents, "Maximum number of events and other entries in memory",
+                "log-events", "COUNT", \.logEvents, "Maximum number of log entries in memory",
                 default: "no limit",
                 Read.integer(1_000...1 << 40)),
             .value(

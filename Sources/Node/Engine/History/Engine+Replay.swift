@@ -13,6 +13,10 @@ struct ArchiveReplay: Sendable {
     /// The unfinished read, or the time to repeat a failed one.
     var ticket: UInt64?
     var retryAt: Instant?
+    /// Unread entries that are duplicates of events already sent.
+    var duplicates: Set<EntryName> = []
+
+    static let maximumDuplicates = 65_536
 }
 
 /// Replays events from the archive in stamp order, until the client's cursor has reached the log in memory.
@@ -83,6 +87,15 @@ extension Engine {
         return true
     }
 
+    /// Whether a client has seen a duplicate of an archived event. The event lists only the duplicates that its node knew when
+    /// it was archived, so this consults the ids that are still remembered.
+    private func hasSeenCopy(of event: ArchivedEvent, _ resume: Resume) -> Bool {
+        index.positions(of: event.view.id).contains { position in
+            let (mine, other) = (event.stamp.milliseconds, cluster.log.stamp(at: position).milliseconds)
+            return resume.covers(position, cluster.log) && max(mine, other) - min(mine, other) <= EventIndex.sameEventMs
+        }
+    }
+
     /// Sends a page of the archive to its client.
     mutating func replayed(_ result: ArchiveResult, to session: SessionID, _ reaction: inout Reaction) {
         guard let state = sessions[session], var resume = state.resume, var replay = resume.replay,
@@ -102,11 +115,16 @@ extension Engine {
             let isKnown =
                 resume.covered[event.name.log] >= event.name.sequence
                 || event.copies.contains { resume.covered[$0.log] >= $0.sequence }
+                || !replay.duplicates.isEmpty && replay.duplicates.remove(event.name) != nil
+                || hasSeenCopy(of: event, resume)
             guard !isKnown, mayRead(event.view, json.span.bytes, for: state.caller),
                 history.rules.lastDeletion < event.time
                     || event.withAddress({ history.rules.deletionTime(event.view.id, $0, $1) }) < event.time
             else { continue }
             resume.covered.advance(event.name.log, to: event.name.sequence)
+            if !event.copies.isEmpty, replay.duplicates.count < ArchiveReplay.maximumDuplicates {
+                replay.duplicates.formUnion(event.copies)
+            }
             cursor.merge(CompactVector(event.name.log, sequence: event.name.sequence))
             var text: [UInt8] = []
             cursor.encode(into: &text)

@@ -42,7 +42,14 @@ package struct TopicPattern: Equatable, Sendable {
     private let addresses: [AddressPattern?]
     private let startsWithWildcard: Bool
 
-    private static let system = Array("hypha.".utf8)
+    /// Whether a topic starts with `hypha.`.
+    @inline(__always) static func isSystem(_ topic: RawSpan) -> Bool {
+        topic.byteCount >= 6 && topic.unsafeLoadUnaligned(as: UInt32.self) == UInt32(0x6879_7068).bigEndian
+            && topic.unsafeLoadUnaligned(fromByteOffset: 4, as: UInt16.self) == UInt16(0x612e).bigEndian
+    }
+
+    /// Whether all matching topics start with `hypha.`.
+    package var isSystem: Bool { pattern.segments.count > 1 && pattern.segments[0] == .text(Array("hypha".utf8)) }
 
     /// Nil if the name is not a pattern.
     package init?(_ name: Name) {
@@ -70,9 +77,7 @@ package struct TopicPattern: Equatable, Sendable {
 
     package func matches(_ kind: EventKind, _ address: RawSpan) -> Bool {
         guard addresses[Int(kind.rawValue)]?.matches(address) == true else { return false }
-        let count = Self.system.count
-        return !startsWithWildcard || address.byteCount < count
-            || !address.extracting(0..<count).isEqual(to: Self.system)
+        return !startsWithWildcard || !Self.isSystem(address)
     }
 
     /// Whether some event of this kind can match.
@@ -89,14 +94,14 @@ package struct TopicPattern: Equatable, Sendable {
 
 /// Caches a function of an event's kind and address. Consecutive events mostly have few distinct addresses.
 package struct AddressCache<Value: Sendable>: Sendable {
-    private var slots: [(kind: EventKind, address: [UInt8], value: Value)?] = Array(repeating: nil, count: 64)
+    private var slots: [(kind: EventKind, address: [UInt8], value: Value)?] = Array(repeating: nil, count: 256)
 
     package init() {}
 
     @inline(__always) package mutating func value(_ kind: EventKind, _ address: RawSpan, _ compute: () -> Value)
         -> Value
     {
-        let at = Int(XXH64.hash(address) & 63)
+        let at = Int(XXH64.hash(address) & 255)
         if let slot = slots[at], slot.kind == kind, address.isEqual(to: slot.address) { return slot.value }
         let value = compute()
         slots[at] = (kind, address.array, value)

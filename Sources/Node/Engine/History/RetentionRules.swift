@@ -38,7 +38,8 @@ package struct RetentionRules: Sendable {
     private static let fallbacks: [Name: RetentionPolicy] = [">": RetentionPolicy(), "hypha.>": RetentionPolicy()]
     private static let protected: [Name: RetentionPolicy] = [
         "hypha.accounts": RetentionPolicy(), "hypha.audit": RetentionPolicy(days: 400),
-        "hypha.chats.>": RetentionPolicy(), "hypha.direct_messages.>": RetentionPolicy(days: 30),
+        "hypha.chats.>": RetentionPolicy(), "hypha.cluster": RetentionPolicy(),
+        "hypha.direct_messages.>": RetentionPolicy(days: 30),
         "hypha.logs.>": RetentionPolicy(days: 30),
     ]
 

@@ -19,6 +19,14 @@ package struct RetentionView: ~Copyable, EngineView {
         engine.withAddress(at: position, body)
     }
 
+    /// The result of `compute` for the kind and address of an event in memory, cached by address. Nil for any other entry.
+    /// It is not generic, because it runs for every evicted event and generic code is slow across modules.
+    package func classify(_ position: Int, _ cache: inout AddressCache<Int>, _ compute: (EventKind, RawSpan) -> Int)
+        -> Int?
+    {
+        engine.withAddress(at: position) { kind, address in cache.value(kind, address) { compute(kind, address) } }
+    }
+
     /// The positions of the events in memory that match a pattern. Scans all events.
     package func positions(matching pattern: TopicPattern) -> [Int] { engine.positions(matching: pattern) }
 

@@ -1,10 +1,11 @@
 import CLISupport
 import Commands
-import Context
+
 import Engine
 import Glibc
 import Gossip
 import JSON
+import NodeCore
 import Transport
 
 struct DataExportCommand: Command {
@@ -71,7 +72,7 @@ struct DataExportCommand: Command {
             try output.add(line)
         }
         let wanted: [Name]? = exportsAll ? nil : namespaces.map { Name($0) }
-        try Contexts.export(wanted, from: documents) { try output.add($0.encoded()) }
+        try DataExport.context(of: wanted, from: documents) { try output.add($0.encoded()) }
         try output.flush()
         guard damage.isEmpty else {
             for text in damage { printError("damaged: \(text)") }

@@ -21,6 +21,10 @@ struct MailboxIndex: Sendable {
     private var broadcasts: [Mailbox.Entry] = []
     /// The newest messages of all agents, including copies, in timestamp order.
     private var past: [Mailbox.Entry] = []
+    /// The messages that `byType` and the mailboxes' `sent` and `received` count.
+    private var counted: [Mailbox.Entry] = []
+    /// The engine's count of removed messages when `counted` was last checked.
+    private var removals = 0
     /// Messages before this log position have been indexed.
     private var end = 0
     /// Mailboxes whose documents have changed, and must be reloaded before use.
@@ -31,7 +35,7 @@ struct MailboxIndex: Sendable {
 
     /// The number of open mailboxes, among those whose documents have been loaded.
     private(set) var openCount = 0
-    /// The number of messages seen, by type.
+    /// The number of messages in memory, by type.
     private(set) var byType = Array(repeating: 0, count: MessageType.allCases.count)
     /// Messages that were not indexed because `maximumAgents` was reached.
     private(set) var unfiled = 0
@@ -92,6 +96,8 @@ struct MailboxIndex: Sendable {
             if past.count >= most * 5 / 4 + 1 { past.removeFirst(past.count - most) }
             let isCopy = copies.contains { $0 < position }
             if !isCopy {
+                if counted.count > 2 * tx.events.heldCount + 4_096 { uncountRemoved(tx) }
+                counted.append(entry)
                 byType[Int(entry.type.rawValue)] += 1
                 if let place = place(of: from) { boxes.values[place].sent += 1 }
             }
@@ -99,6 +105,24 @@ struct MailboxIndex: Sendable {
             guard let place = place(of: to) else { return unfiled += 1 }
             if !isCopy { boxes.values[place].received += 1 }
             if !boxes.values[place].isSettled(entry, tx) { add(entry, at: place, tx) }
+        }
+    }
+
+    /// Subtracts the messages that have left memory from the statistics.
+    mutating func uncountRemoved(_ tx: borrowing Transaction) {
+        guard exchange(&removals, with: tx.events.removalCount(of: .message)) != removals else { return }
+        var gone: [UInt64: (sent: Int, received: Int)] = [:]
+        for entry in counted where !tx.events.holds(entry.position) {
+            byType[Int(entry.type.rawValue)] -= 1
+            gone[entry.sender, default: (0, 0)].sent += 1
+            gone[entry.receiver, default: (0, 0)].received += 1
+        }
+        guard !gone.isEmpty else { return }
+        counted.removeAll { !tx.events.holds($0.position) }
+        for place in boxes.values.indices {
+            guard let (sent, received) = gone[Mailbox.Entry.hash(Name(bytes: boxes.keys[place]))] else { continue }
+            boxes.values[place].sent = max(0, boxes.values[place].sent - sent)
+            boxes.values[place].received = max(0, boxes.values[place].received - received)
         }
     }
 

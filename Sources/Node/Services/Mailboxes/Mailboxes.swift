@@ -156,6 +156,7 @@ package struct Mailboxes: Service {
                 let agent = try? Self.key(of: name)
             else { return }
             try? open(agent, &tx)
+        case .eventsDeleted: index.uncountRemoved(tx)
         case .withdrawn(let peer, let number): reservations.release(Reservations.Request(peer: peer, number: number))
         default: break
         }

@@ -22,7 +22,7 @@ struct Consumers: ~Copyable {
     private var queues: Queues
     private var mailboxes: Mailboxes
     private var workflows: Workflows
-    private var awaited = AddressCache<Bool>()
+    private var awaited = AddressCache<Int>()
 
     /// Moves the services here while `work` runs, which avoids a lookup for each event.
     static func with<Result>(_ tx: inout Transaction, _ work: (inout Consumers, inout Transaction) -> Result) -> Result?
@@ -43,13 +43,11 @@ struct Consumers: ~Copyable {
 
     /// The consumers that wait for the event at a position, and whether any has ever been due to get it.
     mutating func find(_ position: Int, _ tx: borrowing Transaction) -> (waiting: [Consumer], hasAny: Bool) {
-        let mayBeAwaited = tx.retention.withAddress(at: position) { kind, address in
-            awaited.value(kind, address) {
-                kind == .message || queues.mayAwait(kind, address)
-                    || kind == .bus && workflows.mayAwait(topic: address, tx)
-            }
+        let mayBeAwaited = tx.retention.classify(position, &awaited) { kind, address in
+            kind == .message || queues.mayAwait(kind, address) || kind == .bus && workflows.mayAwait(topic: address, tx)
+                ? 1 : 0
         }
-        guard mayBeAwaited == true else { return ([], false) }
+        guard mayBeAwaited == 1 else { return ([], false) }
         return tx.events.read(at: position, for: .node) { json -> ([Consumer], Bool)? in
             guard let view = EventView(json) else { return nil }
             guard view.kind != .message else {

@@ -41,7 +41,11 @@ package struct Retention: Service {
     /// Positions before this one have been considered for `inLog`.
     private var trackedThrough = 0
     private var policyVersion = -1
-    private var rules = AddressCache<Int?>()
+    /// The rule of each address, and whether each rule's events are tracked.
+    private var rules = AddressCache<Int>()
+    private var isTracked: [Bool] = []
+    /// The kinds of events that may be tracked, besides those on system topics.
+    private var trackedKinds: EventKinds = []
     private var sweep: Sweep?
     /// The result of the last sweep, and the bytes that were tracked since it began.
     private var last = Sweep.Totals()
@@ -107,6 +111,14 @@ package struct Retention: Service {
             [], tx.events.positions.lowerBound, AddressCache(), nil, Sweep.Totals()
         )
         for at in kept.indices { kept[at].rule = Self.rule(at: kept[at].position, tx) }
+        isTracked = tx.retention.rules.all.map { $0.policy.hasLimits || Self.isReserved($0, tx) }
+        trackedKinds = []
+        for (rule, isTracked) in zip(tx.retention.rules.all, isTracked) where isTracked {
+            for kind in EventKind.allCases
+            where rule.pattern.applies(to: kind) && !(kind == .bus && rule.pattern.isSystem) {
+                trackedKinds.insert(EventKinds(kind))
+            }
+        }
         // An operator's limits are enforced as events arrive. The built-in ones are long, and can wait for other work.
         followedEvents = []
         for rule in tx.retention.rules.all where rule.isStored && rule.policy.hasLimits {
@@ -130,15 +142,10 @@ package struct Retention: Service {
 
     private mutating func track(through end: Int, _ tx: borrowing Transaction) {
         guard trackedThrough < end else { return }
-        for position in trackedThrough..<end {
-            let found = tx.retention.withAddress(at: position) { kind, address in
-                rules.value(kind, address) {
-                    let index = tx.retention.rules.index(kind, address)
-                    let rule = tx.retention.rules.all[index]
-                    return rule.policy.hasLimits || Self.isReserved(rule, tx) ? index : nil
-                }
-            }
-            guard let rule = found ?? nil else { continue }
+        for position in tx.events.index.positions(in: trackedThrough..<end, ofSystemTopicsOr: trackedKinds) {
+            guard let rule = tx.retention.classify(position, &rules, { tx.retention.rules.index($0, $1) }),
+                isTracked[rule]
+            else { continue }
             inLog.append(Tracked(position: position, rule: rule))
             let policy = tx.retention.rules.all[rule].policy
             if policy.maxBytes != nil || policy.untilAcknowledged {

@@ -23,6 +23,8 @@ package struct EventIndex: Sendable {
         static var deleted: Flags { Flags(rawValue: 2) }
         /// The event's id may be used again.
         static var forgotten: Flags { Flags(rawValue: 4) }
+        /// A bus event whose topic starts with `hypha.`.
+        static var system: Flags { Flags(rawValue: 8) }
     }
 
     /// Identifies one hash chain.
@@ -49,7 +51,7 @@ package struct EventIndex: Sendable {
         }
 
         /// Whether `eventCount` includes the event while it is held.
-        var isCounted: Bool { flags == .canonical && json != EventIndex.notHeld }
+        var isCounted: Bool { flags.subtracting(.system) == .canonical && json != EventIndex.notHeld }
 
         var id: UUID { UUID(high: idHigh, low: idLow) }
 
@@ -153,12 +155,13 @@ package struct EventIndex: Sendable {
         // Only SEMP events are indexed by stamp.
         if event.kind == .semp { order.append(records.end, slot: Int(entry.slot), time: entry.time) }
         if isFirstCopy { eventCount += 1 }
+        let flags: Flags = event.kind == .bus && TopicPattern.isSystem(address) ? .system : []
         add(
             Record(
                 idHigh: event.id.high, idLow: event.id.low, scopeHash: UInt32(truncatingIfNeeded: hash),
                 traceHash: Self.hash(json.extracting(event.kind == .semp ? event.trace : event.correlation)),
                 json: UInt32(jsonOffset), address: UInt16(exactly: event.address.lowerBound) ?? 0,
-                flags: isFirstCopy ? .canonical : [], kind: event.kind))
+                flags: isFirstCopy ? flags.union(.canonical) : flags, kind: event.kind))
     }
 
     /// The positions of the other events with this id. If a peer's snapshot has left a placeholder for the arriving
@@ -302,6 +305,18 @@ package struct EventIndex: Sendable {
     }
 
     package func kind(at position: Int) -> EventKind { self[position].kind }
+
+    /// The positions in a range that have events of these kinds, or bus events on system topics.
+    package func positions(in range: Range<Int>, ofSystemTopicsOr kinds: EventKinds) -> [Int] {
+        var found: [Int] = []
+        for position in range {
+            let record = self[position]
+            if record.isEvent, record.flags.contains(.system) || kinds.contains(EventKinds(record.kind)) {
+                found.append(position)
+            }
+        }
+        return found
+    }
 
     /// The positions from `start` on of the stored events that may match the filters, including duplicates, in log
     /// order. Uses the index by scope and topic, unless it is cheaper to scan all records and filter only by kind.
