@@ -74,7 +74,7 @@ struct MetricsTests {
 
     @Test("The docs list exactly the metric families that a node exports, with their types and labels")
     func page() throws {
-        var store = try StoreWorld()
+        var store = try StoreWorld(archiveBytes: 1 << 20)
         // Per-peer metrics appear only if there is a linked peer.
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)

@@ -177,8 +177,9 @@ import Testing
         for _ in 0..<3 {
             try world.restart()
             let after = world.everything()
-            // The disk may hold a few events more than memory did.
-            #expect(after[0].hasPrefix(before[0].dropLast()))
+            // Blocks have other boundaries after a restart, so the oldest block's events may be in only one of the lists.
+            let (shorter, longer) = after[0].count < before[0].count ? (after[0], before[0]) : (before[0], after[0])
+            #expect(longer.hasPrefix(shorter.dropLast()) && shorter.count > 40 << 10)
             #expect(after[1...] == before[1...])
         }
         // An event that has left the log is still deduplicated by its id.

@@ -83,6 +83,7 @@ struct ServeCommandTests {
         ("clock-wait", "0ms", { $0.clockWaitMs = 0 }),
         ("data", "data/node 1", { $0.data = "data/node 1" }),
         ("log-bytes", "64MiB", { $0.logBytes = 64 << 20 }),
+        ("history-bytes", "2GiB", { $0.historyBytes = 2 << 30 }),
         ("log-events", "50000", { $0.logEvents = 50_000 }),
         ("log-age", "36h", { $0.logAgeMs = 36 * 3_600_000 }),
         ("mailbox-size", "50", { $0.mailboxSize = 50 }), ("mailbox-history", "500", { $0.mailboxHistory = 500 }),
@@ -100,7 +101,9 @@ struct ServeCommandTests {
         #expect(tested == Set(ServeCommand.flags.map(\.row.name)), "a flag without a row here")
         for row in Self.rows {
             // These flags are refused without their counterparts.
-            let counterparts = ["nats-pass": "nats", "jwt-issuer": "jwks", "jwt-audience": "jwks"]
+            let counterparts = [
+                "nats-pass": "nats", "jwt-issuer": "jwks", "jwt-audience": "jwks", "history-bytes": "data",
+            ]
             let other = Self.rows.first { $0.flag == counterparts[row.flag] }
             let base = other.map { ["--\($0.flag)", $0.text] } ?? []
             var expected = ServeCommand()
@@ -192,7 +195,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --gossip --advertise --public-url --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --log-events --documents-bytes --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --io-threads --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --gossip --advertise --public-url --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --log-events --documents-bytes --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --io-threads --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
@@ -259,7 +262,7 @@ struct ServeCommandTests {
         (["--config", "f"], [:], "nmae = x", "f:1: unknown key 'nmae'; did you mean 'name'?"),
         (
             ["--config", "f"], [:], "config = g",
-            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, gossip, advertise, public-url, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, log-events, documents-bytes, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, io-threads, log-file, log-format, log-level"
+            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, gossip, advertise, public-url, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, history-bytes, log-events, documents-bytes, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, io-threads, log-file, log-format, log-level"
         ),
         (
             ["--config", "f"], [:], "# a\ndecay = much",

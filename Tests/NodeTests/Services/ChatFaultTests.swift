@@ -171,7 +171,8 @@ struct ChatFaultTests {
         #expect(world.nodes[2].engine.snapshotsRead > 0)
         for i in 0..<3 {
             let held = world.messageIDs(i, as: "o", limit: 100_000)
-            #expect(held.count < 1_000 && held.last == id(999), "the log has dropped the oldest")
+            #expect(
+                held.count == 1_000 && held.last == id(999), "the reserve keeps the messages that the log has evicted")
             #expect(world.unread(i, "o") == 99)
             #expect(
                 world.nodes[i].core.service(Chats.self).index.messageCount <= 2

@@ -205,9 +205,11 @@ struct MessageTests {
         }
     }
 
-    @Test("beyond a thousand are dropped oldest first and counted, the same at every node")
+    @Test("beyond a thousand are dropped oldest first and counted if the policy says so, the same at every node")
     func full() {
         var world = NodeWorld.linked(2)
+        #expect(world.send(0, .put("/api/retention/hypha.direct_messages.bob"), #"{"when_full":"drop"}"#).status == 200)
+        world.deliver()
         for number in 1...1_203 {
             _ = world.send(number % 2, message(number))
             world.deliver()

@@ -48,11 +48,14 @@ struct StoreWorld {
 
     static let wallMs: UInt64 = 1_740_000_030_123
 
-    init(segmentBytes: Int? = nil, seeds: [Address] = [], retention: ReplicatedLog.Retention = .init()) throws {
+    init(
+        segmentBytes: Int? = nil, seeds: [Address] = [], retention: ReplicatedLog.Retention = .init(),
+        archiveBytes: Int = 0
+    ) throws {
         settings = NodeSettings(
             name: "n", replica: ReplicaID(1), advertise: Address(ipv4: 0x7f00_0001, port: 7946), seeds: seeds,
             replication: .init(retention: retention))
-        settings.segmentBytes = segmentBytes
+        (settings.segmentBytes, settings.archiveBytes) = (segmentBytes, archiveBytes)
         node = try Self.open(settings, &directory, 0, now)
         feed(.tick)
         feed(.turnEnded)

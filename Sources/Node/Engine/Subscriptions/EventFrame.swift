@@ -52,11 +52,19 @@ package enum EventFrame {
     /// Replaces U+0085, U+2028 and U+2029 with JSON escapes, from `start` to the end. Some parsers treat them as line
     /// breaks, although this format does not.
     package static func escapeSeparators(from start: Int, into out: inout [UInt8]) {
-        // Most texts contain neither lead byte. The loop has no branch, so that it can be vectorized.
-        let hits = out.withUnsafeBytes { bytes in
-            bytes[start...].reduce(into: UInt8(0)) { $0 |= $1 == 0xc2 || $1 == 0xe2 ? 1 : 0 }
+        // Most texts contain neither lead byte, 0xc2 or 0xe2. They differ in one bit, so one test of eight bytes finds both.
+        let hasLeadByte = out.withUnsafeBytes { bytes in
+            var (at, hits) = (start, UInt64(0))
+            while at + 8 <= bytes.count {
+                let word =
+                    (bytes.loadUnaligned(fromByteOffset: at, as: UInt64.self) | 0x2020_2020_2020_2020)
+                    ^ 0xe2e2_e2e2_e2e2_e2e2
+                hits |= (word &- 0x0101_0101_0101_0101) & ~word
+                at += 8
+            }
+            return hits & 0x8080_8080_8080_8080 != 0 || bytes[at...].contains { $0 | 0x20 == 0xe2 }
         }
-        guard hits != 0 else { return }
+        guard hasLeadByte else { return }
         let text = Array(out[start...]) + [0, 0]
         out.removeLast(out.count - start)
         var at = 0

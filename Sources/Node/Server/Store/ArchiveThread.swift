@@ -1,3 +1,4 @@
+import CEpoll
 import Engine
 import Glibc
 import Synchronization
@@ -24,6 +25,8 @@ final class ArchiveThread: Sendable {
                 let result = archive.perform(job, &files)
                 state.withLock { $0.results.append(result) }
                 wake()
+                // The log outgrows its limit during a start, and while the archive is behind. Return that memory to the system.
+                if case .maintain(scrubs: true) = job.work { malloc_trim(0) }
             }
             state.withLock { $0.hasEnded = true }
         }

@@ -33,13 +33,13 @@ extension Archive {
         _ entries: EntrySet, _ filters: [Filter], after start: HybridTimestamp?, _ files: inout some ArchiveFiles
     ) throws(Failure) -> ArchivePage {
         let time = start?.time ?? 0
-        let candidates = segments.indices.filter {
-            segments[$0].times.upperBound >= time && segments[$0].covered.intersects(entries)
-        }
+        let candidates = segments.indices.filter { segments[$0].times.upperBound >= time }
+        // A page is about one block, because live requests wait while the core sends it.
         return try merge(
-            candidates, after: start, isAscending: true, Limits(foundBytes: 256 << 10, readBytes: 4 << 20), &files
+            candidates, after: start, isAscending: true, Limits(foundBytes: 48 << 10, readBytes: 4 << 20), &files
         ) {
             (archive, at, files) throws(Failure) in
+            guard archive.segments[at].covered.intersects(entries) else { return [] }
             // A replay that is already inside a segment has consulted its topics before.
             guard archive.segments[at].times.lowerBound >= time else {
                 return Array(archive.segments[at].blocks.indices)

@@ -1,0 +1,125 @@
+import CRDT
+import Gossip
+import JSON
+import Testing
+
+@testable import Engine
+
+private struct MemoryFiles: ArchiveFiles {
+    var contents: [UInt64: [UInt8]] = [:]
+
+    func list() -> [(number: UInt64, size: Int)] { contents.map { ($0.key, $0.value.count) } }
+    func read(_ number: UInt64, from offset: Int, count: Int) -> [UInt8] {
+        Array(contents[number, default: []].dropFirst(offset).prefix(count))
+    }
+    mutating func write(_ number: UInt64, _ bytes: [UInt8]) { contents[number] = bytes }
+    mutating func remove(_ number: UInt64) { contents[number] = nil }
+    mutating func quarantine(_ number: UInt64) { contents[number] = nil }
+}
+
+/// An archive whose events are numbered. The number is an event's hybrid time, and gives its id.
+private struct ArchiveWorld {
+    var files = MemoryFiles()
+    var archive = Archive()
+    var stored = EntrySet()
+
+    static func id(_ number: UInt64) -> UUID { UUID(high: 0x4000, low: 1 << 63 | number) }
+
+    mutating func perform(_ work: ArchiveJob.Work) -> ArchiveResult.Outcome {
+        archive.perform(ArchiveJob(ticket: 1, work, ArchiveContext(limitBytes: 1 << 30)), &files).outcome
+    }
+
+    /// Stores one segment, whose events are the first entries of a log.
+    mutating func store(_ numbers: [UInt64], of log: ReplicaID, bytes: Int) {
+        var encoded: [UInt8] = []
+        for (at, number) in numbers.enumerated() {
+            let data = String(repeating: "x", count: bytes)
+            let json = Array(
+                #"{"id":"\#(Self.id(number))","topic":"jobs","type":"t","source":"s","data":"\#(data)"}"#.utf8)
+            ArchivedEvent.encode(
+                EntryName(log: log, sequence: UInt64(at + 1)), time: number, wallMs: 1, isCanonical: true, copies: [],
+                json: json.span.bytes, into: &encoded)
+        }
+        let entries = EntrySet([(log, 1, UInt64(numbers.count))])
+        stored.formUnion(entries)
+        if case .failed(let reason) = perform(.store(entries, events: encoded)) { Issue.record("\(reason)") }
+    }
+
+    /// The numbers of all events, page by page; nil if a read has failed.
+    mutating func replay() -> [UInt64]? {
+        var (filter, numbers, next) = (Filter.everySEMPEvent, [UInt64](), HybridTimestamp?.none)
+        filter.kind = .bus
+        repeat {
+            guard case .page(let page) = perform(.replay(stored, [filter], after: next)) else { return nil }
+            numbers += page.events.map(\.time)
+            next = page.next
+        } while next != nil
+        return numbers
+    }
+}
+
+@Suite("The archive")
+struct ArchiveTests {
+    @Test("A replay merges overlapping segments in stamp order, also after a restart")
+    func replay() {
+        var world = ArchiveWorld()
+        for log in UInt64(1)...3 {
+            world.store(Array(stride(from: log, through: 900, by: 3)), of: ReplicaID(log), bytes: 700)
+        }
+        #expect(world.replay() == Array(1...900))
+        world.archive = Archive()
+        #expect(world.replay() == Array(1...900))
+    }
+
+    @Test("A search by id finds exactly that event")
+    func search() {
+        var world = ArchiveWorld()
+        world.store(Array(1...300), of: ReplicaID(1), bytes: 700)
+        for number in [UInt64(1), 150, 300, 301] {
+            let query = ArchiveQuery(.id(ArchiveWorld.id(number)), before: nil, most: 5)
+            guard case .page(let page) = world.perform(.search(query)) else {
+                Issue.record("the search has failed")
+                return
+            }
+            #expect(page.events.map(\.time) == (number > 300 ? [] : [number]))
+        }
+    }
+
+    @Test("After any damaged byte, a replay is complete or the damage is reported")
+    func damage() throws {
+        var intact = ArchiveWorld()
+        intact.store(Array(1...4), of: ReplicaID(1), bytes: 10)
+        let (number, bytes) = try #require(intact.files.contents.first)
+        for at in bytes.indices {
+            var world = intact
+            world.files.contents[number]?[at] ^= 0x10
+            world.archive = Archive()
+            let numbers = world.replay()
+            #expect(
+                numbers == Array(1...4) || world.archive.contents.damagedSegments == 1 && numbers ?? [] == [],
+                "byte \(at)")
+        }
+    }
+
+    @Test("A set of entries behaves like a set of numbers", arguments: UInt64(1)...5)
+    func entrySet(seed: UInt64) {
+        var (rng, set, model, log) = (SeededRandom(seed: seed), EntrySet(), Set<UInt64>(), ReplicaID(1))
+        for _ in 0..<200 {
+            let first = rng.next() % 60 + 1
+            let range = first...first + rng.next() % 6
+            let other = EntrySet([(log, range.lowerBound, range.upperBound)])
+            #expect(set.intersects(other) == !model.isDisjoint(with: range))
+            #expect(set.intersection(other).count == model.intersection(range).count)
+            if rng.next() % 2 == 0 {
+                set.formUnion(other)
+                model.formUnion(range)
+            } else {
+                set = set.subtracting(other)
+                model.subtract(range)
+            }
+            #expect(set.list.flatMap { $0.from...$0.to } == model.sorted())
+            #expect(
+                zip(set.list, set.list.dropFirst()).allSatisfy { $0.to + 1 < $1.from }, "adjacent ranges are joined")
+        }
+    }
+}
