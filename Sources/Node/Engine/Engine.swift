@@ -401,6 +401,7 @@ package struct Engine: ~Copyable, Sendable {
                 }
             } else {
                 if kind == .put, !isInSnapshot(position) { apply(put: position, body, at: stamp) }
+                if kind == .deletion { apply(deletion: position, body) }
                 index.skip()
             }
         }
@@ -441,6 +442,7 @@ package struct Engine: ~Copyable, Sendable {
                 let (stamp, (kind, body)) = (cluster.log.stamp(at: position), head(of: position))
                 if EventKind(kind) == nil {
                     if kind == .put, !isInSnapshot(position) { apply(put: position, body, at: stamp) }
+                    if kind == .deletion { apply(deletion: position, body) }
                 } else if isInSnapshot(position) {
                     indexOnly(position, body, at: stamp)
                 } else {

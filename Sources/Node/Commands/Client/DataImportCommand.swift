@@ -133,13 +133,23 @@ private struct Importer {
     private mutating func post(_ list: [Pending]) async throws {
         let body = list.count == 1 ? list[0].event : JSONValue.array(list.map { $0.event })
         let response = try await client.send(Client.Request(.post, "/api/events", body: body, retry: .idempotent))
-        var created = response.status == 201 ? 1 : 0
+        var statuses = [Int(response.status)]
         if list.count > 1 {
-            let results = try response.json().elements ?? []
-            created = results.filter { $0["status"]?.wholeNumber == 201 }.count
+            statuses = (try response.json().elements ?? []).map { $0["status"]?.wholeNumber == 201 ? 201 : 200 }
         }
-        events += created
-        skipped += list.count - created
+        let duplicates = zip(list, statuses).filter { $1 != 201 }.map { $0.0 }
+        let stored = try await Self.storedIDs(among: duplicates.map { $0.id }, client)
+        events += list.count - duplicates.count
+        for pending in duplicates {
+            guard !stored.contains(pending.id) else {
+                skipped += 1
+                continue
+            }
+            refuse(
+                pending.line,
+                "event \(pending.id) was deleted, but still counts as a duplicate; import it again in ten minutes, or erase its id first"
+            )
+        }
     }
 
     private static func storedIDs(among ids: [String], _ client: Client) async throws -> Set<String> {

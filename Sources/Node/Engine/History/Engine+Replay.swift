@@ -8,12 +8,15 @@ struct ArchiveReplay: Sendable {
     let end: VersionVector
     /// The entries to read.
     let entries: EntrySet
+    /// The positions of matching events in memory that the archive may lack, because they are pending beyond the limits of their
+    /// policy. The oldest is last.
+    var inMemory: [StampOrder.Key]
     /// The stamp after which the next read starts.
     var next: HybridTimestamp?
     /// The unfinished read, or the time to repeat a failed one.
     var ticket: UInt64?
     var retryAt: Instant?
-    /// Unread entries that are duplicates of events already sent.
+    /// Entries that are duplicates of events already sent.
     var duplicates: Set<EntryName> = []
 
     static let maximumDuplicates = 65_536
@@ -62,13 +65,45 @@ extension Engine {
             for entry in history.archive?.contents?.intact.ends.entries ?? [] {
                 end.advance(entry.replica, to: min(entry.sequence, archivedHead(of: entry.replica)))
             }
-            resume.replay = ArchiveReplay(end: end, entries: EntrySet(after: resume.covered, through: end))
+            let entries = EntrySet(after: resume.covered, through: end)
+            resume.replay = ArchiveReplay(end: end, entries: entries, inMemory: limitedEvents(among: entries, filters))
         }
         guard let replay = resume.replay else { return true }
         history.archive?.reads += 1
         resume.replay?.ticket = submit(
             .replay(replay.entries, filters, after: replay.next), for: .replay(session), &reaction)
         return true
+    }
+
+    /// The held events among some entries that may match a filter, and whose policy has limits, the newest first.
+    private func limitedEvents(among entries: EntrySet, _ filters: [Filter]) -> [StampOrder.Key] {
+        var cache = AddressCache<Bool>()
+        let positions = index.positions(from: 0, wanting: filters)
+        meter.charge(steps: positions.count)
+        return positions.filter { position in
+            let hasLimits = withAddress(at: position) { kind, address in
+                cache.value(kind, address) { history.rules.all[history.rules.index(kind, address)].policy.hasLimits }
+            }
+            guard hasLimits == true else { return false }
+            let name = entryName(at: position)
+            return entries.contains(name.log, name.sequence)
+        }.map { StampOrder.Key(stamp: cluster.log.stamp(at: $0), position: $0) }.sorted(by: >)
+    }
+
+    /// Adds the events of `replay.inMemory` that belong on a page. If they are many, the page ends earlier.
+    private func complete(_ page: inout ArchivePage, from replay: inout ArchiveReplay, _ filters: [Filter]) {
+        var (added, bytes) = ([ArchivedEvent](), 0)
+        while let key = replay.inMemory.last, page.next.map({ key.stamp <= $0 }) ?? true {
+            replay.inMemory.removeLast()
+            guard holds(key.position), let event = ArchivedEvent(at: key.position, in: self) else { continue }
+            if filters.contains(where: { event.matches(.filter($0)) }) { added.append(event) }
+            bytes += event.json.count
+            guard bytes >= Archive.replayBytes else { continue }
+            page.events.removeAll { $0.stamp > key.stamp }
+            page.next = key.stamp
+        }
+        // An event that both have is sent once, because sending it advances the cursor.
+        if !added.isEmpty { page.events = (page.events + added).sorted(by: ArchivedEvent.isOrdered) }
     }
 
     /// The sequence number up to which the archive has every entry of a log that is still in memory.
@@ -104,10 +139,11 @@ extension Engine {
         defer { sessions.setResume(session, resume) }
         replay.ticket = nil
         // Damage or the size limit may have removed entries from the range of this page.
-        guard case .page(let page) = result.outcome, reportLost(session, &resume, &reaction) else {
+        guard case .page(var page) = result.outcome, reportLost(session, &resume, &reaction) else {
             replay.retryAt = reaction.now.advanced(milliseconds: ArchiveClient.retryMs)
             return resume.replay = replay
         }
+        complete(&page, from: &replay, Array(state.filters ?? [.everySEMPEvent]))
         var cursor = resume.archiveCursor(cluster.log)
         let before = reaction.bytes.count
         for event in page.events {
@@ -115,7 +151,7 @@ extension Engine {
             let isKnown =
                 resume.covered[event.name.log] >= event.name.sequence
                 || event.copies.contains { resume.covered[$0.log] >= $0.sequence }
-                || !replay.duplicates.isEmpty && replay.duplicates.remove(event.name) != nil
+                || !replay.duplicates.isEmpty && replay.duplicates.contains(event.name)
                 || hasSeenCopy(of: event, resume)
             guard !isKnown, mayRead(event.view, json.span.bytes, for: state.caller),
                 history.rules.lastDeletion < event.time

@@ -65,6 +65,48 @@ extension Engine {
         note(.eventsDeleted)
     }
 
+    // MARK: - Recording deletions
+
+    /// The maximum number of events in one entry of the kind `deletion`.
+    private static let eventsPerDeletion = 8_192
+
+    /// Deletes held events at every node, and for good. Without this record, a restarted or new node would judge them by the
+    /// policies and consumers of that later time. The record follows its events in the log, so it is never evicted before them.
+    mutating func recordDeletion(of positions: [Int], _ reaction: inout Reaction) {
+        let names = positions.sorted().filter { holds($0) }.map { entryName(at: $0) }
+        for start in stride(from: 0, to: names.count, by: Self.eventsPerDeletion) {
+            var entries = EntrySet()
+            for name in names[start...].prefix(Self.eventsPerDeletion) {
+                entries.insert(name.log, name.sequence...name.sequence)
+            }
+            let stamp = nextStamp(now: reaction.now)
+            scratch.removeAll(keepingCapacity: true)
+            entries.encode(into: &scratch)
+            _ = write(.deletion, time: stamp.time, &reaction)
+            applyNewEntries(&reaction)
+        }
+    }
+
+    mutating func apply(deletion position: Int, _ body: Range<Int>) {
+        let entries = cluster.log.read(position) { entry in
+            var cursor = ByteCursor(entry.extracting(body))
+            return try? EntrySet(&cursor, entry.extracting(body))
+        }
+        var (positions, budget) = ([Int](), Self.eventsPerDeletion)
+        for (log, from, to) in entries?.list ?? [] {
+            var sequence = from
+            while sequence <= to, budget > 0 {
+                if let found = cluster.log.heldPosition(of: log, sequence), found < position, holds(found),
+                    index.jsonOffset(at: found) != nil
+                {
+                    positions.append(found)
+                }
+                (sequence, budget) = (sequence + 1, budget - 1)
+            }
+        }
+        delete(positions, freesIDs: false)
+    }
+
     // MARK: - Purges and erasures
 
     /// Reloads the rules, and applies new purges and erasures to the events in memory.

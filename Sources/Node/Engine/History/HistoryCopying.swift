@@ -67,6 +67,10 @@ extension Engine {
         }.sorted()
         guard !peers.isEmpty, copying.failures < HistoryCopying.maximumFailures else {
             guard now >= settledAt else { return }
+            if copying.isActive {
+                reaction.log(
+                    .warning, "the history on the disk lacks \(missing.count) old entries, and no linked peer has them")
+            }
             (copying.exhausted, copying.failures, copying.isActive) = ([], 0, false)
             copying.due = now.advanced(milliseconds: copying.pauseMs)
             return copying.pauseMs = min(2 * copying.pauseMs, HistoryCopying.pausesMs.upperBound)

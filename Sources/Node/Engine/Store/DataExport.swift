@@ -80,7 +80,7 @@ private struct RecentIDs {
 /// Iterates over the archived events that match some patterns, in stamp order.
 ///
 /// If a running node removes a segment meanwhile, the scan opens the archive again and continues after the last page.
-/// It skips a segment once it has found damage in it.
+/// It skips damaged blocks.
 private struct ArchiveScan {
     private static let attempts = 20
 
@@ -121,13 +121,12 @@ private struct ArchiveScan {
             if listed == nil { try open(&files) }
             let job = ArchiveJob(ticket: 0, .replay(entries, filters, after: start), context)
             let outcome = archive.perform(job, &files).outcome
-            if case .page(let page) = outcome {
+            // A file that was removed reads as damaged.
+            if archive.segments.contains(where: \.isDamaged), try hasLostFile(&files) {
+                try open(&files)
+            } else if case .page(let page) = outcome {
                 events = page.events.filter { isWanted($0) }[...]
                 (start, hasMorePages) = (page.next, page.next != nil)
-            } else if try hasLostFile(&files) {
-                try open(&files)
-            } else if archive.segments.contains(where: { $0.isDamaged }) {
-                archive.segments.removeAll { $0.isDamaged }
             } else {
                 try check(outcome)
             }
@@ -147,6 +146,7 @@ private struct ArchiveScan {
         for _ in 0..<Self.attempts {
             listed = try files.numbers()
             archive = Archive()
+            archive.skipsDamage = true
             // The first job reads the summaries.
             let job = ArchiveJob(ticket: 0, .replay(EntrySet(), [], after: nil), context)
             let outcome = archive.perform(job, &files).outcome

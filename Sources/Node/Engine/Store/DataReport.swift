@@ -30,6 +30,8 @@ package struct DataReport: Sendable {
     package var events = 0
     /// The number of events in the archive. The newest may also be in the log.
     package var archivedEvents = 0
+    /// The entries that are neither in the log nor accounted for by the archive.
+    package var missingHistory = EntrySet()
     package var documents = 0
     package var signals = 0
     /// One sentence for each damaged or missing part that recovery would find; empty if the data is intact.
@@ -46,7 +48,8 @@ package struct DataReport: Sendable {
         var report = DataReport()
         for file in try directory.files() { report.files.append(try look(at: file, &directory, &report.cluster)) }
         guard !report.files.isEmpty else { return report }
-        let recovery = try Recovery.offline(&directory, cluster: report.cluster, secrets, Declarations())
+        let recovery = try Recovery.offline(
+            &directory, cluster: report.cluster, secrets, Declarations(evictsBlocks: true))
         report.replica = recovery.node
         report.epoch = recovery.epoch
         let log = recovery.engine.cluster.log
@@ -55,6 +58,7 @@ package struct DataReport: Sendable {
         report.documents = recovery.engine.documents.count
         report.signals = recovery.engine.signals.count
         report.damage = recovery.damage
+        report.missingHistory = EntrySet(log.gaps(behind: VersionVector()))
         for (file, note) in recovery.notes {
             guard let at = report.files.firstIndex(where: { $0.name == file.name }) else { continue }
             report.files[at].note = note

@@ -48,6 +48,9 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Deletes events at this node. Their ids stay known, so that a retry is still a duplicate.
     package func delete(_ positions: [Int]) { engine.delete(positions, freesIDs: false) }
 
+    /// Deletes events at every node. Call it only if the node may write.
+    package func recordDeletion(of positions: [Int]) { engine.recordDeletion(of: positions, &reaction) }
+
     /// Sets the backlogs for which new events are refused, and the usage of each rule.
     package func report(_ backlogs: [FullBacklog], _ usage: [RuleUsage]) {
         (engine.history.backlogs, engine.history.usage) = (backlogs, usage)

@@ -26,6 +26,11 @@ extension DataReport {
         var report = try DataReport.of(&reader, secrets)
         var archive = ArchiveDirectory(parent: path, isReadOnly: true)
         try report.addArchive(&archive)
+        if !report.missingHistory.isEmpty, access(path + "/history", F_OK) == 0 {
+            printError(
+                "warning: \(path)/history lacks \(report.missingHistory.count) old entries; a file was removed, or the node has not copied them from a peer"
+            )
+        }
         return (report, DirectoryLock.state(directory))
     }
 

@@ -170,17 +170,24 @@ extension Chats {
     ) throws(NodeError) -> HybridTimestamp {
         if let id = UUID(text) {
             if let entry = message(id, in: chat, tx) { return tx.events.stamp(at: entry.position) }
-            let name = index.id(of: chat).canonical
-            let archived = try tx.archived(ArchiveQuery(.id(id), before: nil, most: 1)).events.first
-            guard let archived, archived.view.kind == .chat, archived.json[archived.view.address].elementsEqual(name)
-            else {
+            guard let stamp = try archivedStamp(of: id, in: chat, tx) else {
                 throw .badQuery(
                     "after", "no message \(text) of this chat is stored here; use its stamp or timestamp instead")
             }
-            return archived.stamp
+            return stamp
         }
         if let stamp = HybridTimestamp(stampOrTime: text, tx.documents.leads) { return stamp }
         throw .badQuery("after", "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
+    }
+
+    private func archivedStamp(of id: UUID, in chat: Int, _ tx: borrowing Transaction) throws(NodeError)
+        -> HybridTimestamp?
+    {
+        guard let event = try tx.archived(ArchiveQuery(.id(id), before: nil, most: 1)).events.first,
+            event.view.kind == .chat,
+            event.json[event.view.address].elementsEqual(index.id(of: chat).canonical)
+        else { return nil }
+        return event.stamp
     }
 
     private func message(_ id: UUID, in chat: Int, _ tx: borrowing Transaction) -> ChatTimeline.Entry? {
@@ -197,14 +204,20 @@ extension Chats {
     mutating func markRead(_ mark: ReadMark, _ tx: inout Transaction) throws(NodeError) -> Response<UnreadInChat> {
         let (id, message, chat, agent) = (mark.id, mark.message, try chat(mark.id), try tx.agent(or: mark.agent))
         guard let reader = try check(.read, chat, agent, tx) else { throw .unknownAgent(agent) }
-        guard let entry = UUID(message).flatMap({ self.message($0, in: chat, tx) }),
-            index[chat].maySee(entry, reader)
-        else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored here") }
+        let time: UInt64?
+        if let entry = UUID(message).flatMap({ self.message($0, in: chat, tx) }) {
+            time = index[chat].maySee(entry, reader) ? entry.time : nil
+        } else if let message = UUID(message) {
+            time = try archivedStamp(of: message, in: chat, tx)?.time
+        } else {
+            time = nil
+        }
+        guard let time else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored here") }
         index[chat].readReceipts(id, tx)
         var stamp: HybridTimestamp?
-        if index[chat][reader.participant].read < entry.time {
+        if index[chat][reader.participant].read < time {
             stamp = try writeReceipts(
-                chat, [reader.participant: entry.time], Receipt.readPrefix, &tx)
+                chat, [reader.participant: time], Receipt.readPrefix, &tx)
         }
         let count = unreadCount(of: reader.participant, in: chat, tx)
         return .ok(UnreadInChat(chat: id, agent: agent, count: count), stamp: stamp)

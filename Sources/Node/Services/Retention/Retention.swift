@@ -9,8 +9,8 @@ import Kit
 /// The service tracks two kinds of events: those in the log whose policy has limits or a share of the reserve, and those
 /// that it has kept when the log evicted their block. A `Sweep` visits them newest first, and applies all limits.
 ///
-/// Each node decides for itself, from replicated policies and replicated progress. Nothing is written, except the count
-/// and announcement of dropped events.
+/// Each node decides for itself, from replicated policies and replicated progress. One node also records each
+/// deletion in the log, and counts and announces dropped events.
 package struct Retention: Service {
     package static let declarations = Declarations(evictsBlocks: true)
 
@@ -211,6 +211,9 @@ package struct Retention: Service {
 
     private mutating func finish(_ done: Sweep, _ tx: inout Transaction) {
         tx.retention.release(done.released)
+        if !done.deleted.isEmpty, (try? tx.cluster.checkWritable()) != nil {
+            tx.retention.recordDeletion(of: done.deletionsToRecord(tx))
+        }
         tx.retention.delete(done.deleted)
         tx.retention.report(done.backlogs(tx), done.usage)
         if done.hasRemovals {

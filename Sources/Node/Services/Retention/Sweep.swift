@@ -106,7 +106,7 @@ struct Sweep: Sendable {
                     position, Backlog(consumer: consumer, rule: rule), isKept: isKept,
                     isPastLimit: isOversized || isExpired, consumers, tx)
             else {
-                if Self.announcesDrop(of: stamp, tx) {
+                if Self.reportsDeletion(of: stamp, tx) {
                     for other in consumers.find(position, tx).waiting { dropped[other, default: 0] += 1 }
                 }
                 return delete(position, stamp, rule: isOversized ? rule : nil)
@@ -166,11 +166,23 @@ struct Sweep: Sendable {
         if let rule { usage[rule].deletedThrough = max(usage[rule].deletedThrough, stamp.time) }
     }
 
-    /// All nodes drop an event at about the same time. The one that accepted it announces that, or a fixed substitute.
-    private static func announcesDrop(of stamp: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
+    /// All nodes delete an event at about the same time. The one that accepted it reports that, or a fixed substitute.
+    private static func reportsDeletion(of stamp: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
         let writer = tx.cluster.node(of: stamp.replica)
         return writer == tx.cluster.me
             || !tx.cluster.isPresent(writer) && tx.cluster.presentNodes.min() == tx.cluster.me
+    }
+
+    /// The deleted events that this node has to record in the log. While a member is missing, these are only its own, so that
+    /// an isolated node with a wrong clock cannot delete the events of others.
+    func deletionsToRecord(_ tx: borrowing Transaction) -> [Int] {
+        let isIsolated = tx.cluster.isMemberMissing
+        return deleted.filter { position in
+            guard tx.events.holds(position) else { return false }
+            let stamp = tx.events.stamp(at: position)
+            return isIsolated
+                ? tx.cluster.node(of: stamp.replica) == tx.cluster.me : Self.reportsDeletion(of: stamp, tx)
+        }
     }
 
     /// The backlogs for which publishers are refused until the next sweep.

@@ -8,7 +8,7 @@ extension DataReport {
     /// It changes no file, and may run while a node uses the archive.
     package mutating func addArchive(_ archive: inout some ArchiveFiles) throws(StoreError) {
         for (number, size) in try archive.list().sorted(by: { $0.number < $1.number }) {
-            let file = try Self.inspect(number, size: size, &archive)
+            let file = try inspect(number, size: size, &archive)
             if let problem = file.problem {
                 // A file that a running node has just removed reads as empty.
                 guard try archive.numbers().contains(number) else { continue }
@@ -19,7 +19,7 @@ extension DataReport {
         }
     }
 
-    private static func inspect(_ number: UInt64, size: Int, _ archive: inout some ArchiveFiles) throws(StoreError)
+    private mutating func inspect(_ number: UInt64, size: Int, _ archive: inout some ArchiveFiles) throws(StoreError)
         -> File
     {
         var file = File(name: "history/\(Archive.fileName(number))", size: UInt64(size))
@@ -28,6 +28,7 @@ extension DataReport {
             return file
         }
         file.entries = segment.eventCount
+        missingHistory = missingHistory.subtracting(segment.covered)
         for chunk in segment.blocks.map(\.chunk) + segment.indexChunks {
             let offset = segment.bodyOffset + chunk.lowerBound
             let bytes = try archive.read(number, from: offset, count: chunk.count)

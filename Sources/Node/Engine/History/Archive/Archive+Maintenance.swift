@@ -46,7 +46,7 @@ extension Archive {
 
     // MARK: - Retention
 
-    /// Rewrites a segment that holds a purged or erased event.
+    /// Rewrites a segment that holds an event that was purged, erased, or deleted by a replaced policy.
     private mutating func removeDeleted(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
         let suspects = segments.indices.filter { segments[$0].mayHavePurged || !segments[$0].mayHaveErased.isEmpty }
         for at in suspects.prefix(Self.checksPerStep) {
@@ -56,13 +56,19 @@ extension Archive {
             }
             (segments[at].mayHavePurged, segments[at].mayHaveErased) = (false, [])
         }
+        if suspects.isEmpty { replacedPolicies = [] }
         return !suspects.isEmpty
     }
 
     private mutating func holdsDeleted(_ at: Int, _ files: inout some ArchiveFiles) throws(Failure) -> Bool {
         let rules = context.rules
-        for (kind, address, tally) in segments[at].mayHavePurged ? try topics(of: at, &files) : []
-        where tally.times.lowerBound <= rules.purgeTime(kind, address.span.bytes) { return true }
+        for (kind, address, tally) in segments[at].mayHavePurged ? try topics(of: at, &files) : [] {
+            let (time, wallMs) = (tally.times.lowerBound, tally.wallMs.lowerBound)
+            if time <= rules.purgeTime(kind, address.span.bytes) { return true }
+            for old in replacedPolicies where old.deletes(kind, address.span.bytes, time: time, wallMs: wallMs) {
+                return true
+            }
+        }
         for id in segments[at].mayHaveErased {
             for block in try blocks(for: ArchiveSegment.hash(id), of: at, &files) {
                 let events = try events(inBlock: block, of: at, &files)

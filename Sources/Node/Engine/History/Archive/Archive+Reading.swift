@@ -3,6 +3,9 @@ import JSON
 
 /// Searches, replays and copies. Each is a merge of blocks in stamp order that stops at a limit.
 extension Archive {
+    /// The size of a page of a replay. It is about one block, because live requests wait while the core sends it.
+    static let replayBytes = 48 << 10
+
     private struct Limits {
         var events = Int.max
         /// The size of the events that are returned, and of the data that is read to find them.
@@ -34,9 +37,10 @@ extension Archive {
     ) throws(Failure) -> ArchivePage {
         let time = start?.time ?? 0
         let candidates = segments.indices.filter { segments[$0].times.upperBound >= time }
-        // A page is about one block, because live requests wait while the core sends it.
+
         return try merge(
-            candidates, after: start, isAscending: true, Limits(foundBytes: 48 << 10, readBytes: 4 << 20), &files
+            candidates, after: start, isAscending: true, Limits(foundBytes: Self.replayBytes, readBytes: 4 << 20),
+            &files
         ) {
             (archive, at, files) throws(Failure) in
             guard archive.segments[at].covered.intersects(entries) else { return [] }
@@ -73,6 +77,10 @@ extension Archive {
         var covered = passed.intersection(contents.intact)
         covered.formUnion(found)
         return .copied(covered, events: encoded, hasMore: page.next != nil)
+    }
+
+    private func tolerate(_ failure: Failure) throws(Failure) {
+        guard skipsDamage, case .damaged = failure else { throw failure }
     }
 
     /// All blocks of a segment if one of its addresses matches a filter, and otherwise none.
@@ -124,7 +132,9 @@ extension Archive {
             }
             guard let block else {
                 readBytes += 4_096
-                for block in try select(&self, at, &files) {
+                var blocks = Array(segments[at].blocks.indices)
+                do { blocks = try select(&self, at, &files) } catch { try tolerate(error) }
+                for block in blocks {
                     let times = span(segments[at].blocks[block].times)
                     guard times.upperBound >= first else { continue }
                     queue.insert(
@@ -133,7 +143,9 @@ extension Archive {
                 continue
             }
             readBytes += segments[at].blocks[block].chunk.count
-            for event in try events(inBlock: block, of: at, &files) {
+            var read: [ArchivedEvent] = []
+            do { read = try events(inBlock: block, of: at, &files) } catch { try tolerate(error) }
+            for event in read {
                 if let start, isAscending ? event.stamp <= start : event.stamp >= start { continue }
                 guard isWanted(event), !isDeleted(event), seen.insert(event.name).inserted else { continue }
                 page.events.append(event)

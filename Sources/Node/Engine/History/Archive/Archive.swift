@@ -27,6 +27,10 @@ package struct Archive: Sendable {
     var scrubbed: UInt64 = 0
     var droppedEvents = 0
     var log: [(level: LogLevel, text: String)] = []
+    /// Whether reads skip damaged blocks instead of failing. A node repairs them first; an export cannot.
+    var skipsDamage = false
+    /// Replaced policies, until the events that they had deleted have left the files.
+    var replacedPolicies: [ReplacedPolicies] = []
     private var isOpen = false
     private var hasChanged = false
     private var lastNumber: UInt64 = 0
@@ -141,6 +145,11 @@ package struct Archive: Sendable {
 
     /// Adopts the core's current rules and keys.
     private mutating func use(_ new: ArchiveContext) {
+        if new.rules.policyVersion != context.rules.policyVersion, let newest = contents.newestTime {
+            let cutoffs = context.rules.all.indices.map { cutoff(ofRule: $0) }
+            replacedPolicies.append(ReplacedPolicies(rules: context.rules, cutoffs: cutoffs, newestTime: newest))
+            for at in segments.indices { segments[at].mayHavePurged = true }
+        }
         let old = exchange(&context, with: new).rules
         if let secrets = new.secrets {
             if seal == nil { seal = RecordSeal(secrets) } else { seal?.use(secrets) }
@@ -177,6 +186,23 @@ package struct Archive: Sendable {
         let cutoff = cutoff(ofRule: verdict.rule)
         return event.time <= max(verdict.purged, cutoff.time) || event.wallMs < cutoff.wallMs
             || event.time <= context.rules.lastDeletion && event.time <= context.rules.erased[event.view.id] ?? 0
+            || replacedPolicies.contains { old in
+                event.withAddress { old.deletes($0, $1, time: event.time, wallMs: event.wallMs) }
+            }
+    }
+
+    /// The rules before a change of policies, with their last cutoffs. Events that they had deleted must not reappear under a
+    /// longer limit.
+    struct ReplacedPolicies: Sendable {
+        let rules: RetentionRules
+        let cutoffs: [(time: UInt64, wallMs: UInt64)]
+        /// The hybrid time of the newest archived event at the change.
+        let newestTime: UInt64
+
+        func deletes(_ kind: EventKind, _ address: RawSpan, time: UInt64, wallMs: UInt64) -> Bool {
+            let cutoff = cutoffs[rules.index(kind, address)]
+            return time <= newestTime && (time <= cutoff.time || wallMs < cutoff.wallMs)
+        }
     }
 
     // MARK: - Reading and writing segments

@@ -72,6 +72,17 @@ package struct ArchivedEvent: Sendable {
         append(view.receiver)
     }
 
+    /// A copy of a held event.
+    init?(at position: Int, in engine: borrowing Engine) {
+        let (json, stamp) = (engine.readEvent(at: position) { $0.array }, engine.cluster.log.stamp(at: position))
+        guard let view = EventView(json.span.bytes) else { return nil }
+        (name, time, wallMs) = (engine.entryName(at: position), stamp.time, engine.wallMs(of: stamp))
+        (isCanonical, copies) = (
+            engine.index.isCanonical(position), engine.copies(of: position).map { engine.entryName(at: $0) }
+        )
+        (self.json, self.view) = (json, view)
+    }
+
     /// Decodes one event. Without `hasView`, it parses the JSON, and throws if that is not an event.
     init(_ cursor: inout ByteCursor, _ bytes: RawSpan, hasView: Bool) throws(DecodeError) {
         name = EntryName(log: try cursor.replica(bytes), sequence: try cursor.varint(bytes))

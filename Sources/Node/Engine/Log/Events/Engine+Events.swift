@@ -202,6 +202,11 @@ extension Engine {
         guard let known = index.newest(id, log: cluster.log) else { return nil }
         let isHeld = holds(known)
         let stamp = cluster.log.stamp(at: known)
+        // A deleted event can stay in the log for long. Its id is free again after the deduplication window.
+        if index.isDeleted(known), stamp.milliseconds + EventIndex.sameEventMs < nowMs(reaction) {
+            index.forgetCopies(of: id, through: stamp.time, log: cluster.log)
+            return nil
+        }
         let origin = cluster.membership.member(writer(of: stamp))?.name ?? stamp.replica.description
         // Render the client's event with the stored event's metadata. The result is compared with the stored event, or
         // returned in its place if retention has dropped it.

@@ -76,6 +76,8 @@ extension EntryKind {
     static let chatMessage = EntryKind(rawValue: 4)
     /// A message from one agent to another or to all, as JSON.
     package static let message = EntryKind(rawValue: 8)
+    /// Names events that a retention policy has deleted, as an `EntrySet`. Not visible to clients.
+    static let deletion = EntryKind(rawValue: 12)
 }
 
 package struct EventKinds: OptionSet, Sendable {
