@@ -13,8 +13,8 @@ import pytest
 from callers import secured  # noqa: F401
 from cluster import Cluster, poll
 from durable import data_command, flip
-from history import (MIB, PATIENCE_S, SMALL_LOG, eventually, expect_stored, flood, items, policy_path, publish, segments,
-                     segments_with, set_policy, stored, wait_for_eviction)
+from history import (MIB, PATIENCE_S, SMALL_LOG, create_group, eventually, expect_stored, flood, items, policy_path, publish,
+                     segments, segments_with, set_policy, stored, wait_for_eviction)
 from readers import FORMS, Reader, open_reader, post_all
 from test_data_commands import succeeded
 from test_stream import bus, ids, topic
@@ -104,6 +104,16 @@ def test_the_cursor_of_an_archived_event_resumes_after_it(archiving, form):
     expect_replay(archiving, on, cursor, sent[299:], form)
 
 
+def test_a_replay_includes_pending_events_that_are_never_archived(archiving):
+    on = topic()
+    set_policy(archiving, on, until_acknowledged=True)
+    create_group(archiving, f"{on}-workers", on)
+    cursor, jobs = cursor_now(archiving, on), publish(archiving, on, 40)
+    flood(archiving)
+    expect_replay(archiving, on, cursor, jobs + publish(archiving, on, 5))
+    call(archiving, "DELETE", f"/api/groups/{on}-workers")
+
+
 def test_an_archived_event_is_found_by_id_and_is_unchanged(archiving):
     sent = post_all(archiving, [bus(topic(), data={"n": n, "text": "Grüße"}, custom=[n]) for n in range(20)])
     sent.append(archiving.emit({"type": "ready", "scope": "ui.x", "trace_id": "t", "agent_id": "ada", "payload": {}}))
@@ -142,6 +152,7 @@ def test_chat_history_and_statements_reach_beyond_the_reserve(archiving):
     # Each page of a chat has the oldest message first, and the pages go back in time.
     pages = archiving.pages("/api/chats/plans/messages?limit=25", headers={"Hypha-Agent": "ada"})
     assert [message["id"] for page in pages[::-1] for message in page] == chat
+    call(archiving, "POST", f"/api/chats/plans/messages/{chat[0]}/read", None, "ada")
     assert [entry["amount"] for entry in items(archiving, "/api/accounts/ada/statement?limit=70")] == amounts
 
 
@@ -270,6 +281,7 @@ def test_damage_without_a_peer_is_a_gap_and_spares_the_other_blocks(make_cluster
     node.end()
     [victim] = segments_with(node.data, sent[50])
     flip(victim, victim.read_bytes().index(sent[50].encode()), 0)
+    exported = data_command("export", node.data, "--topic", "orders")
     cluster.start()
     poll(lambda: not exists(node, f"/api/events/{sent[50]}"), PATIENCE_S, "the damaged event is gone")
     left = poll(lambda: stored(node, "orders"), PATIENCE_S, "the node lists the other events")
@@ -279,6 +291,19 @@ def test_damage_without_a_peer_is_a_gap_and_spares_the_other_blocks(make_cluster
     with resume("stream", node, "orders", cursor) as (reader, notice):
         assert notice["recovered"] is False and notice["gaps"]
         assert read_ids(reader, len(left)) == left
+    assert exported.returncode == 1
+    assert_exports(exported.stdout.splitlines(), left)
+
+
+def test_a_check_warns_of_a_missing_segment(make_cluster):
+    node = make_cluster(1, durable=True, extra=SMALL_LOG).start()[0]
+    # The write-ahead log must have dropped the oldest entries too.
+    first = publish(node, "orders", 4_000)[0]
+    wait_for_eviction(node)
+    node.end()
+    assert "lacks" not in data_command("check", node.data).stderr
+    segments_with(node.data, first)[0].unlink()
+    assert "lacks" in data_command("check", node.data).stderr
 
 
 # The size limit

@@ -262,6 +262,48 @@ def test_max_age_deletes_old_events_unless_they_are_pending(world, durable):
     assert sorted(consume(node, "builders", "app.jobs", 5)) == sorted(jobs)
 
 
+def test_deleted_events_stay_deleted_under_a_longer_policy(world):
+    """Some are only in the archive, some only in the log, and some were dropped from a backlog."""
+    [node] = world.launch("a", *SMALL_LOG, durable=True)
+    set_policy(node, "app.>", max_age_ms=10 * MINUTE * 1_000, when_full="drop")
+    create_group(node, "builders", "app.jobs")
+    publish(node, "app.logs", 5)
+    world.elapse(6 * MINUTE)
+    younger = publish(node, "app.logs", 5)
+    publish(node, "app.jobs", 5)
+    flood(node)
+    world.elapse(5 * MINUTE)
+    expect_stored(node, "app.logs", younger)
+    set_policy(node, "app.logs", max_age_ms=DAY * 1_000)
+    assert stored(node, "app.logs") == younger
+
+    publish(node, "app.jobs", 5)
+    world.elapse(11 * MINUTE)
+    eventually(lambda: call(node, "GET", "/api/groups/builders")["dropped"], 10, "all jobs are dropped")
+    set_policy(node, "app.>", max_age_ms=DAY * 1_000)
+    poll(lambda: not segments_with(node.data, '"app.jobs"'), PATIENCE_S, "the archive is rewritten")
+    node.kill()
+    node.start()
+    expect_stored(node, "app.logs", younger)
+    assert stored(node, "app.jobs") == []
+    fresh = publish(node, "app.jobs", 1)
+    assert consume(node, "builders", "app.jobs", 1) == fresh
+
+
+def test_the_id_of_a_deleted_event_is_a_duplicate_for_ten_minutes(world, tmp_path):
+    [node], file = world.launch("a", durable=True), tmp_path / "export.ndjson"
+    sent = publish(node, "orders", 3)
+    file.write_text(data_command("export", node.data).stdout)
+    set_policy(node, "orders", max_age_ms=1_000)
+    expect_stored(node, "orders", [])
+    call(node, "DELETE", policy_path("orders"))
+    early = data_command("import", file, "--node", node.url)
+    assert early.returncode == 1 and "ten minutes" in early.stderr, early
+    world.elapse(11 * MINUTE)
+    assert data_command("import", file, "--node", node.url).returncode == 0
+    assert stored(node, "orders") == sent
+
+
 def test_max_bytes_limits_all_topics_of_a_policy_together(three):
     prefix, other = topic(), topic()
     set_policy(three[0], f"{prefix}.*", max_bytes=44_000)

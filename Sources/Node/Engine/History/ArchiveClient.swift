@@ -47,6 +47,8 @@ struct ArchiveClient: Sendable {
     var isAwaited = false
     var copying = HistoryCopying()
     var reads = 0, failedReads = 0
+    /// `ArchiveContext.duplicates`, and the version of the index that they were read from.
+    var duplicates: (version: Int, all: [EntryName: ArchiveContext.Duplicate]) = (0, [:])
 
     /// No event in the archive has a later hybrid time.
     var newestTime: UInt64 { contents.map { $0.newestTime ?? 0 } ?? .max }
@@ -77,6 +79,15 @@ extension Engine {
         history.archive?.jobs[ticket] = purpose
         var context = ArchiveContext(limitBytes: settings.archiveBytes)
         (context.rules, context.usage, context.secrets) = (history.rules, history.usage, settings.secrets)
+        if history.archive?.duplicates.version != index.lateDuplicatesVersion {
+            var all: [EntryName: ArchiveContext.Duplicate] = [:]
+            for (copy, original) in index.lateDuplicates where min(copy, original) >= cluster.log.remembered {
+                guard let id = index.id(at: copy) else { continue }
+                all[entryName(at: copy)] = ArchiveContext.Duplicate(id: id, original: entryName(at: original))
+            }
+            history.archive?.duplicates = (index.lateDuplicatesVersion, all)
+        }
+        context.duplicates = history.archive?.duplicates.all ?? [:]
         if cluster.trustsClock, !isStale, !isCatchingUp { context.nowMs = nowMs(reaction) }
         reaction.effects.append(.archive(ArchiveJob(ticket: ticket, work, context)))
         return ticket

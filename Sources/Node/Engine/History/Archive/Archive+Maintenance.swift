@@ -46,7 +46,7 @@ extension Archive {
 
     // MARK: - Retention
 
-    /// Rewrites a segment that holds an event that was purged, erased, or deleted by a replaced policy.
+    /// Rewrites a segment that holds an event that was purged, erased, deleted by a replaced policy, or found to be a duplicate.
     private mutating func removeDeleted(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
         let suspects = segments.indices.filter { segments[$0].mayHavePurged || !segments[$0].mayHaveErased.isEmpty }
         for at in suspects.prefix(Self.checksPerStep) {
@@ -72,7 +72,11 @@ extension Archive {
         for id in segments[at].mayHaveErased {
             for block in try blocks(for: ArchiveSegment.hash(id), of: at, &files) {
                 let events = try events(inBlock: block, of: at, &files)
-                if events.contains(where: { $0.time <= rules.erased[$0.view.id] ?? 0 }) { return true }
+                if events.contains(where: {
+                    $0.time <= rules.erased[$0.view.id] ?? 0 || context.duplicates[$0.name] != nil
+                }) {
+                    return true
+                }
             }
         }
         return false

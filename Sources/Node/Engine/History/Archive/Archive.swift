@@ -150,6 +150,13 @@ package struct Archive: Sendable {
             replacedPolicies.append(ReplacedPolicies(rules: context.rules, cutoffs: cutoffs, newestTime: newest))
             for at in segments.indices { segments[at].mayHavePurged = true }
         }
+        if new.duplicates != context.duplicates {
+            let added = new.duplicates.filter { context.duplicates[$0.key] == nil }
+            for at in segments.indices {
+                let held = added.filter { segments[at].covered.contains($0.key.log, $0.key.sequence) }
+                segments[at].mayHaveErased += held.map(\.value.id).sorted()
+            }
+        }
         let old = exchange(&context, with: new).rules
         if let secrets = new.secrets {
             if seal == nil { seal = RecordSeal(secrets) } else { seal?.use(secrets) }
@@ -236,9 +243,18 @@ package struct Archive: Sendable {
     mutating func events(inBlock block: Int, of at: Int, _ files: inout some ArchiveFiles) throws(Failure)
         -> [ArchivedEvent]
     {
-        try read(segments[at].blocks[block].chunk, of: at, &files) { (bytes) throws(DecodeError) in
+        let events = try read(segments[at].blocks[block].chunk, of: at, &files) { (bytes) throws(DecodeError) in
             try ArchivedEvent.decodeAll(bytes, hasView: true)
         }
+        return demotingDuplicates(events)
+    }
+
+    private func demotingDuplicates(_ events: consuming [ArchivedEvent]) -> [ArchivedEvent] {
+        guard !context.duplicates.isEmpty else { return events }
+        for at in events.indices {
+            if let duplicate = context.duplicates[events[at].name] { events[at].demote(below: duplicate.original) }
+        }
+        return events
     }
 
     mutating func topics(of at: Int, _ files: inout some ArchiveFiles) throws(Failure) -> [ArchiveSegment.Topic] {
@@ -261,7 +277,9 @@ package struct Archive: Sendable {
         for segment in segments where segment.covered.intersects(new) { new = new.subtracting(segment.covered) }
         guard !new.isEmpty else { return }
         let events: [ArchivedEvent]
-        do { events = try ArchivedEvent.decodeAll(encoded, hasView: false) } catch { throw .malformed(error) }
+        do { events = demotingDuplicates(try ArchivedEvent.decodeAll(encoded, hasView: false)) } catch {
+            throw .malformed(error)
+        }
         try write(events.filter { new.contains($0.name.log, $0.name.sequence) }, covering: new, &files)
     }
 

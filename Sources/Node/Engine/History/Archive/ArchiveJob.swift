@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import JSON
 
 /// The files of an archive. Each is a segment, identified by its number, and never changes once it is written.
 package protocol ArchiveFiles {
@@ -69,6 +70,14 @@ package struct ArchiveJob: Sendable {
 
 /// The node's state that decides which events the archive may show and keep.
 package struct ArchiveContext: Sendable {
+    struct Duplicate: Equatable, Sendable {
+        let id: UUID
+        /// The canonical copy.
+        let original: EntryName
+    }
+
+    /// Events that may have been archived as canonical before a copy with a lower stamp was known.
+    var duplicates: [EntryName: Duplicate] = [:]
     var rules = RetentionRules()
     /// By rule; empty if unknown.
     var usage: [RuleUsage] = []

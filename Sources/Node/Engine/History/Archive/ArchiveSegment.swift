@@ -61,7 +61,7 @@ struct ArchiveSegment: Sendable {
     var isDamaged = false
     /// By rule; nil until the topics were read under the current policies.
     var tallies: [Int: TopicTally]?
-    /// Whether the segment may hold purged events, and the erased ids that it may hold.
+    /// Whether the segment may hold purged events, and the ids that it may hold which were erased or found to be duplicates.
     var mayHavePurged = false
     var mayHaveErased: [UUID] = []
 

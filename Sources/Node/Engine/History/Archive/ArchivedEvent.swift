@@ -17,8 +17,8 @@ package struct ArchivedEvent: Sendable {
     package let name: EntryName
     package let time: UInt64
     let wallMs: UInt64
-    let isCanonical: Bool
-    let copies: [EntryName]
+    private(set) var isCanonical: Bool
+    private(set) var copies: [EntryName]
     package let json: [UInt8]
     package let view: EventView
 
@@ -119,6 +119,12 @@ package struct ArchivedEvent: Sendable {
         var (cursor, events) = (ByteCursor(encoded.span.bytes), [ArchivedEvent]())
         while cursor.remaining > 0 { events.append(try ArchivedEvent(&cursor, encoded.span.bytes, hasView: hasView)) }
         return events
+    }
+
+    /// Marks the event as a duplicate of another entry.
+    mutating func demote(below original: EntryName) {
+        isCanonical = false
+        if !copies.contains(original) { copies.insert(original, at: 0) }
     }
 
     func withAddress<Result>(_ body: (EventKind, RawSpan) -> Result) -> Result {

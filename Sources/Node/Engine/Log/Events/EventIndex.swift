@@ -88,6 +88,10 @@ package struct EventIndex: Sendable {
     private var addresses = Addresses()
     /// Whether any event has ever had a duplicate.
     private(set) var hasCopies = false
+    /// Duplicates that an archive may hold as canonical, because their canonical copy, the value, was not known at the time.
+    private(set) var lateDuplicates: [Int: Int] = [:]
+    /// Increases when `lateDuplicates` changes.
+    private(set) var lateDuplicatesVersion = 0
     /// The number of canonical events that are still in the log.
     private(set) var eventCount = 0
     /// The first position whose entry is still in the log. Earlier records keep only the ids.
@@ -191,11 +195,16 @@ package struct EventIndex: Sendable {
         for key in sorted {
             if let opening = first, key.stamp.milliseconds <= opening.stamp.milliseconds + Self.sameEventMs {
                 members.append(key.position)
+                if self[key.position].isCanonical || self[key.position].json == Self.notHeld {
+                    lateDuplicates[key.position] = opening.position
+                    lateDuplicatesVersion += 1
+                }
                 set(key.position, canonical: false, &outcome)
             } else {
                 if members.contains(new) { outcome.sibling = sibling(of: new, among: members, log) }
                 first = key
                 members = [key.position]
+                if lateDuplicates.removeValue(forKey: key.position) != nil { lateDuplicatesVersion += 1 }
                 set(key.position, canonical: true, &outcome)
             }
         }
@@ -286,6 +295,10 @@ package struct EventIndex: Sendable {
             }
         }
         records.drop(before: remembered)
+        if !lateDuplicates.isEmpty, lateDuplicates.contains(where: { min($0.key, $0.value) < remembered }) {
+            lateDuplicates = lateDuplicates.filter { min($0.key, $0.value) >= remembered }
+            lateDuplicatesVersion += 1
+        }
         chains.drop(before: records.start)
         larger?.drop(before: records.start)
     }
