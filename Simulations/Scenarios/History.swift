@@ -176,9 +176,13 @@ struct ErasedEverywhere: Scenario {
             }
             try cluster.expectChat([chat[1]], "an erased chat message is not listed")
             try cluster.expectWaitingMail([mail[1]], "an erased message leaves its mailbox")
+            try expectNoFile(with: stamps, in: cluster)
         }
+    }
+
+    private func expectNoFile(with stamps: [[UInt8]], in cluster: Cluster) throws(Violation) {
         try cluster.run(milliseconds: 5_000)
-        for node in cluster.nodes {
+        for node in cluster.running {
             for (number, bytes) in node.disk!.archive.segments.sorted(by: { $0.key < $1.key }) {
                 for stamp in stamps
                 where bytes.indices.contains(where: { bytes[$0] == stamp[0] && bytes[$0...].starts(with: stamp) }) {

@@ -202,12 +202,7 @@ def test_a_cached_response_is_paid_for_once(cluster, gateway, first, tmp_path):
     assert ask_for(other, "1") == said and len(first.seen) == 2
     assert ask_for(other, "2") == said and len(first.seen) == 4, "an attempt after a failure asks anew"
     client = openai.OpenAI(base_url=other.url + "/v1", api_key="hypha:ada", default_headers={"Hypha-Cache": "60"})
-    kept = {entry["key"] for entry in cluster[2].get("/api/context/answers").json()}
-    assert ask(client) == said[0] and len(first.seen) == 5
-    # The gateway stores a response after it has returned it.
-    poll(lambda: all({entry["key"] for entry in node.get("/api/context/answers").json()} > kept for node in cluster), 5,
-         "the cluster keeps it")
-    assert [ask(client) for _ in range(4)] == [said[0]] * 4 and len(first.seen) == 5
+    assert [ask(client) for _ in range(5)] == [said[0]] * 5 and len(first.seen) == 5
     other.stop()
 
 

@@ -74,24 +74,26 @@ struct ModelCall {
             return sink.end(true)
         }
         var pieces: [UInt8] = []
-        func keep(_ body: [UInt8], isStream: Bool) {
+        // Caches the response before `finish` completes it, because the client may repeat the request at once.
+        func keep(_ body: [UInt8], isStream: Bool, finish: () -> Void) {
             let answer = KeptAnswers.Answer(isStream: isStream, body: body)
             if asker.cacheSeconds > 0 { gateway.answers.keep(answer, to: question, forSeconds: asker.cacheSeconds) }
+            finish()
             gateway.answers.keepForTask(answer, to: question)
         }
         var call = self
         call.sink = AnswerSink(
             answer: { status, body in
-                sink.answer(status, body)
-                if status == 200 { keep(body, isStream: false) }
+                guard status == 200 else { return sink.answer(status, body) }
+                keep(body, isStream: false) { sink.answer(status, body) }
             }, begin: sink.begin,
             piece: { piece in
                 sink.piece(piece)
                 pieces += piece
             },
             end: { isComplete in
-                sink.end(isComplete)
-                if isComplete { keep(pieces, isStream: true) }
+                guard isComplete else { return sink.end(false) }
+                keep(pieces, isStream: true) { sink.end(true) }
             }, isCancelled: sink.isCancelled)
         call.ask()
     }
