@@ -35,7 +35,8 @@ private struct ArchiveWorld {
         for (at, number) in numbers.enumerated() {
             let data = String(repeating: "x", count: bytes)
             let json = Array(
-                #"{"id":"\#(Self.id(number))","topic":"jobs","type":"t","source":"s","data":"\#(data)","timestamp":"2026-01-01T00:00:00.000Z"}"#.utf8)
+                #"{"id":"\#(Self.id(number).text)","topic":"jobs","type":"t","source":"s","data":"\#(data)","timestamp":"2026-01-01T00:00:00.000Z"}"#
+                    .utf8)
             ArchivedEvent.encode(
                 EntryName(log: log, sequence: UInt64(at + 1)), time: number, wallMs: 1, isCanonical: true, copies: [],
                 json: json.span.bytes, into: &encoded)
