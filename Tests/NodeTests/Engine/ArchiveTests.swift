@@ -61,11 +61,15 @@ private struct ArchiveWorld {
 
 @Suite("The archive")
 struct ArchiveTests {
-    @Test("A replay merges overlapping segments in stamp order, also after a restart")
-    func replay() {
+    @Test("A replay merges overlapping segments in stamp order, also after a restart", arguments: [1, 700, 5_000])
+    func replay(bytes: Int) {
         var world = ArchiveWorld()
-        for log in UInt64(1)...3 {
-            world.store(Array(stride(from: log, through: 900, by: 3)), of: ReplicaID(log), bytes: 700)
+        // Thirty segments, of which each three overlap.
+        for at in UInt64(0)..<30 {
+            let start = at / 3 * 90
+            world.store(
+                Array(stride(from: start + at % 3 + 1, through: start + 90, by: 3)), of: ReplicaID(at + 1), bytes: bytes
+            )
         }
         #expect(world.replay() == Array(1...900))
         world.archive = Archive()

@@ -5,6 +5,7 @@ import JSON
 extension Archive {
     /// The size of a page of a replay. It is about one block, because live requests wait while the core sends it.
     static let replayBytes = 48 << 10
+    private static let segmentsPerReplay = 8
 
     private struct Limits {
         var events = Int.max
@@ -36,14 +37,23 @@ extension Archive {
         _ entries: EntrySet, _ filters: [Filter], after start: HybridTimestamp?, _ files: inout some ArchiveFiles
     ) throws(Failure) -> ArchivePage {
         let time = start?.time ?? 0
-        let candidates = segments.indices.filter { segments[$0].times.upperBound >= time }
-
-        return try merge(
+        // Consider only the next few segments, so that a page costs the same in a large archive. They have all events before `end`.
+        var (candidates, end) = ([Int](), UInt64?.none)
+        for at in segments.indices {
+            let times = segments[at].times
+            guard times.upperBound >= time, segments[at].covered.intersects(entries) else { continue }
+            guard candidates.count < Self.segmentsPerReplay || times.lowerBound <= time + 1 else {
+                end = times.lowerBound
+                break
+            }
+            candidates.append(at)
+        }
+        var page = try merge(
             candidates, after: start, isAscending: true, Limits(foundBytes: Self.replayBytes, readBytes: 4 << 20),
             &files
         ) {
             (archive, at, files) throws(Failure) in
-            guard archive.segments[at].covered.intersects(entries) else { return [] }
+
             // A replay that is already inside a segment has consulted its topics before.
             guard archive.segments[at].times.lowerBound >= time else {
                 return Array(archive.segments[at].blocks.indices)
@@ -52,6 +62,10 @@ extension Archive {
         } isWanted: { event in
             entries.contains(event.name.log, event.name.sequence) && filters.contains { event.matches(.filter($0)) }
         }
+        guard let end, page.next?.time ?? .max >= end else { return page }
+        page.events.removeAll { $0.time >= end }
+        page.next = HybridTimestamp(time: end - 1, replica: ReplicaID(.max))
+        return page
     }
 
     /// Reads the oldest of the entries that a peer lacks. Each copy starts at the beginning, because this archive may
