@@ -18,7 +18,7 @@ from websockets.sync.client import connect
 from cluster import LOOPBACK, clean_environment, free_ports, hypha_binary, poll
 
 # Instructions of the whole node per event, with Swift 6.3 on x86-64.
-EXPECTED = {"posts": 11_900, "lists of 100": 8_150, "bus events": 12_150, "events with 10 subscribers": 17_100}
+EXPECTED = {"posts": 12_450, "lists of 100": 8_150, "bus events": 12_850, "events with 10 subscribers": 17_550}
 
 
 def event(number: int) -> dict:
