@@ -133,11 +133,9 @@ private struct Importer {
     private mutating func post(_ list: [Pending]) async throws {
         let body = list.count == 1 ? list[0].event : JSONValue.array(list.map { $0.event })
         let response = try await client.send(Client.Request(.post, "/api/events", body: body, retry: .idempotent))
-        var statuses = [Int(response.status)]
-        if list.count > 1 {
-            statuses = (try response.json().elements ?? []).map { $0["status"]?.wholeNumber == 201 ? 201 : 200 }
-        }
-        let duplicates = zip(list, statuses).filter { $1 != 201 }.map { $0.0 }
+        var isCreated = [response.status == 201]
+        if list.count > 1 { isCreated = (try response.json().elements ?? []).map { $0["status"]?.wholeNumber == 201 } }
+        let duplicates = zip(list, isCreated).filter { !$1 }.map { $0.0 }
         let stored = try await Self.storedIDs(among: duplicates.map { $0.id }, client)
         events += list.count - duplicates.count
         for pending in duplicates {

@@ -66,7 +66,8 @@ extension Engine {
                 end.advance(entry.replica, to: min(entry.sequence, archivedHead(of: entry.replica)))
             }
             let entries = EntrySet(after: resume.covered, through: end)
-            resume.replay = ArchiveReplay(end: end, entries: entries, inMemory: limitedEvents(among: entries, filters))
+            resume.replay = ArchiveReplay(
+                end: end, entries: entries, inMemory: possiblyUnarchivedEvents(among: entries, filters))
         }
         guard let replay = resume.replay else { return true }
         history.archive?.reads += 1
@@ -75,8 +76,9 @@ extension Engine {
         return true
     }
 
-    /// The held events among some entries that may match a filter, and whose policy has limits, the newest first.
-    private func limitedEvents(among entries: EntrySet, _ filters: [Filter]) -> [StampOrder.Key] {
+    /// Finds the events for `ArchiveReplay.inMemory`, newest first. Only an event whose policy has limits can be in memory
+    /// and missing from the archive.
+    private func possiblyUnarchivedEvents(among entries: EntrySet, _ filters: [Filter]) -> [StampOrder.Key] {
         var cache = AddressCache<Bool>()
         let positions = index.positions(from: 0, wanting: filters)
         meter.charge(steps: positions.count)
@@ -102,7 +104,7 @@ extension Engine {
             page.events.removeAll { $0.stamp > key.stamp }
             page.next = key.stamp
         }
-        // An event that both have is sent once, because sending it advances the cursor.
+        // The page may now have an event twice. It is sent once, because the first copy advances the cursor.
         if !added.isEmpty { page.events = (page.events + added).sorted(by: ArchivedEvent.isOrdered) }
     }
 
@@ -151,7 +153,7 @@ extension Engine {
             let isKnown =
                 resume.covered[event.name.log] >= event.name.sequence
                 || event.copies.contains { resume.covered[$0.log] >= $0.sequence }
-                || !replay.duplicates.isEmpty && replay.duplicates.contains(event.name)
+                || replay.duplicates.contains(event.name)
                 || hasSeenCopy(of: event, resume)
             guard !isKnown, mayRead(event.view, json.span.bytes, for: state.caller),
                 history.rules.lastDeletion < event.time

@@ -42,7 +42,7 @@ package struct TopicPattern: Equatable, Sendable {
     private let addresses: [AddressPattern?]
     private let startsWithWildcard: Bool
 
-    /// Whether a topic starts with `hypha.`.
+    /// Whether a topic starts with `hypha.`. It runs for every bus event, so it compares "hyph" and "a." as integers.
     @inline(__always) static func isSystem(_ topic: RawSpan) -> Bool {
         topic.byteCount >= 6 && topic.unsafeLoadUnaligned(as: UInt32.self) == UInt32(0x6879_7068).bigEndian
             && topic.unsafeLoadUnaligned(fromByteOffset: 4, as: UInt16.self) == UInt16(0x612e).bigEndian

@@ -1,6 +1,5 @@
 import CLISupport
 import Commands
-
 import Engine
 import Glibc
 import Gossip

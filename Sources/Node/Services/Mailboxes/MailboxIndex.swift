@@ -35,7 +35,7 @@ struct MailboxIndex: Sendable {
 
     /// The number of open mailboxes, among those whose documents have been loaded.
     private(set) var openCount = 0
-    /// The number of messages in memory, by type.
+    /// The number of messages by type. Those that have left memory are included until `uncountRemoved` runs.
     private(set) var byType = Array(repeating: 0, count: MessageType.allCases.count)
     /// Messages that were not indexed because `maximumAgents` was reached.
     private(set) var unfiled = 0

@@ -37,7 +37,8 @@ extension Archive {
         _ entries: EntrySet, _ filters: [Filter], after start: HybridTimestamp?, _ files: inout some ArchiveFiles
     ) throws(Failure) -> ArchivePage {
         let time = start?.time ?? 0
-        // Consider only the next few segments, so that a page costs the same in a large archive. They have all events before `end`.
+        // Merge only the next few segments, to keep pages cheap in a large archive. The first omitted segment starts at
+        // `end`, so the page must stop before that time.
         var (candidates, end) = ([Int](), UInt64?.none)
         for at in segments.indices {
             let times = segments[at].times
@@ -53,7 +54,6 @@ extension Archive {
             &files
         ) {
             (archive, at, files) throws(Failure) in
-
             // A replay that is already inside a segment has consulted its topics before.
             guard archive.segments[at].times.lowerBound >= time else {
                 return Array(archive.segments[at].blocks.indices)

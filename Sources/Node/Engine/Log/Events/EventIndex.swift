@@ -88,7 +88,8 @@ package struct EventIndex: Sendable {
     private var addresses = Addresses()
     /// Whether any event has ever had a duplicate.
     private(set) var hasCopies = false
-    /// Duplicates that an archive may hold as canonical, because their canonical copy, the value, was not known at the time.
+    /// Maps the position of a duplicate to that of its canonical copy, if the copy arrived later. An archive may still hold
+    /// such a duplicate as canonical.
     private(set) var lateDuplicates: [Int: Int] = [:]
     /// Increases when `lateDuplicates` changes.
     private(set) var lateDuplicatesVersion = 0
