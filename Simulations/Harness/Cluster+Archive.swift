@@ -58,6 +58,7 @@ extension Cluster {
         (files.freeBytes, files.failurePercent) = (.max, 0)
         node.disk!.archive = files
         statistics.add(.archiveJobs)
+        if case .backlog = result.outcome { statistics.add(.backlogPages) }
         if case .failed = result.outcome { statistics.add(.archiveFailures) }
         return result
     }
@@ -66,10 +67,12 @@ extension Cluster {
 extension ArchiveJob {
     var summary: String {
         switch work {
-        case .store(_, let events): "job \(ticket), store \(events.count) B"
+        case .store(_, _, let events): "job \(ticket), store \(events.count) B"
         case .search: "job \(ticket), search"
         case .replay: "job \(ticket), replay"
         case .copy: "job \(ticket), copy for a peer"
+        case .backlog: "job \(ticket), read a backlog"
+        case .confirm: "job \(ticket), confirm"
         case .maintain(let scrubs): "job \(ticket), \(scrubs ? "scrub" : "maintain")"
         }
     }
@@ -80,7 +83,9 @@ extension ArchiveResult {
         switch outcome {
         case .stored: "job \(ticket) has stored its events"
         case .page(let page): "job \(ticket) has found \(page.events.count) events"
-        case .copied(_, let events, _): "job \(ticket) has copied \(events.count) B"
+        case .copied(_, _, let events, _): "job \(ticket) has copied \(events.count) B"
+        case .backlog(let page): "job \(ticket) has found \(page.events.count) pending events"
+        case .confirmed(let entries): "job \(ticket) has confirmed \(entries.count) events"
         case .maintained(let hasMore): "job \(ticket) is done\(hasMore ? ", more work remains" : "")"
         case .failed(let reason): "job \(ticket) has failed: \(reason)"
         }

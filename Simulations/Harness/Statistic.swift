@@ -30,6 +30,7 @@ enum Statistic: String, CaseIterable, Sendable {
     case lostFiles = "files lost"
     case archiveJobs = "archive jobs"
     case archiveFailures = "archive jobs that failed"
+    case backlogPages = "pages of backlogs read from archives"
     case wipedDisks = "disks wiped"
     case staleDisks = "machines set back to a stale disk"
     case restoredDisks = "disks restored from a copy"

@@ -62,6 +62,81 @@ struct DurablePinnedBacklog: Scenario {
     func run(_ cluster: Cluster) throws(Violation) { try PinnedBacklog().run(cluster) }
 }
 
+/// A backlog outgrows the memory while a flood fills the archives. Consumers come and go, archives fail, and nodes lose power or a
+/// segment. In the end, a node that has joined later delivers the rest alone.
+struct SpilledBacklog: Scenario {
+    static let name = "spilled-backlog"
+    static let invariant =
+        "Every job of a backlog in the archive is delivered, and a finished one is not delivered again."
+
+    private static let policies = ["{}", #"{"until_acknowledged":true}"#, #"{"max_age_ms":1000}"#]
+
+    func options(_ rng: inout SeededRandom) -> Options {
+        var options = Options.history(&rng)
+        (options.size, options.disks, options.archiveBytes) = (4, Options.allDisks(4), 384 << 10)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        for node in 0..<3 { cluster.start(node) }
+        try cluster.settle()
+        let policy = Array(Self.policies[Int(cluster.seed % 3)].utf8)
+        try cluster.expect(200..<201, "an operator can set a policy", .put("/api/retention/tasks.%3E"), policy, at: 0)
+        try cluster.createGroup()
+        var waiting: Set<String> = []
+        for round in 0..<6 {
+            for node in 0..<3 where cluster.faults.below(3) == 0 {
+                cluster.inject(
+                    DiskFault.flakyArchive(percent: cluster.faults.below(50), ms: 3_000), cluster.nodes[node])
+            }
+            for number in 0..<240 {
+                let (key, isJob) = (EventKey(&cluster.faults), number % 4 == 0)
+                cluster.publish(key, isJob ? "tasks.build" : "news", "started", at: Int(cluster.faults.below(3)))
+                if isJob { waiting.insert(key.text) }
+                try cluster.run(milliseconds: cluster.faults.below(20))
+            }
+            try cluster.settle()
+            if round % 2 == 1 { try finish(40, of: &waiting, at: Int(cluster.faults.below(3)), in: cluster) }
+            cluster.losePower(round == 2 ? [0, 1, 2] : [Int(cluster.faults.below(3))], downMs: 500)
+            try cluster.settle()
+        }
+        cluster.crash(0)
+        cluster.nodes[0].disk!.archive.loseFile()
+        cluster.start(0)
+        cluster.start(3)
+        try cluster.settle()
+        try finish(40, of: &waiting, at: 3, in: cluster)
+        try cluster.run(milliseconds: 15_000)
+        for node in 0..<3 { cluster.leave(node) }
+        try cluster.run(milliseconds: 15_000)
+        try cluster.drainJobs(waiting.sorted(), by: cluster.openConsumer(at: 3), "a job waits until it is finished")
+    }
+
+    /// Acknowledges some of the waiting jobs, and disconnects with others in flight.
+    private func finish(_ count: Int, of waiting: inout Set<String>, at node: Int, in cluster: Cluster)
+        throws(Violation)
+    {
+        let (consumer, end, deadline) = (
+            cluster.openConsumer(at: node), waiting.count - count, cluster.now + 15_000_000
+        )
+        while waiting.count > end {
+            guard cluster.now < deadline else {
+                throw Violation("a backlog is delivered", "node \(node) has stopped with \(waiting.count) jobs left")
+            }
+            try cluster.run(milliseconds: 20)
+            for job in consumer.takeJobs().prefix(waiting.count - end) {
+                guard waiting.remove(job.id) != nil else {
+                    throw Violation("a finished job is not delivered again", "\(job.id) at node \(node)")
+                }
+                cluster.settleJob(job.id, by: consumer)
+            }
+        }
+        try cluster.run(milliseconds: 500)
+        cluster.closeSocket(consumer)
+        try cluster.settle()
+    }
+}
+
 /// Nodes lose power while their slow and failing archives store, merge and purge events.
 struct RetentionPowerCuts: Scenario {
     static let name = "retention-power-cuts"

@@ -156,6 +156,7 @@ enum Scenarios {
         DurablePinnedBacklog.self,
         RetentionPowerCuts.self,
         ArchiveRepair.self,
+        SpilledBacklog.self,
         ErasedEverywhere.self,
         RandomRun.self,
     ]

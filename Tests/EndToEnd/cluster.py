@@ -267,12 +267,12 @@ class Cluster:
         ]
         Cluster.live.append(self)
 
-    def add(self, data: Path | None = None) -> Node:
+    def add(self, data: Path | None = None, extra: tuple[str, ...] = ()) -> Node:
         """Adds a node on the loopback that has the others as seeds. The caller starts it."""
         join = [node.gossip_address for node in self.nodes]
         name = f"n{len(self.nodes) + 1}"
         self.nodes.append(Node(name, LOOPBACK, free_ports(1), free_ports(1), join, self.profile, self.directory,
-                               self.extra, data=data))
+                               (*self.extra, *extra), data=data))
         return self.nodes[-1]
 
     def __getitem__(self, index: int) -> Node:

@@ -25,9 +25,16 @@ def announced_drops(node, kind: str, name: str) -> int:
     return sum(one["count"] for one in announcements(node, "events.dropped") if (one["kind"], one["name"]) == (kind, name))
 
 
+def wait_for_acks(node, group: str):
+    """A stream's events are acknowledged once they have left the node, which can be after the client has read them."""
+    eventually(lambda: node.metric("hypha_group_held"), 0, f"the consumer of {group} has acknowledged its events")
+
+
 def consume(node, group: str, on: str, count: int) -> list[str]:
     with join_group(node, group, on) as stream:
-        return [stream.event()["id"] for _ in range(count)]
+        received = [stream.event()["id"] for _ in range(count)]
+        wait_for_acks(node, group)
+        return received
 
 
 def take_mail(node, agent: str) -> list:
@@ -144,10 +151,10 @@ def test_a_deleted_value_is_imported_from_a_backup(make_cluster, tmp_path):
 # Full backlogs
 
 
-def publish_until_refused(node, on: str) -> tuple[list[str], dict]:
+def publish_until_refused(node, on: str, most: int = 2_000) -> tuple[list[str], dict]:
     """Returns the ids of the accepted events, and the body of the 507."""
     accepted = []
-    for _ in range(2_000):
+    for _ in range(most):
         reply = respond(node, "POST", "/api/events", bus(on, data="x" * 8_000))
         if reply.status_code == 507:
             return accepted, reply.json()
@@ -159,7 +166,7 @@ def publish_until_refused(node, on: str) -> tuple[list[str], dict]:
 @with_and_without_data
 @pytest.mark.parametrize("policy", [None, {"max_bytes": 100_000}], ids=["memory limit", "max_bytes"])
 def test_a_full_group_refuses_only_its_topic_until_it_has_caught_up(make_cluster, policy, durable):
-    node = make_cluster(1, durable=durable, extra=SMALL_LOG).start()[0]
+    node = make_cluster(1, durable=durable, extra=(*SMALL_LOG, "--history-bytes", "2MiB") if durable else SMALL_LOG).start()[0]
     if policy:
         set_policy(node, "jobs", **policy)
     create_group(node, "builders", "jobs")

@@ -22,7 +22,7 @@ package struct Settled: Mergeable, Hashable, Sendable {
 
     /// The sorted ranges of sequence numbers that the queue group has neither tried to deliver nor skipped. The last
     /// one extends to `UInt64.max`.
-    private var unreached: [ClosedRange<UInt64>] = [1...(.max)]
+    package private(set) var unreached: [ClosedRange<UInt64>] = [1...(.max)]
     /// The entries whose delivery has been attempted but is not finished, sorted by sequence number.
     package private(set) var open: [Open] = []
 

@@ -62,8 +62,14 @@ package enum Occurrence: Sendable {
     case stored(DocumentKind, Name)
     /// The log has a block to evict (`RetentionView.evictableBlock`).
     case evictionDue
-    /// A retention policy, a purge or an erasure has deleted events in memory.
+    /// A retention policy has deleted events in memory, or there is a new purge or erasure.
     case eventsDeleted
+    /// The result of `RetentionView.readBacklog`.
+    case backlogRead(BacklogPage, for: BacklogReader)
+    /// The result of `RetentionView.confirmArchived`.
+    case archiveConfirmed(EntrySet)
+    /// This node's archive has removed purged or erased events from spilled backlogs.
+    case backlogsDropped([BacklogDrop])
     /// A cluster key was added or removed.
     case keysChanged
     /// Clients of other nodes started or stopped consuming queue groups (`Presence.takeChanges`).

@@ -163,6 +163,7 @@ package struct Engine: ~Copyable, Sendable {
         readRemovals()
         readRetentionRules()
         history.archive?.copying.restart()
+        history.hasHolds = false
         notifications.addEverything()
     }
 

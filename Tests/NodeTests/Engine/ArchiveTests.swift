@@ -81,7 +81,7 @@ struct ArchiveTests {
         var world = ArchiveWorld()
         world.store(Array(1...300), of: ReplicaID(1), bytes: 700)
         for number in [UInt64(1), 150, 300, 301] {
-            let query = ArchiveQuery(.id(ArchiveWorld.id(number)), before: nil, most: 5)
+            let query = ArchiveQuery(.ids([ArchiveWorld.id(number)]), before: nil, most: 5)
             guard case .page(let page) = world.perform(.search(query)) else {
                 Issue.record("the search has failed")
                 return

@@ -101,11 +101,11 @@ struct GroupDeciderTests {
         it.now = Instant(milliseconds: 2_070)
         #expect(it.assigned(it.feed(.tick)) == ["1@3 to ada/1"])
         let end = it.feed(.received(.nack(entry(1), attempt: 0, delayMs: 0), from: ada))
-        #expect(end == [.exhausted(entry(1), position: 1, attempt: 3)])
+        #expect(end == [.exhausted(entry(1), attempt: 3)])
         // The event cannot be dead-lettered at this point.
         it.feed(.received(.nack(entry(1), attempt: 0, delayMs: 1_000), from: ada))
         it.now = Instant(milliseconds: 3_070)
-        #expect(it.feed(.tick) == [.exhausted(entry(1), position: 1, attempt: 3)])
+        #expect(it.feed(.tick) == [.exhausted(entry(1), attempt: 3)])
         it.feed(.void(entry(1)))
         #expect(it.decider.items.isEmpty)
         #expect(it.decider.isSettled(entry(1)))

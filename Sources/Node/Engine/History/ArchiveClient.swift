@@ -13,6 +13,8 @@ struct ArchiveClient: Sendable {
         case search(ArchiveQuery, rulesVersion: Int)
         case replay(SessionID)
         case copy(for: ReplicaID, request: UInt64)
+        case backlog(BacklogReader)
+        case confirm
     }
 
     /// The result of a search, which waits for its request to run again.
@@ -79,6 +81,8 @@ extension Engine {
         history.archive?.jobs[ticket] = purpose
         var context = ArchiveContext(limitBytes: settings.archiveBytes)
         (context.rules, context.usage, context.secrets) = (history.rules, history.usage, settings.secrets)
+        context.declarations = declarations
+        (context.holds, context.activeLogs) = (history.hasHolds ? history.holds : nil, Set(nonEmptyLogs))
         if history.archive?.duplicates.version != index.lateDuplicatesVersion {
             var all: [EntryName: ArchiveContext.Duplicate] = [:]
             for (copy, original) in index.lateDuplicates where min(copy, original) >= cluster.log.remembered {
@@ -151,6 +155,7 @@ extension Engine {
         guard let purpose = history.archive?.jobs.removeValue(forKey: result.ticket) else { return }
         for (level, text) in result.log { reaction.log(level, text) }
         if let contents = result.contents { adopt(contents, now: reaction.now) }
+        if !result.drops.isEmpty { notifications.occurrences.append(.backlogsDropped(result.drops)) }
         var failure: String?
         if case .failed(let reason) = result.outcome { failure = reason }
         let retry = reaction.now.advanced(milliseconds: ArchiveClient.retryMs)
@@ -175,9 +180,19 @@ extension Engine {
         case .search(let query, let version): answer(query, result.outcome, rulesVersion: version, now: reaction.now)
         case .replay(let session): replayed(result, to: session, &reaction)
         case .copy(let peer, let request): sendCopy(result.outcome, to: peer, request: request, &reaction)
+        case .backlog(let reader):
+            var page = BacklogPage()
+            if case .backlog(let found) = result.outcome { page = found }
+            finishBacklogRead(page, for: reader)
+        case .confirm:
+            var entries = EntrySet()
+            if case .confirmed(let found) = result.outcome { entries = found }
+            notifications.occurrences.append(.archiveConfirmed(entries))
         }
-        if failure != nil, case .search = purpose { history.archive?.failedReads += 1 }
-        if failure != nil, case .replay = purpose { history.archive?.failedReads += 1 }
+        switch purpose {
+        case .search, .replay, .backlog, .confirm: if failure != nil { history.archive?.failedReads += 1 }
+        case .store, .storeCopy, .maintain, .copy: break
+        }
         if history.archive?.jobs.count == ArchiveClient.maximumReads - 1 { notifications.wakeups.append(.archive) }
     }
 
@@ -243,6 +258,9 @@ extension Engine {
         out.gauge(
             "archive_missing_entries", "Entries that this node has neither in memory nor on its disk.",
             missingHistory.count)
+        out.gauge(
+            "archive_missing_pending_entries", "Missing entries that may be pending events of a queue group.",
+            unreadableEntries(among: spilledEntries).count)
         out.counter("archive_reads_total", "Searches and replay steps in the history on the disk.", archive.reads)
         out.counter("archive_read_failures_total", "Reads of the history on the disk that failed.", archive.failedReads)
         out.counter("archive_damaged_total", "Damaged files of history that were found.", contents.damagedSegments)

@@ -156,8 +156,7 @@ extension Engine {
                 || replay.duplicates.contains(event.name)
                 || hasSeenCopy(of: event, resume)
             guard !isKnown, mayRead(event.view, json.span.bytes, for: state.caller),
-                history.rules.lastDeletion < event.time
-                    || event.withAddress({ history.rules.deletionTime(event.view.id, $0, $1) }) < event.time
+                !history.rules.isErased(event)
             else { continue }
             resume.covered.advance(event.name.log, to: event.name.sequence)
             if !event.copies.isEmpty, replay.duplicates.count < ArchiveReplay.maximumDuplicates {

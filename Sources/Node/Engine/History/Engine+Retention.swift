@@ -7,6 +7,11 @@ extension Engine {
     /// Whether the entry at a position is in memory, and not deleted.
     @inline(__always) func holds(_ position: Int) -> Bool { cluster.log.holds(position) && !index.isDeleted(position) }
 
+    /// The logs that have entries, except those that have ended and left the memory.
+    var nonEmptyLogs: [ReplicaID] {
+        (0..<cluster.log.slotCount).filter { cluster.log.head(of: $0) > 0 }.map { cluster.log.replica(in: $0) }
+    }
+
     /// Calls `body` with the kind and address of a held event, without parsing it. Nil for any other entry.
     @inline(__always) func withAddress<Result>(at position: Int, _ body: (EventKind, RawSpan) -> Result) -> Result? {
         guard holds(position), index.jsonOffset(at: position) != nil else { return nil }
@@ -124,6 +129,9 @@ extension Engine {
             deleted += index.positions(of: id).filter { cluster.log.record(at: $0).time <= time }
         }
         delete(deleted.sorted(), freesIDs: true)
+        if deleted.isEmpty, history.rules.purged != old.purged || history.rules.erased != old.erased {
+            note(.eventsDeleted)
+        }
     }
 
     // MARK: - Backpressure

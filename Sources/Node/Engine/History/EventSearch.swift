@@ -4,7 +4,7 @@ import JSON
 
 /// An index lookup that narrows a search for events.
 package enum SearchKey: Hashable, Sendable {
-    case id(UUID)
+    case ids(Set<UUID>)
     /// A scope, topic, receiver or chat, as canonical text.
     case address(EventKind, [UInt8])
     /// A trace id or correlation id, as canonical text.
@@ -13,7 +13,7 @@ package enum SearchKey: Hashable, Sendable {
 
     func matches(_ view: EventView, _ json: RawSpan) -> Bool {
         switch self {
-        case .id(let id): view.id == id
+        case .ids(let ids): ids.contains(view.id)
         case .address(let kind, let text): view.kind == kind && json.extracting(view.address).isEqual(to: text)
         case .trace(let text): json.extracting(view.traceOrCorrelation).isEqual(to: text)
         case .filter(let filter): filter.matches(view, json)
@@ -93,7 +93,7 @@ extension Transaction {
         if let position = events.position(of: id), events.holds(position) {
             return events.isReadable(position, for: caller) ? FoundEvent(at: position, events) : nil
         }
-        return try search(.id(id), before: nil, most: 1).events.first
+        return try search(.ids([id]), before: nil, most: 1).events.first
     }
 
     /// Whether the archive may have events from a hybrid time on.
@@ -155,7 +155,7 @@ extension Engine {
     /// The positions of the canonical events that may match a key.
     private func candidates(for key: SearchKey) -> [Int] {
         switch key {
-        case .id(let id): return index.positions(of: id).filter(index.isCanonical)
+        case .ids(let ids): return ids.sorted().flatMap(index.positions(of:)).filter(index.isCanonical)
         case .address(let kind, let text): return index.candidates(kind, address: text.span.bytes)
         case .trace(let text): return index.candidates(trace: text.span.bytes)
         case .filter(let filter):

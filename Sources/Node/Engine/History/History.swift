@@ -18,6 +18,10 @@ struct History: Sendable {
     /// By `EventKind`: increases whenever events stop being readable in memory.
     var removals = [Int](repeating: 0, count: EventKind.allCases.count)
     var refused = 0
+    /// By queue group. Without an archive, only those with spilled events.
+    var holds: [String: BacklogHold] = [:]
+    /// False from a change of the whole state until the queue groups have renewed `holds`.
+    var hasHolds = false
     /// Nil for a node without an archive.
     var archive: ArchiveClient?
 }

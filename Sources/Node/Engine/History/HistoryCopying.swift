@@ -12,6 +12,7 @@ import JSON
 /// | kind | 1 | 0: request; 1: a page, and more follow; 2: the last page; 3: the peer cannot respond now |
 /// | number | varint | of the request |
 /// | entries | `EntrySet` | those that are wanted, or that the page accounts for |
+/// | dropped | `EntrySet` | further entries, of which the size limit has left only the held events |
 /// | events | the rest | `ArchivedEvent`s without views |
 struct HistoryCopying: Sendable {
     fileprivate enum Kind: UInt8 { case request, page, lastPage, busy }
@@ -82,7 +83,8 @@ extension Engine {
     }
 
     private mutating func sendHistory(
-        _ kind: HistoryCopying.Kind, _ request: UInt64, _ entries: EntrySet = EntrySet(), events: [UInt8] = [],
+        _ kind: HistoryCopying.Kind, _ request: UInt64, _ entries: EntrySet = EntrySet(),
+        dropped: EntrySet = EntrySet(), events: [UInt8] = [],
         to peer: ReplicaID, _ reaction: inout Reaction
     ) {
         _ = cluster.send(HistoryCopying.frame, to: peer, now: reaction.now, into: &clusterEffects, &reaction.bytes) {
@@ -90,6 +92,7 @@ extension Engine {
             out.append(kind.rawValue)
             out.append(varint: request)
             entries.encode(into: &out)
+            dropped.encode(into: &out)
             out += events
         }
     }
@@ -99,6 +102,7 @@ extension Engine {
         var cursor = ByteCursor(bytes)
         guard let kind = HistoryCopying.Kind(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "kind") }
         let (request, entries) = (try cursor.varint(bytes), try EntrySet(&cursor, bytes))
+        let dropped = try EntrySet(&cursor, bytes)
         guard kind != .request else {
             guard history.archive?.acceptsReads == true else {
                 return sendHistory(history.archive == nil ? .lastPage : .busy, request, to: peer, &reaction)
@@ -110,24 +114,29 @@ extension Engine {
         guard kind != .busy else {
             return history.archive!.copying.due = reaction.now.advanced(milliseconds: ArchiveClient.retryMs)
         }
-        let new = entries.intersection(missingHistory)
+        // Another peer may still have the dropped entries. But a group needs its spilled ones accounted for, in order to pass them.
+        let spilled = dropped.intersection(spilledEntries)
+        var offered = entries
+        offered.formUnion(spilled)
+        let new = offered.intersection(missingHistory)
         history.archive?.copying.peer = nil
         if kind == .lastPage || new.isEmpty { history.archive?.copying.exhausted.insert(peer) }
         history.archive?.copying.due = new.isEmpty ? reaction.now : nil
         guard !new.isEmpty else { return }
         history.archive?.copying.isStoring = true
         submit(
-            .store(new, events: bytes.extracting(cursor.offset..<cursor.end).array),
+            .store(new, dropped: spilled, events: bytes.extracting(cursor.offset..<cursor.end).array),
             for: .storeCopy(entries: new.count), &reaction)
     }
 
     mutating func sendCopy(
         _ outcome: ArchiveResult.Outcome, to peer: ReplicaID, request: UInt64, _ reaction: inout Reaction
     ) {
-        guard case .copied(let entries, let events, let hasMore) = outcome else {
+        guard case .copied(let entries, let dropped, let events, let hasMore) = outcome else {
             return sendHistory(.busy, request, to: peer, &reaction)
         }
-        sendHistory(hasMore ? .page : .lastPage, request, entries, events: events, to: peer, &reaction)
+        sendHistory(
+            hasMore ? .page : .lastPage, request, entries, dropped: dropped, events: events, to: peer, &reaction)
     }
 
     /// Continues after a page was stored. `entries` is nil if that has failed.

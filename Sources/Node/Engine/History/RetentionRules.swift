@@ -104,4 +104,9 @@ package struct RetentionRules: Sendable {
     func deletionTime(_ id: UUID, _ kind: EventKind, _ address: RawSpan) -> UInt64 {
         max(erased[id] ?? 0, purgeTime(kind, address))
     }
+
+    /// Whether an event was purged or erased.
+    package func isErased(_ event: ArchivedEvent) -> Bool {
+        event.time <= lastDeletion && event.time <= event.withAddress { deletionTime(event.view.id, $0, $1) }
+    }
 }

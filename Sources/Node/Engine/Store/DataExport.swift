@@ -146,7 +146,7 @@ private struct ArchiveScan {
         for _ in 0..<Self.attempts {
             listed = try files.numbers()
             archive = Archive()
-            archive.skipsDamage = true
+            archive.isExporting = true
             // The first job reads the summaries.
             let job = ArchiveJob(ticket: 0, .replay(EntrySet(), [], after: nil), context)
             let outcome = archive.perform(job, &files).outcome

@@ -129,13 +129,13 @@ package struct Connections: ~Copyable, EngineView {
         _ fields: (inout [UInt8]) -> Void = { _ in }
     ) { engine.send(type, to: session, ref: ref, name: name, &reaction, fields) }
 
-    /// Sends `{"type":"event",…,"data":…}` with the event at a position, which the session must be allowed to read.
+    /// Sends `{"type":"event",…,"data":…}` with an event, which the session must be allowed to read.
     /// `fields` appends further fields, each with a leading comma.
-    package mutating func send(eventAt position: Int, to session: SessionID, _ fields: (inout [UInt8]) -> Void) {
+    package mutating func send(_ event: FoundEvent, to session: SessionID, _ fields: (inout [UInt8]) -> Void) {
         engine.send("event", to: session, ref: nil, name: "message", &reaction) { out in
             fields(&out)
             out.append(constant: ",\"data\":")
-            _ = engine.readEvent(at: position, for: engine.caller(of: session)) { out.append(copying: $0) }
+            _ = LogReader(scope: scope).read(event, for: engine.caller(of: session)) { out.append(copying: $0) }
         }
     }
 

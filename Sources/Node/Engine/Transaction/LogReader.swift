@@ -31,6 +31,11 @@ package struct LogReader: ~Copyable, EngineView {
 
     package func isReadable(_ position: Int, for reader: Caller) -> Bool { engine.isReadable(position, for: reader) }
 
+    package func isReadable(_ event: FoundEvent, for reader: Caller) -> Bool {
+        if case .memory(let position) = event.source { return isReadable(position, for: reader) }
+        return read(event, for: reader) { _ in true } ?? false
+    }
+
     package func mayRead(_ event: EventView, _ json: RawSpan, for reader: Caller) -> Bool {
         engine.mayRead(event, json, for: reader)
     }
@@ -140,16 +145,16 @@ package struct LogReader: ~Copyable, EngineView {
     }
 
     /// The logs from which this node has applied at least one entry.
-    package var nonEmptyLogs: [ReplicaID] {
-        (0..<engine.cluster.log.slotCount).filter { engine.cluster.log.head(of: $0) > 0 }
-            .map { engine.cluster.log.replica(in: $0) }
-    }
+    package var nonEmptyLogs: [ReplicaID] { engine.nonEmptyLogs }
 
     /// Whether a log has ended for good.
     package func isRetired(_ log: ReplicaID) -> Bool { engine.cluster.log.isRetired(log) }
 
-    /// Whether a log has ended, and retention has dropped all its entries.
-    package func isFreed(_ log: ReplicaID) -> Bool { engine.cluster.log.isFreed(log) }
+    /// Whether a log has ended, retention has dropped all its entries, and no queue group has spilled any.
+    package func isFreed(_ log: ReplicaID) -> Bool {
+        engine.cluster.log.isFreed(log) && engine.history.hasHolds
+            && engine.history.holds.values.allSatisfy { $0.spilled[log] == 0 }
+    }
 
     package var hasFreedLogs: Bool { engine.cluster.log.hasFreedLogs }
 

@@ -56,6 +56,37 @@ package struct RetentionView: ~Copyable, EngineView {
         (engine.history.backlogs, engine.history.usage) = (backlogs, usage)
     }
 
+    // MARK: - Backlogs in the archive
+
+    /// Sets or removes a queue group's hold.
+    package func setHold(_ hold: BacklogHold?, of group: String) { engine.history.holds[group] = hold }
+
+    /// Declares that the holds of all queue groups are set. Until then, the archive applies no policy.
+    package func confirmHolds() { engine.history.hasHolds = true }
+
+    /// The size of the events that each queue group holds in this node's archive, by rule. It lags by about a second.
+    package var heldBytes: [String: [Int: Int]] { engine.history.archive?.contents?.heldBytes ?? [:] }
+
+    /// Whether this node has all of these entries, in its log or in its archive.
+    package func hasAll(_ entries: EntrySet) -> Bool { engine.unreadableEntries(among: entries).isEmpty }
+
+    /// Starts reading a page with the oldest of these entries. The result is an `Occurrence.backlogRead`.
+    package func readBacklog(_ entries: EntrySet, for reader: BacklogReader) {
+        engine.readBacklog(entries, for: reader, &reaction)
+    }
+
+    /// Brings a peer's page up to date with this node's events in memory, purges and erasures.
+    package func complete(_ page: inout BacklogPage, _ filter: Filter) { engine.complete(&page, filter) }
+
+    /// Starts checking which events the archive holds. The result is an `Occurrence.archiveConfirmed`. Call it only if the node has an
+    /// archive.
+    package func confirmArchived(_ entries: EntrySet) { engine.submit(.confirm(entries), for: .confirm, &reaction) }
+
+    /// A copy of an event in memory.
+    package func copy(at position: Int) -> ArchivedEvent? { ArchivedEvent(at: position, in: engine) }
+
+    // MARK: - Reporting
+
     /// Counts a refusal, and returns its error.
     package func refusal(_ message: String) -> NodeError {
         engine.history.refused += 1

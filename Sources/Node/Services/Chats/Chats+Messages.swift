@@ -183,7 +183,7 @@ extension Chats {
     private func archivedStamp(of id: UUID, in chat: Int, _ tx: borrowing Transaction) throws(NodeError)
         -> HybridTimestamp?
     {
-        guard let event = try tx.archived(ArchiveQuery(.id(id), before: nil, most: 1)).events.first,
+        guard let event = try tx.archived(ArchiveQuery(.ids([id]), before: nil, most: 1)).events.first,
             event.view.kind == .chat,
             event.json[event.view.address].elementsEqual(index.id(of: chat).canonical)
         else { return nil }

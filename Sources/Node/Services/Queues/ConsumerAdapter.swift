@@ -18,6 +18,8 @@ package struct AssignedEvent: Sendable {
     package let group: String
     package let key: EntryKey
     package let id: UUID
+    /// Set if this node may not have the event in memory (`Transaction.event(_:orCopy:)`).
+    package let copy: ArchivedEvent?
     /// The number of this delivery attempt.
     package let attempt: UInt32
     package let session: SessionID

@@ -53,13 +53,14 @@ extension GroupDecider {
             if mine[key.log]?.settle(key.sequence) == true { dirty.insert(key.log) }
             return
         }
+        let start = passedStart(of: key)
         revoke(key, into: &effects)
         remove(key)
         if item.wasTried {
             mine[key.log]?.settle(key.sequence)
         } else {
             adopt(key.log)
-            mine[key.log, default: Settled()].pass(key.sequence, from: first(of: key.log))
+            mine[key.log, default: Settled()].pass(key.sequence, from: start)
         }
         dirty.insert(key.log)
         acked.remove(key)
@@ -87,7 +88,7 @@ extension GroupDecider {
             if item.isAssigned(at: node) { release(key) } else { revoke(key, into: &effects) }
             if item.attempt % Self.takeoverStep >= options.maxAttempts {
                 items[key]?.state = .exhausted
-                return effects.append(.exhausted(key, position: item.position, attempt: item.attempt))
+                return effects.append(.exhausted(key, attempt: item.attempt))
             }
         case .exhausted: guard delayMs > 0 else { return }
         }
@@ -118,7 +119,7 @@ extension GroupDecider {
             case .delayed:
                 items[first.key]?.state = .waiting
                 retry(first.key)
-            case .exhausted: effects.append(.exhausted(first.key, position: item.position, attempt: item.attempt))
+            case .exhausted: effects.append(.exhausted(first.key, attempt: item.attempt))
             case .waiting, .assigned: break
             }
         }

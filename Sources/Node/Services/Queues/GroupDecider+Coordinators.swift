@@ -93,7 +93,8 @@ extension GroupDecider {
     /// Records in this node's progress that it has made this delivery attempt for an entry.
     mutating func note(_ key: EntryKey, _ attempt: UInt32) {
         adopt(key.log)
-        mine[key.log, default: Settled()].tried(key.sequence, attempt: attempt, from: first(of: key.log))
+        let start = passedStart(of: key)
+        mine[key.log, default: Settled()].tried(key.sequence, attempt: attempt, from: start)
         dirty.insert(key.log)
     }
 
@@ -134,6 +135,10 @@ extension GroupDecider {
         // Remove dropped entries from the queue. If one were found again and kept its old position, it could be
         // delivered before an earlier entry of its log, which would then wrongly count as settled.
         if freshCount < freshBefore { fresh = fresh.filter { items[$0] != nil } }
+        // An item of a page must not settle an earlier entry that another node has handed out since.
+        if let theirs = others[log], spilled[log] > 0, coordinator(ofLog: log) == view.me {
+            mine[log, default: Settled()].merge(theirs.untried)
+        }
         var lowest: UInt64?
         for entry in (mine[log]?.open ?? []) + (others[log]?.open ?? []) {
             let key = EntryKey(log: log, sequence: entry.sequence)

@@ -61,6 +61,8 @@ struct GroupDecider: Sendable {
     enum Input {
         /// An entry that belongs to the group is at this log position.
         case found(EntryKey, position: Int, affinity: Affinity = .none)
+        /// A page of spilled entries: those that it covers, and the group's events among them.
+        case paged(EntrySet, [(event: ArchivedEvent, affinity: Affinity)])
         /// Record this entry as done without delivering it: it does not belong to the group, or has become a dead
         /// letter.
         case void(EntryKey)
@@ -83,7 +85,7 @@ struct GroupDecider: Sendable {
         case send(ReplicaID, GroupMessage)
         /// All attempts have failed. The caller responds with `void` once the dead letter is written, or with a delayed
         /// `nack` if it cannot be written now.
-        case exhausted(EntryKey, position: Int, attempt: UInt32)
+        case exhausted(EntryKey, attempt: UInt32)
         /// Scan the log from this entry for events that were not handed out.
         case look(EntryKey)
     }
@@ -95,9 +97,16 @@ struct GroupDecider: Sendable {
         case exhausted
     }
 
+    enum Source: Sendable {
+        case log(position: Int)
+        /// The event came in a page, which has no other event of the group between the sequence number `start` and this one, except
+        /// earlier items.
+        case page(ArchivedEvent, start: UInt64)
+    }
+
     /// A log entry that this node coordinates and that still has to be delivered or acknowledged.
     struct Item: Sendable {
-        let position: Int
+        let source: Source
         let affinity: Affinity
         var attempt: UInt32
         var state = State.waiting
@@ -107,6 +116,9 @@ struct GroupDecider: Sendable {
         var wasTried: Bool
         /// Whether this attempt was sent again over a new link.
         var wasResent = false
+
+        var position: Int? { if case .log(let position) = source { position } else { nil } }
+        var event: ArchivedEvent? { if case .page(let event, _) = source { event } else { nil } }
 
         func isAssigned(at node: ReplicaID) -> Bool {
             if case .assigned(let consumer) = state { consumer.node == node } else { false }
@@ -154,8 +166,9 @@ struct GroupDecider: Sendable {
     /// also contain keys that have since been removed from `items`.
     var freshCount = 0
     var fresh = ChunkedQueue<EntryKey>()
-    /// Items to retry, sorted by descending log position so that the oldest can be popped from the end.
-    var retries: [(position: Int, key: EntryKey)] = []
+    /// Items to retry, sorted by descending `order` so that the oldest can be popped from the end. That is the log position,
+    /// or a negative number for an event from a page.
+    var retries: [(order: Int, key: EntryKey)] = []
     var delayed: [(due: Instant, key: EntryKey)] = []
     var deadlines = ChunkedQueue<AckDeadline>()
     /// The consumers in the whole cluster, sorted by id.
@@ -166,6 +179,10 @@ struct GroupDecider: Sendable {
     /// The group's starting point: the version vector of its creating node at that time. There are several if the group
     /// was created on both sides of a partition.
     var creatorVectors: [VersionVector] = []
+    /// Entries up to this vector are *spilled*: they may be missing from memory, and are found only in pages.
+    var spilled = VersionVector()
+    /// The last item of the latest page that was never handed out.
+    var lastPaged: EntryKey?
     /// This node's progress in each log.
     var mine: [ReplicaID: Settled] = [:]
     /// The stored progress of other nodes, by log and node. `others` holds their merged progress for each log.
@@ -200,7 +217,8 @@ struct GroupDecider: Sendable {
     /// Processes one input. Call `handOut` after each batch of inputs.
     mutating func handle(_ input: Input, now: Instant, into effects: inout [Effect]) {
         switch input {
-        case .found(let key, let position, let affinity): find(key, position, affinity)
+        case .found(let key, let position, let affinity): find(key, .log(position: position), affinity)
+        case .paged(let covered, let events): receivePage(covered, events, into: &effects)
         case .void(let key): finish(key, into: &effects)
 
         case .joined(let consumer, let limit): join(consumer, limit)
@@ -240,24 +258,25 @@ struct GroupDecider: Sendable {
             takeBack(key, from: node, delayMs: delayMs, now: now, into: &effects)
         // These are addressed to a consumer's node, not to a coordinator.
         case .assign, .revoke: break
+        case .event, .read, .page: break
         }
     }
 
     // MARK: - Finding
 
-    private mutating func find(_ key: EntryKey, _ position: Int, _ affinity: Affinity) {
+    mutating func find(_ key: EntryKey, _ source: Source, _ affinity: Affinity) {
         guard items[key] == nil, !isSettled(key) else { return }
         guard let known = attempt(of: key) else {
             guard coordinator(ofLog: key.log) == view.me else { return }
             let attempt = key.log == view.log ? 0 : takeoverBase(of: key.log, after: 0)
-            items[key] = Item(position: position, affinity: affinity, attempt: attempt, wasTried: false)
+            items[key] = Item(source: source, affinity: affinity, attempt: attempt, wasTried: false)
             freshCount += 1
             fresh.append(key)
             return
         }
         guard coordinator(of: key) == view.me else { return }
         let attempt = takeoverBase(of: key.log, after: known)
-        items[key] = Item(position: position, affinity: affinity, attempt: attempt, wasTried: true)
+        items[key] = Item(source: source, affinity: affinity, attempt: attempt, wasTried: true)
         note(key, attempt)
         isUrgent = true
         counters.takenOver += 1
@@ -345,8 +364,9 @@ struct GroupDecider: Sendable {
 
     /// Queues an item for its next attempt. The oldest goes first, to preserve log order as far as possible.
     mutating func retry(_ key: EntryKey) {
-        guard let position = items[key]?.position else { return }
-        retries.insert((position, key), at: retries.partitionPoint { $0.position <= position })
+        guard let item = items[key] else { return }
+        let order = item.position ?? Int.min + Int((item.event?.time ?? 0) >> 1)
+        retries.insert((order, key), at: retries.partitionPoint { $0.order <= order })
     }
 
     /// The entry to hand out next. Entries that are no longer wanted are settled and skipped.
@@ -367,7 +387,7 @@ struct GroupDecider: Sendable {
         _ key: EntryKey, wasTried: Bool, _ isWanted: (Int) -> Bool, into effects: inout [Effect]
     ) -> Bool {
         guard let item = items[key], item.state == .waiting, item.wasTried == wasTried else { return false }
-        if isWanted(item.position), !acked.contains(key) { return true }
+        if item.position.map(isWanted) ?? true, !acked.contains(key) { return true }
         finish(key, into: &effects)
         return false
     }

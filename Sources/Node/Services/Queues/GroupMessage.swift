@@ -9,6 +9,8 @@ package struct EntryKey: Hashable, Comparable, BitwiseCopyable, Sendable {
 
     package init(log: ReplicaID, sequence: UInt64) { (self.log, self.sequence) = (log, sequence) }
 
+    package init(_ name: EntryName) { self.init(log: name.log, sequence: name.sequence) }
+
     package static func < (a: Self, b: Self) -> Bool { (a.log, a.sequence) < (b.log, b.sequence) }
 }
 
@@ -26,6 +28,12 @@ enum GroupMessage: Equatable, Sendable {
     case nack(EntryKey, attempt: UInt32, delayMs: UInt64)
     /// To the consumer's node: the event is no longer assigned to its consumer.
     case revoke(EntryKey, attempt: UInt32)
+    /// To the consumer's node, before an `assign`: the event itself, because that node may not have it in memory.
+    case event(ArchivedEvent)
+    /// To a node with an archive: respond with a `page` of these entries. `filter` is the hash of the group's filter, which can
+    /// differ between nodes after a partition.
+    case read(EntrySet, filter: UInt64)
+    case page(BacklogPage, filter: UInt64)
 }
 
 extension Frame.FrameType {
@@ -34,11 +42,13 @@ extension Frame.FrameType {
     /// | field | bytes | |
     /// |---|---|---|
     /// | group | varint length and UTF-8 | |
-    /// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke |
-    /// | log, sequence | 8, varint | not in 3 |
-    /// | attempt | varint | not in 3 and 4 |
+    /// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke, 7 event, 8 read, 9 page |
+    /// | log, sequence | 8, varint | in 1, 2, 4, 5 and 6 |
+    /// | attempt | varint | in 1, 2, 5 and 6 |
     /// | session | varint | in 1, 2 and 3 |
     /// | rest | varint | 1: deadline in ms; 2: whether the session is gone; 3: room; 5: delay in ms |
+    /// | filter | 8 | in 8 and 9 |
+    /// | contents | | 7: an `ArchivedEvent`; 8: an `EntrySet`; 9: a `BacklogPage` |
     package static let groups = Frame.FrameType(rawValue: 17)
 }
 
@@ -66,6 +76,17 @@ extension GroupMessage {
         case .ack(let key): head(4, key)
         case .nack(let key, let attempt, let delayMs): head(5, key, UInt64(attempt), delayMs)
         case .revoke(let key, let attempt): head(6, key, UInt64(attempt))
+        case .event(let event):
+            out.append(7)
+            event.encode(into: &out)
+        case .read(let entries, let filter):
+            out.append(8)
+            out.append(littleEndian: filter)
+            entries.encode(into: &out)
+        case .page(let page, let filter):
+            out.append(9)
+            out.append(littleEndian: filter)
+            page.encode(into: &out)
         }
     }
 
@@ -74,9 +95,18 @@ extension GroupMessage {
     ) throws(DecodeError) -> (group: String, GroupMessage) {
         let group = try cursor.text(bytes, limit: GroupName.maximumBytes)
         let type = try cursor.u8(bytes)
-        if type == 3 {
+        switch type {
+        case 3:
             let session = SessionID(try cursor.varint(bytes))
             return (group, .free(session, room: try cursor.count(bytes, limit: GroupOptions.maximumInFlight)))
+        case 7: return (group, .event(try ArchivedEvent(&cursor, bytes)))
+        case 8:
+            let filter = try cursor.u64(bytes)
+            return (group, .read(try EntrySet(&cursor, bytes), filter: filter))
+        case 9:
+            let filter = try cursor.u64(bytes)
+            return (group, .page(try BacklogPage(&cursor, bytes), filter: filter))
+        default: break
         }
         let replica = try cursor.replica(bytes)
         let sequence = try cursor.varint(bytes)

@@ -30,6 +30,10 @@ struct QueueGroup: Sendable {
     /// Events that are assigned to local consumers but not sent yet, for example because this node has not replicated
     /// them.
     var undelivered: [EntryKey] = []
+    /// The events in `undelivered` that their coordinators have sent along.
+    var received: [EntryKey: ArchivedEvent] = [:]
+    /// Nil if this node has no spilled entries to read.
+    var paging: BacklogPaging?
     /// The earliest time for the next progress write.
     var mayWrite = Instant(microseconds: 0)
     /// For temporary groups: the time since which the group has had no consumer on any node.
@@ -58,12 +62,15 @@ struct QueueGroup: Sendable {
         return decider.isUrgent ? Instant(microseconds: 0) : mayWrite
     }
 
+    /// Whether more entries from memory can be buffered. Spilled entries are older, and go first.
+    var acceptsEntries: Bool { decider.hasCapacity && paging?.isUnavailable != false }
+
     /// Whether there is a backlog to scan, and capacity for more entries.
-    var isScanning: Bool { backlog != nil && decider.hasCapacity }
+    var isScanning: Bool { backlog != nil && acceptsEntries }
 
     /// The time of the group's next work; may be in the past.
     func wake(now: Instant) -> Instant? {
-        let scanDue = isScanning ? now.advanced(milliseconds: 1) : nil
+        let scanDue = Instant.earliest(isScanning ? now.advanced(milliseconds: 1) : nil, paging?.due)
         return .earliest(.earliest(writeDue, scanDue), .earliest(decider.wake, consumers.wake))
     }
 }

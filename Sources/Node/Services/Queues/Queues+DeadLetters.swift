@@ -8,21 +8,21 @@ extension Queues {
     /// Publishes a dead letter for an event, and settles the event. A failed dead letter does not produce another one,
     /// because groups that consume each other's dead letters would loop forever.
     mutating func deadLetter(
-        _ key: EntryKey, at position: Int, _ attempt: UInt32, of name: String, _ tx: inout Transaction
+        _ key: EntryKey, _ attempt: UInt32, of name: String, _ tx: inout Transaction
     ) {
-        guard let options = groups[name]?.options, tx.events.position(of: key) != nil,
-            let id = tx.events.index.id(at: position)
+        guard let options = groups[name]?.options,
+            let (failed, id) = tx.event(key, orCopy: groups[name]?.decider.items[key]?.event)
         else { return decide(name, .void(key), &tx) }
         guard !tx.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &tx) }
         let topic = options.deadLetterTopic.canonical
         let seed = Array("\(name)\0\(id.text)".utf8)
         // The id is deterministic, so if two nodes publish this dead letter, the copies are deduplicated.
         var letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
-        var isDone = Self.isDeadLetter(at: position, on: nil, tx)
+        var isDone = Self.isDeadLetter(failed, on: nil, tx)
         if !isDone, let known = tx.events.position(of: letterID) {
             // An event with the dead letter's id exists. Either another node published the letter first, or a client
             // used that id for its own event, in which case the letter needs a new id.
-            isDone = Self.isDeadLetter(at: known, on: topic, tx)
+            isDone = Self.isDeadLetter(FoundEvent(at: known, tx.events), on: topic, tx)
             if !isDone { letterID = tx.newID() }
         }
         if !isDone {
@@ -43,7 +43,7 @@ extension Queues {
                 }
                 return nil
             }
-            var failure = post(with: Self.event(at: position, tx), &tx)
+            var failure = post(with: Self.embedded(failed, tx), &tx)
             // If the letter was refused, the embedded event may have made it too large or too deeply nested. Try again
             // without the event.
             if let status = failure?.status, status < 500 { failure = post(with: .null, &tx) }
@@ -57,9 +57,9 @@ extension Queues {
         decide(name, .void(key), &tx)
     }
 
-    /// Whether the event at a position is a dead letter. `topic` is canonical text, or nil for any topic.
-    private static func isDeadLetter(at position: Int, on topic: [UInt8]?, _ tx: borrowing Transaction) -> Bool {
-        tx.events.read(at: position, for: .node) { json -> Bool? in
+    /// Whether an event is a dead letter. `topic` is canonical text, or nil for any topic.
+    private static func isDeadLetter(_ event: FoundEvent, on topic: [UInt8]?, _ tx: borrowing Transaction) -> Bool {
+        tx.events.read(event, for: .node) { json -> Bool? in
             guard let view = EventView(json), view.isDeadLetter(json) else { return false }
             return topic.map { json.extracting(view.address).isEqual(to: $0) } ?? true
         } ?? false
@@ -70,10 +70,9 @@ extension Queues {
     }
 
     /// The event to embed in a dead letter; null if it does not fit.
-    private static func event(at position: Int, _ tx: borrowing Transaction) -> JSONValue {
-        guard tx.events.byteCount(at: position) + 8_192 <= LogEntry.maximumBodyBytes else {
-            return .null
-        }
-        return tx.events.read(at: position, for: .node, tx.meter.parse) ?? .null
+    private static func embedded(_ event: FoundEvent, _ tx: borrowing Transaction) -> JSONValue {
+        tx.events.read(event, for: .node) {
+            $0.byteCount + 8_192 <= LogEntry.maximumBodyBytes ? tx.meter.parse($0) : nil
+        } ?? .null
     }
 }

@@ -6,7 +6,8 @@ import JSON
 import Kit
 
 /// Loading and storing groups. Each group is one document with the fields `options`, `since/<log>` for its starting
-/// point, `p/<log>/<node>` for each node's progress in each log, and `d/<node>` for the drops that a node has counted.
+/// point, `p/<log>/<node>` for each node's progress in each log, `s/<log>/<sequence>` for its spilled entries, and
+/// `d/<node>` for the drops that a node has counted.
 extension Queues {
     static let storedOptions = Stored<GroupOptions>(.group, "options", .record)
 
@@ -28,6 +29,7 @@ extension Queues {
             }
         }
         for key in keys { readGroup(key.text, &tx) }
+        tx.retention.confirmHolds()
     }
 
     mutating func readGroup(_ name: String, _ tx: inout Transaction) {
@@ -35,6 +37,7 @@ extension Queues {
         guard let (options, filter) = Self.options(of: name, tx) else { return drop(name, &tx) }
         var since: [ReplicaID: QueueGroup.Since] = [:]
         var progress: [ReplicaID: [ReplicaID: Settled]] = [:]
+        var spilled = VersionVector()
         for field in tx.documents.fields(of: Self.document(name)) {
             let parts = field.name.split(separator: "/")
             if parts.count == 2, parts[0] == "since", let maker = ReplicaID(text: parts[1]) {
@@ -45,6 +48,8 @@ extension Queues {
                 let writer = ReplicaID(text: parts[2]), let settled = try? Settled(field.value.span.bytes)
             {
                 progress[log, default: [:]][writer, default: Settled()].merge(settled)
+            } else if let last = Self.spilledEntry(parts) {
+                spilled.advance(last.log, to: last.sequence)
             }
         }
         // A group that was deleted and re-created keeps none of its earlier state.
@@ -59,16 +64,20 @@ extension Queues {
             index.insert(filter, name)
             followedEvents.insert(EventKinds(filter.kind))
         }
-        let isNewer = groups[name]?.since != since
+        let hasSpilledMore = groups[name]?.decider.spilled.covers(spilled) == false
+        let isNewer =
+            groups[name]?.since != since || groups[name]?.filter != filter && !spilled.entries.isEmpty || hasSpilledMore
+        if hasSpilledMore { seenLogs = -1 }
+        groups[name]?.decider.spilled = spilled
         groups[name]?.since = since
         groups[name]?.filter = filter
         groups[name]?.options = options
         groups[name]?.decider.options = options
         let logs = Set(progress.keys).union(groups[name]?.decider.written.keys.map { $0 } ?? [])
         for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &tx) }
+        renewHold(of: name, tx)
         guard isNewer else { return }
-        // The group's starting point has changed, so earlier entries may now belong to it. Discard the buffered entries
-        // and scan the log again.
+        // Earlier entries may now belong to the group, or the buffered ones have left the memory. Discard them, and scan the log again.
         groups[name]?.decider.startOver()
         decide(name, .clusterChanged(view), &tx)
     }
@@ -113,6 +122,7 @@ extension Queues {
         counters.past.add(group.decider.counters)
         touched.remove(name)
         dropCount += 1
+        tx.retention.setHold(nil, of: name)
         for (session, consumer) in group.consumers.consumers.sorted(by: { $0.key < $1.key }) {
             tx.clients.presence.leave(session, name)
             // Tell the client that the group was deleted, unless it consumes through a protocol adapter, which rejoins
@@ -191,5 +201,6 @@ extension Queues {
         counters.progressBytes += bytes
         let pauseMs = max(QueueGroup.writeMs, UInt64(bytes / QueueGroup.writeBytesPerMs))
         groups[name]?.mayWrite = tx.now.advanced(milliseconds: pauseMs)
+        removeFinishedMarks(name, &tx)
     }
 }

@@ -33,6 +33,10 @@ extension Queues {
         out.counter("group_frames_total", "Queue group frames received from peers.", counters.frames)
         out.counter("group_frames_malformed_total", "Malformed queue group frames.", counters.malformed)
         out.counter("group_scanned_total", "Log entries rescanned for undelivered events.", counters.scanned)
+        out.counter("group_paged_total", "Events of backlogs that were read from an archive.", counters.pagedEvents)
+        out.gauge(
+            "group_backlogs_unavailable", "Groups with a backlog that no reachable node can provide.",
+            groups.values.count { $0.paging?.isUnavailable == true })
         out.counter("group_progress_writes_total", "Writes of a group's progress.", counters.progressWrites)
         out.counter("group_progress_bytes_total", "Bytes written for groups' progress.", counters.progressBytes)
     }

@@ -55,12 +55,22 @@ extension Queues {
     /// Stops offering events that retention has deleted.
     mutating func forgetDeleted(_ tx: inout Transaction) {
         for name in groups.keys.sorted() {
-            let gone = groups[name]?.decider.items.filter { !tx.events.holds($0.value.position) } ?? [:]
+            let gone =
+                groups[name]?.decider.items.filter { _, item in
+                    switch item.source {
+                    case .log(let position): !tx.events.holds(position)
+                    case .page(let event, _): tx.retention.rules.isErased(event)
+                    }
+                } ?? [:]
             for (key, item) in gone.sorted(by: { $0.key < $1.key }) {
                 // Finishing an entry that was never handed out would also settle the waiting ones before it.
                 if item.wasTried { decide(name, .void(key), &tx) } else { groups[name]?.decider.remove(key) }
             }
             if !gone.isEmpty { touch(name) }
+            // Read the page again, so that the archive counts its dropped events before the group passes them.
+            guard gone.values.contains(where: { $0.event != nil && !$0.wasTried }) else { continue }
+            groups[name]?.decider.startOver()
+            decide(name, .clusterChanged(view), &tx)
         }
     }
 }

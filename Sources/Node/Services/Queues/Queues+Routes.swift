@@ -224,7 +224,7 @@ private struct GroupView: JSONView {
         ]
     }
 
-    let name: String, group: QueueGroup, createdMs: UInt64?, open: Int, dropped: Int
+    let name: String, group: QueueGroup, createdMs: UInt64?, open: Int, dropped: Int, archivedBytes: Int
     var sessions: [Consumer]?, logs: [Progress]?
 
     static let schemaName: String? = "Group"
@@ -235,7 +235,11 @@ private struct GroupView: JSONView {
         .computed("open", \.open, .count, "Events in the whole cluster that are delivered and not acknowledged."),
         .computed("in_flight", \.group.decider.inFlight, .count),
         .computed("pending", { $0.group.decider.items.count - $0.group.decider.inFlight }, .count),
-        .computed("has_more", { $0.group.backlog != nil }, .bool, "More events may wait in the log."),
+        .computed(
+            "has_more", { $0.group.backlog != nil || $0.group.paging != nil }, .bool,
+            "More events may wait in the log or in the archive."),
+        .computed(
+            "archived_bytes", \.archivedBytes, .count, "The size of the unfinished events in this node's archive."),
         // Exclude assignments that the consumer's node rejected, since they never reached a client.
         .computed("delivered", { $0.totals.delivered - $0.totals.rejected }, .count),
         .computed("acked", \.totals.acked, .count), .computed("redelivered", \.totals.redelivered, .count),
@@ -255,6 +259,7 @@ private struct GroupView: JSONView {
         (self.name, self.group, createdMs) = (name, group, group.created.map { tx.wallMs(of: $0) })
         open = known.reduce(0) { $0 + decider.joined($1).open.count }
         dropped = Queues.dropped(in: name, tx)
+        archivedBytes = tx.retention.heldBytes[name]?.values.reduce(0, +) ?? 0
         guard isDetailed else { return }
         sessions = decider.consumers.map {
             Consumer(node: tx.cluster.member($0.id.node)?.name ?? "", id: $0.id, limit: $0.limit, inFlight: $0.inFlight)

@@ -82,11 +82,12 @@ extension Queues {
                 update(name, &tx) { $0.expire(now: now, into: &$1) }
                 scan(name, &budget, &adapter, &tx)
                 handOut(name, &tx)
+                requestPage(name, &tx)
                 touched.remove(name)
             }
         }
         for (node, frames) in outbox.sorted(by: { $0.key < $1.key }) {
-            for frame in frames { tx.cluster.send(.groups, to: node) { $0 += frame } }
+            for frame in frames where !frame.isEmpty { tx.cluster.send(.groups, to: node) { $0 += frame } }
         }
         outbox.removeAll(keepingCapacity: true)
         for name in worked.sorted() where beginDeciding(name, tx) { writeProgress(name, &tx) }
@@ -112,8 +113,10 @@ extension Queues {
     mutating func send(_ message: GroupMessage, of group: String, to node: ReplicaID) {
         guard node != view.me else { return inbox.append((node, group, message)) }
         var frames = outbox.removeValue(forKey: node) ?? []
-        if frames.last.map({ $0.count >= Self.frameBytes }) ?? true { frames.append([]) }
+        if frames.isEmpty { frames.append([]) }
         message.encode(group, into: &frames[frames.count - 1])
+        // An event shares its frame with the assignment that follows it.
+        if case .event = message {} else if frames[frames.count - 1].count >= Self.frameBytes { frames.append([]) }
         outbox[node] = frames
     }
 
@@ -125,11 +128,17 @@ extension Queues {
     ) {
         let now = tx.now
         var next = 0
+        // The event that was sent ahead of the next assignment.
+        var sent: ArchivedEvent?
         while next < inbox.count {
             let (node, name, message) = inbox[next]
             next += 1
             switch message {
+            case .event(let event): sent = event
+            case .read(let entries, let filter): readPage(entries, filter: filter, of: name, for: node, tx)
+            case .page(let page, let filter): receivePage(page, filter: filter, of: name, from: node, &adapter, &tx)
             case .assign(let key, let attempt, let session, let deadlineMs):
+                let event = sent.take()
                 guard groups[name] != nil else {
                     send(.reject(key, attempt: attempt, session, isGone: true), of: name, to: node)
                     continue
@@ -140,9 +149,20 @@ extension Queues {
                     send(.ack(key), of: name, to: node)
                     continue
                 }
+                // The coordinator has yet to learn that this node has spilled the event. Let it try again.
+                if event == nil, key.sequence <= groups[name]?.decider.spilled[key.log] ?? 0, node != view.me,
+                    key.sequence <= tx.events.head(of: key.log), tx.events.position(of: key) == nil
+                {
+                    send(.reject(key, attempt: attempt, session, isGone: false), of: name, to: node)
+                    send(.free(session, room: GroupOptions.maximumInFlight), of: name, to: node)
+                    continue
+                }
                 update(name, &tx) {
                     $0.assign(
                         key, attempt: attempt, to: session, deadlineMs: deadlineMs, by: node, now: now, into: &$1)
+                }
+                if let event, EntryKey(event.name) == key, groups[name]?.undelivered.last == key {
+                    groups[name]?.received[key] = event
                 }
                 deliver(name, &adapter, &tx)
             case .revoke(let key, let attempt):
@@ -181,10 +201,13 @@ extension Queues {
         touch(name)
         for effect in effects {
             switch effect {
-            case .send(let node, let message): send(message, of: name, to: node)
+            case .send(let node, let message):
+                if case .assign(let key, _, _, _) = message, let event = spilledEvent(key, of: name, tx) {
+                    send(.event(event), of: name, to: node)
+                }
+                send(message, of: name, to: node)
             case .look(let key): scheduleRescan(from: key, name, &tx)
-            case .exhausted(let key, let position, let attempt):
-                deadLetter(key, at: position, attempt, of: name, &tx)
+            case .exhausted(let key, let attempt): deadLetter(key, attempt, of: name, &tx)
             }
         }
     }
@@ -230,6 +253,7 @@ extension Queues {
         let keys = groups[name]?.undelivered ?? []
         groups[name]?.undelivered = []
         undelivered.remove(name)
+        defer { forgetDelivered(name) }
         for key in keys {
             guard let delivery = groups[name]?.consumers.deliveries[key], delivery.id == nil else { continue }
             guard !tx.meter.isOver(slice) else {
@@ -237,7 +261,7 @@ extension Queues {
                 postponeDeliveries(of: name)
                 continue
             }
-            guard let position = tx.events.position(of: key), let id = tx.events.index.id(at: position) else {
+            guard let (event, id) = tx.event(key, orCopy: groups[name]?.received[key]) else {
                 groups[name]?.undelivered.append(key)
                 undelivered.insert(name)
                 undeliveredEnd = tx.events.index.end
@@ -252,12 +276,12 @@ extension Queues {
             // Return the event if the consumer may not read it. Its grants were checked against the group's filter when
             // it joined, but they may not cover a dead letter, or a different filter that the group got when a
             // partition healed.
-            guard tx.events.isReadable(position, for: tx.clients.caller(of: delivery.session)) else {
+            guard tx.events.isReadable(event, for: tx.clients.caller(of: delivery.session)) else {
                 update(name, &tx) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
                 continue
             }
             guard groups[name]?.consumers.consumers[delivery.session]?.acks == .byAdapter else {
-                tx.clients.send(eventAt: position, to: delivery.session) { out in
+                tx.clients.send(event, to: delivery.session) { out in
                     out.append(constant: ",\"group\":")
                     out.append(json: name)
                     out.append(constant: ",\"attempt\":")
@@ -266,16 +290,23 @@ extension Queues {
                 update(name, &tx) { $0.sent(key, id, into: &$1) }
                 continue
             }
-            let event = AssignedEvent(
-                group: name, key: key, id: id, attempt: delivery.attempt, session: delivery.session)
-            let result = adapter.deliver(event, &tx)
+            let assigned = AssignedEvent(
+                group: name, key: key, id: id, copy: groups[name]?.received[key], attempt: delivery.attempt,
+                session: delivery.session)
+            let result = adapter.deliver(assigned, &tx)
             update(name, &tx) { $0.sent(key, id, into: &$1) }
             switch result {
             case .sent: break
-            case .isFull: setFull(event.session, true, &tx)
+            case .isFull: setFull(delivery.session, true, &tx)
             case .isDone: update(name, &tx) { _ = $0.ack(key, into: &$1) }
             }
         }
+    }
+
+    private mutating func forgetDelivered(_ name: String) {
+        guard let received = groups[name]?.received, !received.isEmpty else { return }
+        let waiting = Set(groups[name]?.undelivered ?? [])
+        groups[name]?.received = received.filter { waiting.contains($0.key) }
     }
 
     private mutating func postponeDeliveries(of name: String) {
@@ -334,11 +365,13 @@ extension Queues {
         from key: EntryKey, _ name: String, _ tx: inout Transaction
     ) {
         guard let first = groups[name]?.decider.first(of: key.log) else { return }
+        let spilled = groups[name]?.decider.spilled[key.log] ?? 0
+        if key.sequence <= spilled, groups[name]?.paging == nil { groups[name]?.paging = BacklogPaging() }
         let floor = tx.events.firstHeldSequence(of: key.log) ?? .max
         if key.sequence < floor {
             // Of the entries below the floor, only those that retention has kept are left.
             for open in groups[name]?.decider.openEntries(of: key.log) ?? []
-            where open.sequence < floor && tx.events.position(of: open) == nil {
+            where open.sequence > spilled && open.sequence < floor && tx.events.position(of: open) == nil {
                 decide(name, .void(open), &tx)
             }
             if max(key.sequence, first) < floor { groups[name]?.scan(from: 0) }
@@ -354,7 +387,7 @@ extension Queues {
         guard groups[name]?.isScanning == true, let backlog = groups[name]?.backlog else { return }
         var position = tx.events.nextStored(from: backlog)
         while position < tx.events.index.end {
-            guard budget > 0, !tx.meter.isOver(slice), groups[name]?.decider.hasCapacity == true else {
+            guard budget > 0, !tx.meter.isOver(slice), groups[name]?.acceptsEntries == true else {
                 groups[name]?.backlog = position
                 return
             }
@@ -377,6 +410,7 @@ extension Queues {
         guard groups[name]?.decider.isSettled(key) == false, !Receipts.isExpired(key.log, key.sequence, tx) else {
             return
         }
+        guard key.sequence > groups[name]?.decider.spilled[key.log] ?? 0 else { return }
         let isOpen = groups[name]?.decider.attempt(of: key) != nil
         guard isOpen || groups[name]?.decider.coordinator(ofLog: key.log) == view.me else { return }
         var affinity: Affinity?
@@ -392,11 +426,23 @@ extension Queues {
             }
         }
         if let affinity {
-            guard groups[name]?.decider.hasCapacity == true else { return groups[name]!.backlog = position }
+            guard groups[name]?.acceptsEntries == true else { return groups[name]!.backlog = position }
             decide(name, .found(key, position: position, affinity: affinity), &tx)
         } else if isOpen {
             decide(name, .void(key), &tx)
         }
+    }
+}
+
+extension Transaction {
+    /// An event and its id: from memory, or else from a copy that came in a page. Nil if this node has not applied the event yet, or
+    /// has deleted it.
+    package func event(_ key: EntryKey, orCopy copy: ArchivedEvent?) -> (event: FoundEvent, id: UUID)? {
+        if let position = events.position(of: key), let id = events.index.id(at: position) {
+            return (FoundEvent(at: position, events), id)
+        }
+        guard let copy, key.sequence <= events.head(of: key.log), !retention.rules.isErased(copy) else { return nil }
+        return (FoundEvent(copy), copy.view.id)
     }
 }
 

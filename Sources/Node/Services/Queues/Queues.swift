@@ -78,7 +78,7 @@ package struct Queues: Service {
     var seenLogs = -1
     /// Counters for metrics. `past` has the totals of deleted groups.
     var counters = (
-        frames: 0, malformed: 0, scanned: 0, progressWrites: 0, progressBytes: 0, ignored: 0,
+        frames: 0, malformed: 0, scanned: 0, progressWrites: 0, progressBytes: 0, ignored: 0, pagedEvents: 0,
         past: GroupDecider.Counters()
     )
 
@@ -150,6 +150,7 @@ package struct Queues: Service {
         switch occurrence {
         case .frame(.groups, let peer, let bytes): read(bytes, from: peer, &tx)
         case .eventsDeleted: forgetDeleted(&tx)
+        case .backlogRead(let page, let reader): sendPage(page, to: reader)
         case .emptied(let session): update(session, &tx) { $0.emptied(session, into: &$1) }
         case .overran(let session): update(session, &tx) { $0.overran(session, into: &$1) }
         case .stopping:

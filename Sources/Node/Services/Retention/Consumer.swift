@@ -88,6 +88,23 @@ struct Consumers: ~Copyable {
         } ?? nil
     }
 
+    /// Whether a consumer could read the event at a position from the archive. Reserved topics are excluded, because a full
+    /// disk could not stop their publishers.
+    func maySpill(_ position: Int, of consumer: Consumer, _ tx: borrowing Transaction) -> Bool {
+        consumer.kind == .group && queues.maySpill(consumer.name.text)
+            && !queues.isDelivering(position, in: consumer.name.text, tx)
+            && (tx.retention.archivedThrough != nil || isSpilled(position, of: consumer, tx))
+            && tx.retention.withAddress(at: position) { $0 != .bus || !tx.retention.isReserved($1) } == true
+    }
+
+    func isSpilled(_ position: Int, of consumer: Consumer, _ tx: borrowing Transaction) -> Bool {
+        consumer.kind == .group && queues.isSpilled(position, in: consumer.name.text, tx)
+    }
+
+    mutating func spill(_ group: Consumer, through last: VersionVector, _ tx: inout Transaction) {
+        queues.spill(group.name.text, through: last, &tx)
+    }
+
     /// Counts and announces events that a consumer will never get.
     mutating func report(dropped count: Int, for consumer: Consumer, _ tx: inout Transaction) throws(NodeError) {
         var name = consumer.name

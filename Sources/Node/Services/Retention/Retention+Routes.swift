@@ -148,7 +148,9 @@ extension Retention {
         var dropped: [Consumer: Int] = [:]
         _ = Consumers.with(&tx) { consumers, tx in
             for position in positions {
-                for consumer in consumers.find(position, tx).waiting { dropped[consumer, default: 0] += 1 }
+                // The archive counts the spilled events when it removes them.
+                for consumer in consumers.find(position, tx).waiting
+                where !consumers.isSpilled(position, of: consumer, tx) { dropped[consumer, default: 0] += 1 }
             }
         }
         let stamp = try Self.set(field, to: [], in: document, limit: limit, &tx)

@@ -47,6 +47,9 @@ package struct Retention: Service {
     /// The kinds of events that may be tracked, besides those on system topics.
     private var trackedKinds: EventKinds = []
     private var sweep: Sweep?
+    private var spill: Spill?
+    /// The groups whose last spill has released nothing.
+    private var stuck: Set<Consumer> = []
     /// The result of the last sweep, and the bytes that were tracked since it began.
     private var last = Sweep.Totals()
     private var newBytes = 0
@@ -54,7 +57,7 @@ package struct Retention: Service {
     private var mayResweep = Instant(microseconds: 0)
     /// Drops that could not be announced yet.
     var unreported: [Consumer: Int] = [:]
-    private var deleted = 0
+    private var deleted = 0, spilled = 0
     package private(set) var followedEvents: EventKinds = []
     package private(set) var wake: Instant?
 
@@ -70,7 +73,15 @@ package struct Retention: Service {
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        if case .eventsDeleted = occurrence { scheduleSweep(at: mayResweep) }
+        switch occurrence {
+        case .eventsDeleted: scheduleSweep(at: mayResweep)
+        case .archiveConfirmed(let entries): spill?.confirm(entries, tx)
+        case .backlogsDropped(let drops):
+            for drop in drops where Sweep.reportsArchivedDeletion(in: drop.log, tx) {
+                unreported[Consumer(kind: .group, name: Name(drop.group)), default: 0] += drop.count
+            }
+        default: break
+        }
     }
 
     private mutating func scheduleSweep(at time: Instant) { sweepDue = .earliest(sweepDue, time) }
@@ -82,12 +93,13 @@ package struct Retention: Service {
         track(through: min(tx.events.index.end, trackedThrough + Self.eventsPerTurn), tx)
         if tx.retention.evictableBlock != nil { _ = Consumers.with(&tx) { evict(&$0, $1) } }
         if newBytes > last.bytes / 8 + (64 << 10) { scheduleSweep(at: tx.now) }
+        if spill != nil { continueSpill(&tx) }
         if sweep == nil, let due = sweepDue, due <= tx.now, trackedThrough == tx.events.index.end || newBytes > 0 {
             (sweepDue, newBytes) = (nil, 0)
             if kept.isEmpty, inLog.isEmpty {
-                finish(Sweep(after: last, tx), &tx)
+                finish(Sweep(after: last, stuck: stuck, tx), &tx)
             } else {
-                sweep = Sweep(after: last, tx)
+                sweep = Sweep(after: last, stuck: stuck, tx)
             }
         }
         if sweep != nil, Consumers.with(&tx, { continueSweep(&$0, $1) }) == true, let done = sweep.take() {
@@ -95,7 +107,7 @@ package struct Retention: Service {
         }
         if !unreported.isEmpty { reportDrops(&tx) }
         let hasMore =
-            sweep != nil || trackedThrough + Self.eventsPerTurn / 2 < tx.events.index.end
+            sweep != nil || spill?.isWaiting == false || trackedThrough + Self.eventsPerTurn / 2 < tx.events.index.end
             || tx.retention.evictableBlock != nil
         let soon = tx.now.advanced(milliseconds: 1)
         wake = hasMore ? soon : sweepDue.map { max($0, soon) }
@@ -227,10 +239,23 @@ package struct Retention: Service {
         // Progress that arrived during the sweep was ignored if nothing was pending before.
         if done.totals.hasPending, !last.hasPending { scheduleSweep(at: mayResweep) }
         last = done.totals
+        let overflow = done.overflow
+        if spill == nil, !overflow.isEmpty { spill = Spill(overflow) }
+        stuck.formIntersection(overflow.keys)
+        // The archive reports the size of backlogs with a delay, and a failed spill is retried.
+        if done.refuses || !stuck.isEmpty { scheduleSweep(at: tx.now.advanced(milliseconds: 1_000)) }
         deleted += done.deleted.count
         unreported.merge(done.dropped, uniquingKeysWith: +)
         if let dueMs = done.nextExpiryMs { scheduleSweep(at: time(atMs: dueMs, tx)) }
         sweepDue = sweepDue.map { max($0, mayResweep) }
+    }
+
+    private mutating func continueSpill(_ tx: inout Transaction) {
+        spill?.advance(&tx)
+        guard spill?.isDone == true, let done = spill.take() else { return }
+        if done.releasedCount > 0 || done.stuck != stuck { scheduleSweep(at: mayResweep) }
+        stuck = done.stuck
+        spilled += done.releasedCount
     }
 
     mutating func reportDrops(_ tx: inout Transaction) {
@@ -254,6 +279,7 @@ package struct Retention: Service {
         out.gauge(
             "reserved_bytes", "Memory for events that their policy keeps after the log has evicted them.",
             last.reserved.total)
+        out.counter("spilled_total", "Pending events that have left the memory because an archive holds them.", spilled)
         out.counter("retention_deleted_total", "Events in memory that a retention policy has deleted.", deleted)
     }
 }

@@ -8,6 +8,8 @@ import JSON
 struct Sweep: Sendable {
     /// The memory that a kept event needs besides its bytes.
     private static let overheadBytes = 256
+    /// The bytes that publishers can add to a backlog during a spill of normal duration.
+    private static let spillBytes = 32 << 20
 
     /// The bytes that each user takes from a shared limit.
     struct Shares<User: Hashable & Sendable>: Equatable, Sendable {
@@ -50,30 +52,66 @@ struct Sweep: Sendable {
     private(set) var dropped: [Consumer: Int] = [:]
     private(set) var nextExpiryMs: UInt64?
     private let last: Totals
-    private let pinnedLimit: Int, reserveLimit: Int
+    private let pinnedLimit: Int, pinnedEvents: Int, reserveLimit: Int
     private let policies: [RetentionPolicy]
     private let isReserved: [Bool]
     /// The wall time; nil while the clock cannot be trusted.
     private let nowMs: UInt64?
-    /// By rule: the size of the events so far, and of the pending ones among them.
-    private var sizes: [(all: Int, pending: Int)]
+    /// By rule: the size of the events so far, of the pending ones among them, and of those that are not archived yet.
+    private var sizes: [(all: Int, pending: Int, unarchived: Int)]
     /// The events to refuse for a backlog that is past a limit.
     private var filters: [Backlog: Filter] = [:]
     /// Those among them that exceed their share of the memory, rather than their rule's `max_bytes`.
     private var pinning: Set<Backlog> = []
 
-    init(after last: Totals, _ tx: borrowing Transaction) {
-        self.last = last
+    /// By group: the kept events that could be read from the archive instead, newest first.
+    private var spillable: [Consumer: [Int]] = [:]
+    /// The groups whose last spill has released nothing.
+    private let stuck: Set<Consumer>
+    /// The size of each group's events in the archive, by rule and as its share of `archiveLimit`.
+    private var archivedBytes: [Backlog: Int] = [:]
+    private var archived = Shares<Consumer>()
+    /// Backlogs may fill half of the archive. Nil for a node without one.
+    private let archiveLimit: Int?
+
+    init(after last: Totals, stuck: Set<Consumer>, _ tx: borrowing Transaction) {
+        (self.last, self.stuck) = (last, stuck)
+        archiveLimit = tx.retention.archivedThrough == nil ? nil : tx.settings.archiveBytes / 2
+        for (name, rules) in tx.retention.heldBytes {
+            let group = Consumer(kind: .group, name: Name(name))
+            for (rule, bytes) in rules {
+                archivedBytes[Backlog(consumer: group, rule: rule)] = bytes
+                archived.add(bytes, to: group)
+            }
+        }
         pinnedLimit = tx.settings.replication.retention.bytes
+        pinnedEvents = tx.settings.replication.retention.entries
         reserveLimit = pinnedLimit / 4
         policies = tx.retention.rules.all.map(\.policy)
         isReserved = tx.retention.rules.all.map { Retention.isReserved($0, tx) }
         nowMs = tx.cluster.clockDoubtMs == nil && !tx.cluster.isStale ? tx.nowMs : nil
         usage = Array(repeating: RuleUsage(), count: policies.count)
-        sizes = Array(repeating: (0, 0), count: policies.count)
+        sizes = Array(repeating: (0, 0, 0), count: policies.count)
     }
 
     var isOverLimit: Bool { totals.pinned.total > pinnedLimit || totals.reserved.total > reserveLimit }
+
+    var refuses: Bool { !filters.isEmpty }
+
+    /// The events to spill, by group. A group starts at half of its share of the memory, so that it is done before that is full,
+    /// or at half of `--log-events`.
+    var overflow: [Consumer: [Int]] {
+        spillable.filter { group, positions in
+            let isLarge =
+                2 * totals.pinned.bytes[group, default: 0] > totals.pinned.allowance(of: group, limit: pinnedLimit)
+                || positions.count > pinnedEvents / 2
+            return isLarge && !isArchiveFull(for: group)
+        }
+    }
+
+    private func isArchiveFull(for group: Consumer) -> Bool {
+        archiveLimit.map { archived.bytes[group, default: 0] > archived.allowance(of: group, limit: $0) } ?? false
+    }
 
     mutating func visit(
         _ event: inout Retention.Tracked, isKept: Bool, _ consumers: inout Consumers, _ tx: borrowing Transaction
@@ -142,13 +180,22 @@ struct Sweep: Sendable {
     ) -> Bool {
         let (consumer, policy, bytes) = (backlog.consumer, policies[backlog.rule], tx.events.byteCount(at: position))
         let share = bytes + Self.overheadBytes
+        let maySpill = isKept && policy.whenFull == .refuse && consumers.maySpill(position, of: consumer, tx)
+        if maySpill { spillable[consumer, default: []].append(position) }
+        // A backlog may exceed its share for as long as spilling works, but not without limit if the disk is too slow.
+        let tolerance =
+            maySpill && !stuck.contains(consumer) && !isArchiveFull(for: consumer) ? pinnedLimit + Self.spillBytes : 0
         let isOverShare =
             isKept
-            && totals.pinned.bytes[consumer, default: 0] + share
-                > last.pinned.allowance(of: consumer, limit: pinnedLimit)
-        let isOversized = sizes[backlog.rule].pending + bytes > policy.maxBytes ?? .max
+            && totals.pinned.bytes[consumer, default: 0] + share > last.pinned.allowance(
+                of: consumer, limit: pinnedLimit) + tolerance
+        // The archive's figure includes the events that are also in memory, and lags behind them.
+        if position >= tx.retention.archivedThrough ?? .max { sizes[backlog.rule].unarchived += bytes }
+        let pendingBytes = max(
+            sizes[backlog.rule].pending + bytes, sizes[backlog.rule].unarchived + archivedBytes[backlog, default: 0])
+        let isOversized = pendingBytes > policy.maxBytes ?? .max
         if policy.whenFull == .drop, isOverShare || isPastLimit { return false }
-        if isOverShare || isOversized {
+        if isOverShare || isOversized && policy.whenFull == .refuse {
             guard let filter = consumers.filterToRefuse(for: consumer, position, tx) else { return false }
             filters[backlog] = filter
             if isOverShare { pinning.insert(backlog) }
@@ -173,6 +220,13 @@ struct Sweep: Sendable {
             || !tx.cluster.isPresent(writer) && tx.cluster.presentNodes.min() == tx.cluster.me
     }
 
+    /// Like `reportsDeletion`, for events that only nodes with a disk have.
+    static func reportsArchivedDeletion(in log: ReplicaID, _ tx: borrowing Transaction) -> Bool {
+        let nodes = tx.cluster.presentNodes.filter { $0 == tx.cluster.me || tx.cluster.member($0)?.isDurable == true }
+        let writer = tx.cluster.node(of: log)
+        return (nodes.contains(writer) ? writer : nodes.min()) == tx.cluster.me
+    }
+
     /// The deleted events that this node has to record in the log. While a member is missing, these are only its own, so that
     /// an isolated node with a wrong clock cannot delete the events of others.
     func deletionsToRecord(_ tx: borrowing Transaction) -> [Int] {
@@ -192,6 +246,7 @@ struct Sweep: Sendable {
             let limit =
                 isPinning
                 ? "this node's memory for pending events (--log-bytes)"
+                    + (isArchiveFull(for: consumer) ? " and their share of its disk (half of --history-bytes)" : "")
                 : "max_bytes of the retention policy \(tx.retention.rules.all[backlog.rule].topic.shown)"
             return FullBacklog(
                 filter, rule: isPinning ? nil : backlog.rule,

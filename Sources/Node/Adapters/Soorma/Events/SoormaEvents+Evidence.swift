@@ -161,7 +161,7 @@ extension SoormaEvents: ConsumerAdapter {
 
     package mutating func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {
         // A copy of an event that was under way may have waited for longer than the log keeps it.
-        guard let position = tx.events.position(of: event.key) else { return .isDone }
+        guard let stored = tx.event(event.key, orCopy: event.copy)?.event else { return .isDone }
         // An id that was published at two nodes at once is sent once.
         if let other = recentIDs[event.group, default: RecentIDs()].note(event.id, event.key) {
             let isUnderWay = streams.values.contains { $0.inFlight.contains(other, of: event.group) }
@@ -173,7 +173,7 @@ extension SoormaEvents: ConsumerAdapter {
         if event.attempt > 1, streams[session]?.inFlight.contains(event.key, of: event.group) == true { return .sent }
         var sent: InFlightEvents.Event?
         let frame = tx.clients.frame { out, log in
-            sent = log.read(at: position, for: .node) { json -> InFlightEvents.Event? in
+            sent = log.read(stored, for: .node) { json -> InFlightEvents.Event? in
                 guard let fields = try? BusFields(json, isStored: true) else { return nil }
                 let start = out.count
                 out.append(constant: "event: message\ndata: ")

@@ -16,6 +16,7 @@ extension Archive {
                 return true
             }
             if scrubs { try scrub(&files) }
+            guard context.holds != nil else { return false }
             if try removeDeleted(&files) { return true }
             if try tally(&files) { return true }
             if try removeExpired(&files) { return true }
@@ -50,14 +51,20 @@ extension Archive {
     private mutating func removeDeleted(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
         let suspects = segments.indices.filter { segments[$0].mayHavePurged || !segments[$0].mayHaveErased.isEmpty }
         for at in suspects.prefix(Self.checksPerStep) {
-            if try holdsDeleted(at, &files) {
-                try rewrite([at], &files)
-                break
-            }
-            (segments[at].mayHavePurged, segments[at].mayHaveErased) = (false, [])
+            if try removeDeleted(from: at, &files) { break }
         }
         if suspects.isEmpty { replacedPolicies = [] }
         return !suspects.isEmpty
+    }
+
+    /// Returns true if it has rewritten the segment.
+    mutating func removeDeleted(from at: Int, _ files: inout some ArchiveFiles) throws(Failure) -> Bool {
+        guard try holdsDeleted(at, &files) else {
+            (segments[at].mayHavePurged, segments[at].mayHaveErased) = (false, [])
+            return false
+        }
+        try rewrite([at], &files)
+        return true
     }
 
     private mutating func holdsDeleted(_ at: Int, _ files: inout some ArchiveFiles) throws(Failure) -> Bool {
@@ -86,8 +93,13 @@ extension Archive {
     private mutating func tally(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
         let unknown = segments.indices.filter { segments[$0].tallies == nil }
         for at in unknown.prefix(Self.checksPerStep) {
+            let topics = try topics(of: at, &files)
+            if try tallyHeld(at, topics, &files) {
+                guard at == unknown.last else { return true }
+                continue
+            }
             var tallies: [Int: ArchiveSegment.TopicTally] = [:]
-            for (kind, address, tally) in try topics(of: at, &files) {
+            for (kind, address, tally) in topics {
                 let rule = context.rules.index(kind, address.span.bytes)
                 if tallies[rule]?.add(tally) == nil { tallies[rule] = tally }
             }
@@ -146,7 +158,12 @@ extension Archive {
             var expired = 0
             for (rule, tally) in segment.tallies ?? [:] {
                 let (time, wallMs) = cutoffs[rule]
-                guard time < tally.times.upperBound, wallMs <= tally.wallMs.upperBound else { return true }
+                guard time < tally.times.upperBound, wallMs <= tally.wallMs.upperBound else {
+                    // A group that is working through the segment would cause a rewrite in every step.
+                    guard segment.held.values.contains(where: { $0.bytes[rule] != nil }) else { return true }
+                    expired += tally.bytes
+                    continue
+                }
                 expired += Int(
                     Double(tally.bytes)
                         * max(share(of: tally.times, before: time + 1), share(of: tally.wallMs, before: wallMs)))
@@ -157,13 +174,13 @@ extension Archive {
         return due != nil
     }
 
-    /// Drops the events of the oldest segment while the archive is too large. Those of protected rules go last.
+    /// Drops the events of the oldest segment while the archive is too large. Those of protected rules go last, and held ones stay.
     private mutating func applySizeLimit(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
         guard segments.reduce(0, { $0 + $1.size }) > context.limitBytes else { return false }
         let rules = context.rules
         if let at = segments.firstIndex(where: { $0.tallies?.keys.contains { !rules.all[$0].isProtected } == true }) {
             try rewrite([at], &files) { $0.withAddress { !rules.all[rules.index($0, $1)].isProtected } }
-        } else if let at = segments.firstIndex(where: { $0.eventCount > 0 }) {
+        } else if let at = segments.firstIndex(where: { $0.tallies?.isEmpty == false }) {
             try rewrite([at], &files) { _ in true }
         } else {
             return false
@@ -197,9 +214,10 @@ extension Archive {
             covered.formUnion(intact)
             dropped.formUnion(drops == nil ? segments[at].dropped.intersection(intact) : intact)
         }
-        let kept = drops.map { drops in events.filter { !drops($0) } } ?? events
+        let kept = drops.map { drops in events.filter { !drops($0) || isHeld($0) } } ?? events
         try write(kept, covering: covered, dropped: dropped, replacing: indexes.map { segments[$0].number }, &files)
         droppedEvents += events.count - kept.count
+        noteDrops(among: kept)
     }
 
     /// Reads the intact blocks of a segment, and returns the entries that they account for. A damaged block may have held

@@ -15,13 +15,15 @@ extension Archive {
     }
 
     mutating func search(_ query: ArchiveQuery, _ files: inout some ArchiveFiles) throws(Failure) -> ArchivePage {
-        let hash = ArchiveSegment.hash(query.key)
-        let candidates = segments.indices.filter { at in hash.map(segments[at].mayContain) ?? true }
+        let hashes = ArchiveSegment.hashes(query.key)
+        let candidates = segments.indices.filter { at in hashes?.contains(where: segments[at].mayContain) ?? true }
         let limits = Limits(events: query.most, foundBytes: 4 << 20, readBytes: 64 << 20)
         var page = try merge(candidates, after: query.start, isAscending: query.isAscending, limits, &files) {
             (archive, at, files) throws(Failure) in
             guard case .filter(let filter) = query.key else {
-                return try archive.blocks(for: hash ?? 0, of: at, &files)
+                var blocks: Set<Int> = []
+                for hash in hashes?.sorted() ?? [] { blocks.formUnion(try archive.blocks(for: hash, of: at, &files)) }
+                return blocks.sorted()
             }
             return try archive.blocks(matching: [filter], of: at, &files)
         } isWanted: {
@@ -71,6 +73,7 @@ extension Archive {
     /// Reads the oldest of the entries that a peer lacks. Each copy starts at the beginning, because this archive may
     /// have gained older events since the last one.
     mutating func copy(_ entries: EntrySet, _ files: inout some ArchiveFiles) throws(Failure) -> ArchiveResult.Outcome {
+        guard context.holds != nil else { throw .holdsAreUnknown }
         let candidates = segments.indices.filter { segments[$0].covered.intersects(entries) }
         let page = try merge(
             candidates, after: nil, isAscending: true, Limits(foundBytes: 2 << 20, readBytes: .max), &files
@@ -88,23 +91,28 @@ extension Archive {
         // Stamps increase within a log, so its earlier entries are either on this page or not events.
         let passed =
             page.next == nil ? entries : entries.intersection(EntrySet(after: VersionVector(), through: found.ends))
+        let contents = contents
         var covered = passed.intersection(contents.intact)
         covered.formUnion(found)
-        return .copied(covered, events: encoded, hasMore: page.next != nil)
+        let dropped = passed.intersection(contents.covered).subtracting(contents.intact)
+        return .copied(covered, dropped: dropped, events: encoded, hasMore: page.next != nil)
     }
 
     private func tolerate(_ failure: Failure) throws(Failure) {
-        guard skipsDamage, case .damaged = failure else { throw failure }
+        guard isExporting, case .damaged = failure else { throw failure }
     }
 
     /// All blocks of a segment if one of its addresses matches a filter, and otherwise none.
     private mutating func blocks(matching filters: [Filter], of at: Int, _ files: inout some ArchiveFiles)
         throws(Failure) -> [Int]
     {
-        let isMatch = try topics(of: at, &files).contains { kind, address, _ in
+        Self.mayMatch(try topics(of: at, &files), filters) ? Array(segments[at].blocks.indices) : []
+    }
+
+    static func mayMatch(_ topics: [ArchiveSegment.Topic], _ filters: [Filter]) -> Bool {
+        topics.contains { kind, address, _ in
             filters.contains { $0.kind == kind && $0.address?.matches(address.span.bytes) != false }
         }
-        return isMatch ? Array(segments[at].blocks.indices) : []
     }
 
     /// Reads the blocks that `select` chooses from the segments at these indexes, in the order of their first events.

@@ -14,6 +14,8 @@ package struct Archive: Sendable {
         /// A checksum is wrong. The segment is marked for repair.
         case damaged(UInt64)
         case malformed(DecodeError)
+        /// The node has not loaded its queue groups, so any event may be pending.
+        case holdsAreUnknown
     }
 
     /// By the time of their first event.
@@ -27,12 +29,18 @@ package struct Archive: Sendable {
     var scrubbed: UInt64 = 0
     var droppedEvents = 0
     var log: [(level: LogLevel, text: String)] = []
-    /// Whether reads skip damaged blocks instead of failing. A node repairs them first; an export cannot.
-    var skipsDamage = false
+    /// An export skips damaged blocks, which a node would repair first. It also ignores policies, because it cannot tell which
+    /// events are pending.
+    var isExporting = false
+    /// The holds under which the segments were tallied.
+    var talliedHolds: [String: BacklogHold] = [:]
+    /// By the numbers of a segment and of a block: the last entry of each log in that block.
+    var blockEnds: [UInt64: [Int: VersionVector]] = [:]
+    var drops: [BacklogDrop] = []
     /// Replaced policies, until the events that they had deleted have left the files.
     var replacedPolicies: [ReplacedPolicies] = []
     private var isOpen = false
-    private var hasChanged = false
+    var hasChanged = false
     private var lastNumber: UInt64 = 0
     private var damagedSegments = 0
     private var seal: RecordSeal?
@@ -65,23 +73,30 @@ package struct Archive: Sendable {
             case .files(let error): outcome = .failed(error.message)
             case .damaged(let number): outcome = .failed("history/\(Self.fileName(number)) is damaged")
             case .malformed(let error): outcome = .failed("malformed events (\(error))")
+            case .holdsAreUnknown: outcome = .failed("the node is still loading its queue groups")
             }
         }
         let contents = exchange(&hasChanged, with: false) ? contents : nil
-        return ArchiveResult(ticket: job.ticket, outcome: outcome, contents: contents, log: exchange(&log, with: []))
+        return ArchiveResult(
+            ticket: job.ticket, outcome: outcome, contents: contents, drops: exchange(&drops, with: []),
+            log: exchange(&log, with: []))
     }
 
     private mutating func run(_ work: ArchiveJob.Work, _ files: inout some ArchiveFiles) throws(Failure)
         -> ArchiveResult.Outcome
     {
         switch work {
-        case .store(let entries, let events):
-            try store(entries, events, &files)
+        case .store(let entries, let dropped, let events):
+            try store(entries, dropped: dropped, events, &files)
             return .stored
         case .search(let query): return .page(try search(query, &files))
         case .replay(let entries, let filters, let start):
             return .page(try replay(entries, filters, after: start, &files))
         case .copy(let entries): return try copy(entries, &files)
+        case .backlog(let entries, let filter):
+            guard context.holds != nil else { throw .holdsAreUnknown }
+            return .backlog(try backlog(entries, filter, &files))
+        case .confirm(let entries): return .confirmed(try confirm(entries, &files))
         case .maintain(let scrubs): return .maintained(hasMore: try maintain(scrubs: scrubs, &files))
         }
     }
@@ -97,6 +112,9 @@ package struct Archive: Sendable {
             found.bytes += segment.size
             found.events += segment.eventCount
             if segment.isDamaged { found.needsRepair = true }
+            for (name, held) in segment.held {
+                found.heldBytes[name, default: [:]].merge(held.bytes, uniquingKeysWith: +)
+            }
         }
         found.intact = found.covered.subtracting(dropped)
         return found
@@ -157,6 +175,7 @@ package struct Archive: Sendable {
                 segments[at].mayHaveErased += held.map(\.value.id).sorted()
             }
         }
+        if let holds = new.holds { follow(holds) }
         let old = exchange(&context, with: new).rules
         if let secrets = new.secrets {
             if seal == nil { seal = RecordSeal(secrets) } else { seal?.use(secrets) }
@@ -185,17 +204,29 @@ package struct Archive: Sendable {
         )
     }
 
-    /// Whether a policy, a purge or an erasure has deleted an event. Reads skip it, and the next rewrite removes it.
-    mutating func isDeleted(_ event: ArchivedEvent) -> Bool {
-        let verdict = event.withAddress { [rules = context.rules] kind, address in
+    /// An event's rule, and the hybrid time up to which its address is purged.
+    mutating func verdict(for event: ArchivedEvent) -> (rule: Int, purged: UInt64) {
+        event.withAddress { [rules = context.rules] kind, address in
             verdicts.value(kind, address) { (rules.index(kind, address), rules.purgeTime(kind, address)) }
         }
-        let cutoff = cutoff(ofRule: verdict.rule)
-        return event.time <= max(verdict.purged, cutoff.time) || event.wallMs < cutoff.wallMs
-            || event.time <= context.rules.lastDeletion && event.time <= context.rules.erased[event.view.id] ?? 0
-            || replacedPolicies.contains { old in
-                event.withAddress { old.deletes($0, $1, time: event.time, wallMs: event.wallMs) }
+    }
+
+    /// Whether a policy, a purge or an erasure has deleted an event. Reads skip it, and the next rewrite removes it.
+    mutating func isDeleted(_ event: ArchivedEvent) -> Bool {
+        let (rule, purged) = verdict(for: event)
+        if event.time <= context.rules.lastDeletion, event.time <= max(purged, context.rules.erased[event.view.id] ?? 0)
+        {
+            return true
+        }
+        guard !isExporting else { return false }
+        let cutoff = cutoff(ofRule: rule)
+        if event.time <= cutoff.time || event.wallMs < cutoff.wallMs, !isHeld(event) { return true }
+        return replacedPolicies.contains { old in
+            event.withAddress { kind, address in
+                old.deletes(kind, address, time: event.time, wallMs: event.wallMs)
+                    && !isHeld(event, old.rules.all[old.rules.index(kind, address)].policy.whenFull)
             }
+        }
     }
 
     /// The rules before a change of policies, with their last cutoffs. Events that they had deleted must not reappear under a
@@ -270,7 +301,9 @@ package struct Archive: Sendable {
         }
     }
 
-    private mutating func store(_ entries: EntrySet, _ encoded: [UInt8], _ files: inout some ArchiveFiles)
+    private mutating func store(
+        _ entries: EntrySet, dropped: EntrySet, _ encoded: [UInt8], _ files: inout some ArchiveFiles
+    )
         throws(Failure)
     {
         var new = entries
@@ -280,12 +313,14 @@ package struct Archive: Sendable {
         do { events = demotingDuplicates(try ArchivedEvent.decodeAll(encoded, hasView: false)) } catch {
             throw .malformed(error)
         }
-        try write(events.filter { new.contains($0.name.log, $0.name.sequence) }, covering: new, &files)
+        try write(
+            events.filter { new.contains($0.name.log, $0.name.sequence) }, covering: new,
+            dropped: dropped.intersection(new), &files)
     }
 
     /// Writes a segment with those of the events that are not deleted, and then removes the segments that it replaces.
     mutating func write(
-        _ events: [ArchivedEvent], covering covered: EntrySet, dropped: EntrySet = EntrySet(),
+        _ events: [ArchivedEvent], covering covered: EntrySet, dropped: EntrySet,
         replacing old: [UInt64] = [],
         _ files: inout some ArchiveFiles
     ) throws(Failure) {
@@ -293,8 +328,9 @@ package struct Archive: Sendable {
         var segment = ArchiveSegment(number: lastNumber)
         (segment.covered, segment.dropped, segment.replaces) = (covered, dropped, old)
         var kept: [ArchivedEvent] = []
-        for event in events.sorted(by: ArchivedEvent.isOrdered) where event.name != kept.last?.name && !isDeleted(event)
-        { kept.append(event) }
+        for event in events.sorted(by: ArchivedEvent.isOrdered) where event.name != kept.last?.name {
+            if !(context.holds == nil ? context.rules.isErased(event) : isDeleted(event)) { kept.append(event) }
+        }
         let bytes = segment.build(kept, &seal)
         do { try files.write(segment.number, bytes) } catch { throw .files(error) }
         for number in old { files.remove(number) }

@@ -47,13 +47,18 @@ package struct ArchivePage: Sendable {
 /// Work for a node's `Archive`. Jobs run one at a time, in order, and each has one `ArchiveResult`.
 package struct ArchiveJob: Sendable {
     package enum Work: Sendable {
-        /// Add entries to the archive. `events` has those among them that are events (`ArchivedEvent.encode`).
-        case store(EntrySet, events: [UInt8])
+        /// Add entries to the archive. `events` has those among them that are events (`ArchivedEvent.encode`). Of the entries in
+        /// `dropped`, a peer's size limit has left only the held events.
+        case store(EntrySet, dropped: EntrySet = EntrySet(), events: [UInt8])
         case search(ArchiveQuery)
         /// Read the oldest events after a stamp that are among these entries and match a filter.
         case replay(EntrySet, [Filter], after: HybridTimestamp?)
         /// Read the oldest events among these entries, for a peer that lacks them.
         case copy(EntrySet)
+        /// Read the oldest events among these entries that match a queue group's filter.
+        case backlog(EntrySet, Filter)
+        /// Find out which of these events are stored, and held by a queue group.
+        case confirm(EntrySet)
         /// Do one step of repair, retention or merging. With `scrubs`, also verify the next segment.
         case maintain(scrubs: Bool)
     }
@@ -79,6 +84,12 @@ package struct ArchiveContext: Sendable {
     /// Events that may have been archived as canonical before a copy with a lower stamp was known.
     var duplicates: [EntryName: Duplicate] = [:]
     var rules = RetentionRules()
+    /// By group; nil while the node has not loaded its queue groups.
+    var holds: [String: BacklogHold]? = [:]
+    /// Tells which topics are reserved for nodes.
+    var declarations = Declarations()
+    /// The logs that may have entries in memory.
+    var activeLogs: Set<ReplicaID> = []
     /// By rule; empty if unknown.
     var usage: [RuleUsage] = []
     /// The wall time in milliseconds; nil while the clock cannot be trusted, so that nothing expires by age.
@@ -95,7 +106,9 @@ package struct ArchiveResult: Sendable {
         case stored
         case page(ArchivePage)
         /// The result of `copy`, as arguments for the peer's `store`.
-        case copied(EntrySet, events: [UInt8], hasMore: Bool)
+        case copied(EntrySet, dropped: EntrySet, events: [UInt8], hasMore: Bool)
+        case backlog(BacklogPage)
+        case confirmed(EntrySet)
         case maintained(hasMore: Bool)
         /// The job had no effect, and may be repeated.
         case failed(String)
@@ -105,6 +118,7 @@ package struct ArchiveResult: Sendable {
     package let outcome: Outcome
     /// Set if the job has changed the archive, or found damage.
     package var contents: ArchiveContents?
+    var drops: [BacklogDrop] = []
     package var log: [(level: LogLevel, text: String)] = []
 }
 
@@ -119,6 +133,8 @@ package struct ArchiveContents: Sendable {
     package var bytes = 0, segments = 0, events = 0
     /// Since the node started: the damaged segments found, and the events dropped at the size limit.
     package var damagedSegments = 0, droppedEvents = 0
+    /// The size of the events that queue groups hold, by group and by rule.
+    var heldBytes: [String: [Int: Int]] = [:]
     /// Whether damage was found that is not repaired yet.
     var needsRepair = false
 }

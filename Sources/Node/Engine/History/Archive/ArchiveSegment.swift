@@ -35,6 +35,14 @@ struct ArchiveSegment: Sendable {
         }
     }
 
+    /// The events in a segment that one queue group holds.
+    struct Held: Sendable {
+        /// The segment's entries that the group had not finished when the events were counted.
+        let unsettled: EntrySet
+        /// By rule.
+        var bytes: [Int: Int] = [:]
+    }
+
     typealias Topic = (kind: EventKind, address: [UInt8], tally: TopicTally)
 
     static let targetBytes = 8 << 20
@@ -59,8 +67,10 @@ struct ArchiveSegment: Sendable {
     var size = 0
     var bodyOffset = 0
     var isDamaged = false
-    /// By rule; nil until the topics were read under the current policies.
+    /// The events that no group holds, by rule; nil until they were counted under the current policies and holds.
     var tallies: [Int: TopicTally]?
+    /// By group.
+    var held: [String: Held] = [:]
     /// Whether the segment may hold purged events, and the ids that it may hold which were erased or found to be duplicates.
     var mayHavePurged = false
     var mayHaveErased: [UUID] = []
@@ -70,12 +80,12 @@ struct ArchiveSegment: Sendable {
 
     // MARK: - The index
 
-    /// The hash under which the index lists a key; nil for a filter, which the index cannot serve.
-    static func hash(_ key: SearchKey) -> UInt64? {
+    /// The hashes under which the index lists a key; nil for a filter, which the index cannot serve.
+    static func hashes(_ key: SearchKey) -> [UInt64]? {
         switch key {
-        case .id(let id): hash(id)
-        case .address(let kind, let text): XXH64.hash(text.span.bytes, seed: UInt64(kind.rawValue))
-        case .trace(let text): XXH64.hash(text.span.bytes, seed: .max)
+        case .ids(let ids): ids.map(hash)
+        case .address(let kind, let text): [XXH64.hash(text.span.bytes, seed: UInt64(kind.rawValue))]
+        case .trace(let text): [XXH64.hash(text.span.bytes, seed: .max)]
         case .filter: nil
         }
     }

@@ -13,7 +13,7 @@ import JSON
 /// | copies | varint count, then 8 + varint each | the other entries of the same event |
 /// | JSON | varint length, text | |
 /// | view | 18 + varints | only in segments, so that readers need not parse the JSON |
-package struct ArchivedEvent: Sendable {
+package struct ArchivedEvent: Equatable, Sendable {
     package let name: EntryName
     package let time: UInt64
     let wallMs: UInt64
@@ -25,6 +25,8 @@ package struct ArchivedEvent: Sendable {
     package var stamp: HybridTimestamp { HybridTimestamp(time: time, replica: name.log) }
 
     private static let maximumCopies = 64
+
+    package static func == (a: Self, b: Self) -> Bool { a.name == b.name && a.json == b.json }
 
     /// Orders events by stamp, which is a causal order.
     static func isOrdered(_ a: Self, _ b: Self) -> Bool {
@@ -50,7 +52,7 @@ package struct ArchivedEvent: Sendable {
         out.append(copying: json)
     }
 
-    func encode(withView: Bool, into out: inout [UInt8]) {
+    package func encode(withView: Bool = false, into out: inout [UInt8]) {
         let json = json
         Self.encode(
             name, time: time, wallMs: wallMs, isCanonical: isCanonical, copies: copies, json: json.span.bytes,
@@ -84,7 +86,7 @@ package struct ArchivedEvent: Sendable {
     }
 
     /// Decodes one event. Without `hasView`, it parses the JSON, and throws if that is not an event.
-    init(_ cursor: inout ByteCursor, _ bytes: RawSpan, hasView: Bool) throws(DecodeError) {
+    package init(_ cursor: inout ByteCursor, _ bytes: RawSpan, hasView: Bool = false) throws(DecodeError) {
         name = EntryName(log: try cursor.replica(bytes), sequence: try cursor.varint(bytes))
         (time, wallMs, isCanonical) = (try cursor.u64(bytes), try cursor.varint(bytes), try cursor.u8(bytes) != 0)
         guard VersionVector.sequences.contains(name.sequence), time < HybridTimestamp.endOfTime, wallMs < 1 << 48 else {

@@ -8,7 +8,7 @@ package struct EntrySet: Hashable, Sendable {
     package init() {}
 
     /// The entries that `end` includes and `start` does not.
-    init(after start: VersionVector, through end: VersionVector) {
+    package init(after start: VersionVector, through end: VersionVector) {
         for entry in end.entries where entry.sequence > start[entry.replica] {
             ranges[entry.replica] = [start[entry.replica] + 1...entry.sequence]
         }
@@ -80,7 +80,7 @@ package struct EntrySet: Hashable, Sendable {
     package func intersection(_ other: EntrySet) -> EntrySet { subtracting(subtracting(other)) }
 
     /// Appends the number of ranges, and for each its log, its first sequence number and its last.
-    func encode(into out: inout [UInt8]) {
+    package func encode(into out: inout [UInt8]) {
         let list = list
         out.append(varint: UInt64(list.count))
         for (log, from, to) in list {
@@ -90,7 +90,7 @@ package struct EntrySet: Hashable, Sendable {
         }
     }
 
-    init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+    package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         var last: (ReplicaID, UInt64)?
         for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
             let (log, from, to) = (try cursor.replica(bytes), try cursor.varint(bytes), try cursor.varint(bytes))

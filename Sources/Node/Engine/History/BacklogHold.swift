@@ -1,0 +1,147 @@
+import CRDT
+import Gossip
+import JSON
+
+/// A queue group's claim on its unfinished events, which the archive must not delete (docs/internals/archive.md,
+/// "Backlogs"). A hold that is out of date claims too much, because a group's progress only grows.
+package struct BacklogHold: Equatable, Sendable {
+    let filter: Filter
+    /// The entries that precede the group, or that it has finished.
+    let settled: EntrySet
+    /// Unfinished events up to this vector are *spilled*: nodes may have them only in their archives.
+    let spilled: VersionVector
+
+    package init(_ filter: Filter, settled: EntrySet, spilled: VersionVector) {
+        (self.filter, self.settled, self.spilled) = (filter, settled, spilled)
+    }
+
+    /// The spilled entries that the group has not finished.
+    var spilledEntries: EntrySet { EntrySet(after: VersionVector(), through: spilled).subtracting(settled) }
+
+    func isSpilled(_ name: EntryName) -> Bool { name.sequence <= spilled[name.log] }
+
+    func isUnfinished(_ event: ArchivedEvent) -> Bool {
+        event.isCanonical && !settled.contains(event.name.log, event.name.sequence) && event.matches(.filter(filter))
+    }
+}
+
+/// A part of a queue group's backlog.
+package struct BacklogPage: Equatable, Sendable {
+    /// The limits at which a page ends. It can exceed them by one block of the archive.
+    static let events = 2_048, bytes = 1 << 20
+
+    /// The entries that were examined. Empty if the node has none of the requested ones, or cannot read them now.
+    package var covered = EntrySet()
+    /// All canonical events among them that match the group's filter, in stamp order.
+    package var events: [ArchivedEvent] = []
+
+    package init() {}
+
+    package func encode(into out: inout [UInt8]) {
+        covered.encode(into: &out)
+        out.append(varint: UInt64(events.count))
+        for event in events { event.encode(into: &out) }
+    }
+
+    package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+        covered = try EntrySet(&cursor, bytes)
+        for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
+            events.append(try ArchivedEvent(&cursor, bytes))
+        }
+    }
+}
+
+/// Identifies the reader of a `BacklogPage`.
+package struct BacklogReader: Sendable {
+    package let group: String
+    package let node: ReplicaID
+    package let filter: Filter
+
+    package init(group: String, node: ReplicaID, filter: Filter) {
+        (self.group, self.node, self.filter) = (group, node, filter)
+    }
+}
+
+/// Events of one log that a purge or an erasure has removed from a spilled backlog.
+package struct BacklogDrop: Sendable {
+    package let group: String
+    package let log: ReplicaID
+    package var count: Int
+}
+
+extension Engine {
+    /// The entries that this node has applied and cannot read, in memory or in its archive.
+    func unreadableEntries(among entries: EntrySet) -> EntrySet { entries.intersection(missingHistory) }
+
+    /// The spilled entries that some queue group has not finished.
+    var spilledEntries: EntrySet {
+        history.holds.values.reduce(into: EntrySet()) { $0.formUnion($1.spilledEntries) }
+    }
+
+    /// Starts reading a page with the oldest of these entries. The result is an `Occurrence.backlogRead`.
+    mutating func readBacklog(_ entries: EntrySet, for reader: BacklogReader, _ reaction: inout Reaction) {
+        guard history.archive?.contents?.covered.intersects(entries) == true else {
+            return finishBacklogRead(pageInLog(entries), for: reader)
+        }
+        guard history.archive?.acceptsReads == true else { return finishBacklogRead(BacklogPage(), for: reader) }
+        history.archive?.reads += 1
+        submit(.backlog(entries, reader.filter), for: .backlog(reader), &reaction)
+    }
+
+    mutating func finishBacklogRead(_ page: consuming BacklogPage, for reader: BacklogReader) {
+        complete(&page, reader.filter)
+        notifications.occurrences.append(.backlogRead(page, for: reader))
+    }
+
+    /// A page without events that covers the first of these entries in the log. A peer with a shorter log has spilled them.
+    private func pageInLog(_ entries: EntrySet) -> BacklogPage {
+        var (page, count, bytes) = (BacklogPage(), 0, 0)
+        for (log, from, to) in entries.list {
+            guard let slot = cluster.log.knownSlot(of: log) else { continue }
+            var sequence = max(from, cluster.log.floor(of: slot))
+            while sequence <= to, count < BacklogPage.events, bytes < BacklogPage.bytes,
+                let position = cluster.log.position(slot: slot, sequence: sequence), position < index.end
+            {
+                page.covered.insert(log, sequence...sequence)
+                (sequence, count, bytes) = (
+                    sequence + 1, count + 1, bytes + Int(cluster.log.record(at: position).length)
+                )
+            }
+        }
+        return page
+    }
+
+    /// Adds the events in memory that a page covers but lacks, and removes those that were purged or erased since it was
+    /// read. An archive lacks a pending event if it has deleted it before it knew the group.
+    func complete(_ page: inout BacklogPage, _ filter: Filter) {
+        page.events.removeAll(where: history.rules.isErased)
+        let (known, count) = (Set(page.events.map(\.name)), page.events.count)
+        for position in heldPositions(among: page.covered) where !known.contains(entryName(at: position)) {
+            guard position < index.end, holds(position), index.isCanonical(position),
+                withAddress(at: position, { filter.kind == $0 && filter.address?.matches($1) != false }) == true,
+                let event = ArchivedEvent(at: position, in: self), event.matches(.filter(filter))
+            else { continue }
+            page.events.append(event)
+        }
+        meter.charge(steps: page.events.count)
+        if page.events.count > count { page.events.sort(by: ArchivedEvent.isOrdered) }
+    }
+
+    /// Looks up each entry, or scans the memory if that is cheaper.
+    private func heldPositions(among entries: EntrySet) -> [Int] {
+        var found: [Int] = []
+        guard entries.count > cluster.log.heldEntries + cluster.log.keptCount else {
+            for (log, from, to) in entries.list {
+                found += (from...to).compactMap { cluster.log.heldPosition(of: log, $0) }
+            }
+            return found
+        }
+        var position = cluster.log.nextStored(from: 0)
+        while position < index.end {
+            let name = entryName(at: position)
+            if entries.contains(name.log, name.sequence) { found.append(position) }
+            position = cluster.log.nextStored(from: position + 1)
+        }
+        return found
+    }
+}

@@ -1,0 +1,72 @@
+import CRDT
+import Engine
+import Gossip
+
+/// Moves pinned events of queue groups out of memory, in batches. The archive has stored them already, but it reads each batch back
+/// first. The groups then declare the events as spilled, and this node releases them.
+///
+/// A node without an archive releases only events that a peer has spilled.
+struct Spill: Sendable {
+    /// The limits of one batch, and the number of events that one event loop iteration releases.
+    private static let batchEvents = 16_384, batchBytes = 16 << 20, eventsPerTurn = 4_096
+
+    /// The positions that are left to check, and those that the archive is checking or has confirmed. All are ascending.
+    private var unchecked: ArraySlice<Int>
+    private var checking: [Int]?
+    private var confirmed: ArraySlice<Int> = []
+    /// The groups for which nothing was released so far.
+    private(set) var stuck: Set<Consumer>
+    private(set) var releasedCount = 0
+
+    init(_ positions: [Consumer: [Int]]) {
+        (unchecked, stuck) = (positions.values.joined().sorted()[...], Set(positions.keys))
+    }
+
+    var isWaiting: Bool { checking != nil }
+    var isDone: Bool { !isWaiting && unchecked.isEmpty && confirmed.isEmpty }
+
+    mutating func confirm(_ entries: EntrySet, _ tx: borrowing Transaction) {
+        confirmed += (checking.take() ?? []).filter { position in
+            guard tx.events.holds(position) else { return false }
+            let name = tx.events.name(ofEntryAt: position)
+            return entries.contains(name.log, name.sequence)
+        }
+    }
+
+    mutating func advance(_ tx: inout Transaction) {
+        if tx.retention.archivedThrough == nil { confirmed += exchange(&unchecked, with: []) }
+        if !confirmed.isEmpty {
+            let positions = confirmed.prefix(Self.eventsPerTurn)
+            confirmed = confirmed.dropFirst(positions.count)
+            _ = Consumers.with(&tx) { release(positions, &$0, &$1) }
+        }
+        guard !isWaiting, !unchecked.isEmpty else { return }
+        var (batch, entries, bytes) = ([Int](), EntrySet(), 0)
+        while batch.count < Self.batchEvents, bytes < Self.batchBytes, let position = unchecked.popFirst() {
+            guard tx.events.holds(position) else { continue }
+            let name = tx.events.name(ofEntryAt: position)
+            entries.insert(name.log, name.sequence...name.sequence)
+            batch.append(position)
+            bytes += tx.events.byteCount(at: position)
+        }
+        checking = batch
+        tx.retention.confirmArchived(entries)
+    }
+
+    private mutating func release(_ positions: ArraySlice<Int>, _ consumers: inout Consumers, _ tx: inout Transaction) {
+        var (events, lasts) = ([(position: Int, groups: [Consumer])](), [Consumer: VersionVector]())
+        for position in positions where tx.events.holds(position) {
+            let (waiting, name) = (consumers.find(position, tx).waiting, tx.events.name(ofEntryAt: position))
+            guard !waiting.isEmpty, waiting.allSatisfy({ consumers.maySpill(position, of: $0, tx) }) else { continue }
+            events.append((position, waiting))
+            for group in waiting { lasts[group, default: VersionVector()].advance(name.log, to: name.sequence) }
+        }
+        for (group, last) in lasts.sorted(by: { $0.key < $1.key }) where tx.retention.archivedThrough != nil {
+            consumers.spill(group, through: last, &tx)
+        }
+        events.removeAll { position, groups in !groups.allSatisfy { consumers.isSpilled(position, of: $0, tx) } }
+        tx.retention.release(events.map(\.position))
+        releasedCount += events.count
+        for event in events where !stuck.isEmpty { stuck.subtract(event.groups) }
+    }
+}
