@@ -3,7 +3,8 @@
     python Tests/EndToEnd/bench_history.py .build/release/hypha --bytes 1GiB DIRECTORY
 
 The script fills a temporary folder in DIRECTORY with history, and removes it at the end. It reports resident memory, the
-restart time, lookups by id, the replay rate, and the latency of live posts without and during a rate-limited replay.
+restart time, lookups by id, the replay rate, and the latency of live posts without and during a rate-limited replay. With
+`--backlog`, all events are also the backlog of a queue group, and it reports the rate at which one consumer receives them.
 """
 
 import argparse
@@ -20,7 +21,7 @@ import time
 from pathlib import Path
 
 from cluster import Cluster, poll
-from history import segments
+from history import create_group, segments
 from rawsocket import Wire, request
 
 TOPICS, BATCH = 16, 1_000
@@ -49,8 +50,10 @@ def fill(node, target: int) -> tuple[int, list[str]]:
                 time.sleep(0.05)
                 continue
             assert reply.status == 200, reply
+            results = json.loads(reply.body)
+            assert all("id" in result for result in results), [result for result in results if "id" not in result][0]
             assert len(sample) * BATCH * 400 < target + (256 << 20), "the archive does not grow"
-            sample.append(rng.choice(json.loads(reply.body))["id"])
+            sample.append(rng.choice(results)["id"])
             progressed = time.monotonic()
     return len(sample) * BATCH, sample
 
@@ -83,11 +86,11 @@ def describe(times: list[float]) -> str:
     return f"median {statistics.median(times):.2f} ms, p99 {p99(times):.2f} ms ({len(times):,} requests)"
 
 
-def replay(address, most: int, rate: float | None = None, progress=None) -> tuple[int, float]:
+def replay(address, most: int, rate: float | None = None, progress=None, query: str = "cursor=earliest") -> tuple[int, float]:
     """Reads at least `most` events from the oldest, at most `rate` per second. Returns their number and the seconds."""
     with socket.create_connection(address, timeout=60) as stream:
         start, count, buffer = time.perf_counter(), 0, bytearray(1 << 16 if rate else 1 << 20)
-        stream.sendall(request("GET", "/api/stream?topic=history.*&cursor=earliest"))
+        stream.sendall(request("GET", f"/api/stream?topic=history.*&{query}"))
         head = stream.recv(12, socket.MSG_WAITALL)
         assert head == b"HTTP/1.1 200", head + stream.recv(1_000)
         progressed = start
@@ -141,6 +144,8 @@ def compare_live_posts(node, events: int, seconds: float):
 
 
 def measure(node, options):
+    if options.backlog:
+        create_group(node, "bench", "history.*")
     start = time.monotonic()
     events, sample = fill(node, options.bytes)
     print(f"history:                {node.metric('hypha_archive_bytes') / 1e9:.2f} GB in {node.metric('hypha_archive_segments'):,.0f} "
@@ -171,6 +176,10 @@ def measure(node, options):
     count, seconds = replay((node.host, node.http), min(events, options.replay_events))
     print(f"replay from the oldest: {count / seconds:,.0f} events/s ({count:,} events)")
     compare_live_posts(node, events, options.seconds)
+    if options.backlog:
+        count, seconds = replay((node.host, node.http), min(events, options.replay_events),
+                                query="group=bench&ack=auto&max_in_flight=1000")
+        print(f"backlog, one consumer:  {count / seconds:,.0f} events/s ({count:,} events)")
     print(f"memory after reading:   {memory(node)}")
 
 
@@ -180,6 +189,7 @@ def main():
     parser.add_argument("directory", type=Path, help="an existing directory on the disk to measure")
     parser.add_argument("--bytes", type=size, default="1GiB", help="the size of the archive, such as 10GB (default: 1GiB)")
     parser.add_argument("--cold", action="store_true", help="drop the archive from the page cache before each measurement")
+    parser.add_argument("--backlog", action="store_true", help="make all events the backlog of a queue group")
     parser.add_argument("--kill", action="store_true", help="restart after SIGKILL instead of SIGTERM")
     parser.add_argument("--replay-events", type=int, default=3_000_000, help="the most events to replay at full speed")
     parser.add_argument("--seconds", type=float, default=15, help="the duration of each measurement of live posts")
@@ -187,7 +197,7 @@ def main():
     os.environ["HYPHA_BIN"] = options.binary
     with tempfile.TemporaryDirectory(prefix="hypha-bench-", dir=options.directory) as directory:
         # The default limit, half of the file system, could drop sampled events.
-        flags = ("--log-bytes", "64MiB", "--history-bytes", f"{2 * options.bytes // (1 << 20) + 256}MiB")
+        flags = ("--log-bytes", "64MiB", "--history-bytes", f"{3 * options.bytes // (1 << 20) + 256}MiB")
         cluster = Cluster(1, Path(directory), profile="lan", durable=True, extra=flags)
         try:
             measure(cluster.start()[0], options)

@@ -156,6 +156,36 @@ def test_chat_history_and_statements_reach_beyond_the_reserve(archiving):
     assert [entry["amount"] for entry in items(archiving, "/api/accounts/ada/statement?limit=70")] == amounts
 
 
+@both_forms
+def test_a_chat_subscriber_resumes_from_the_archive_and_gets_only_its_messages(archiving, form):
+    ada, bob, eve, chat, other = (f"{name}-{form}" for name in ("ada", "bob", "eve", "team", "other"))
+    for agent in ada, bob, eve:
+        call(archiving, "PUT", f"/api/agents/{agent}", {})
+    for name, members in (chat, [bob, eve]), (other, [eve]):
+        call(archiving, "POST", "/api/chats", {"id": name, "chat_type": "group", "created_by": ada, "participants": members})
+    cursor, sent = cursor_now(archiving, "orders"), []
+
+    def say(name: str, **fields) -> str:
+        return call(archiving, "POST", f"/api/chats/{name}/messages", {"content": "x" * 8_000, **fields}, ada)["id"]
+
+    for _ in range(2):
+        private = say(chat, to=eve, is_private=True)
+        for _ in range(30):
+            sent.append(say(chat))
+            say(other)
+        flood(archiving)
+    sent.append(say(chat))
+
+    with open_reader(form, archiving, {"topic": "Messages"}, cursor=cursor, agent=bob) as reader:
+        assert reader.next("resumed")["recovered"]
+        assert [reader.event()["id"] for _ in range(10)] == sent[:10]
+        cursor = reader.cursor
+    with open_reader(form, archiving, {"topic": "Messages"}, cursor=cursor, agent=bob) as reader:
+        assert reader.next("resumed")["recovered"]
+        assert reader.through(sent[-1]) == sent[10:]
+    assert archiving.request("POST", f"/api/chats/{chat}/messages/{private}/read", headers={"Hypha-Agent": bob}).status_code == 404
+
+
 # Restarts and new nodes
 
 

@@ -61,6 +61,37 @@ private struct ArchiveWorld {
 
 @Suite("The archive")
 struct ArchiveTests {
+    @Test("a replaced segment that a power loss has brought back is not read")
+    func replacedSegment() {
+        var world = ArchiveWorld()
+        world.store(Array(1...4), of: ReplicaID(1), bytes: 10)
+        let original = world.files.contents
+        let small = ArchiveJob(ticket: 1, .maintain(scrubs: false), ArchiveContext(limitBytes: 1))
+        _ = world.archive.perform(small, &world.files)
+        #expect(world.replay() == [])
+        world.files.contents.merge(original) { $1 }
+        world.archive = Archive()
+        #expect(world.replay() == [])
+        #expect(original.keys.allSatisfy { world.files.contents[$0] == nil })
+    }
+
+    @Test(
+        "the pages of a backlog cover each requested entry once, and have all events among the entries that they cover")
+    func backlogPages() throws {
+        var (world, filter) = (ArchiveWorld(), Filter.everySEMPEvent)
+        filter.kind = .bus
+        world.store(Array(1...3_000), of: ReplicaID(1), bytes: 700)
+        var (wanted, found) = (EntrySet([(ReplicaID(1), 7, 7), (ReplicaID(1), 500, 3_000)]), [UInt64]())
+        for _ in 0..<10 where !wanted.isEmpty {
+            guard case .backlog(let page) = world.perform(.backlog(wanted, filter)) else { break }
+            #expect(page.covered.count == page.events.count && page.covered.subtracting(wanted).isEmpty)
+            #expect(page.events.count < 2_000)
+            found += page.events.map(\.name.sequence)
+            wanted = wanted.subtracting(page.covered)
+        }
+        #expect(found == [7] + Array(500...3_000))
+    }
+
     @Test("A replay merges overlapping segments in stamp order, also after a restart", arguments: [1, 700, 5_000])
     func replay(bytes: Int) {
         var world = ArchiveWorld()

@@ -16,6 +16,8 @@ struct ArchiveReplay: Sendable {
     /// The unfinished read, or the time to repeat a failed one.
     var ticket: UInt64?
     var retryAt: Instant?
+    /// The events of the last page that are left to send; nil once it is finished.
+    var unsent: ArraySlice<ArchivedEvent>?
     /// Entries that are duplicates of events already sent.
     var duplicates: Set<EntryName> = []
 
@@ -24,11 +26,6 @@ struct ArchiveReplay: Sendable {
 
 /// Replays events from the archive in stamp order, until the client's cursor has reached the log in memory.
 extension Engine {
-    /// Whether a subscription is served from the archive. Chat messages are not, because their service decides who may
-    /// see them; such a client is told of a gap.
-    func replaysArchive(for filters: some Sequence<Filter>) -> Bool {
-        history.archive != nil && !filters.contains { $0.kind.isForMembers }
-    }
 
     /// The entries after `covered` that are neither in the log nor in the archive. Nil while some may still turn up: the
     /// archive is opening, storing, being repaired or being copied.
@@ -42,8 +39,16 @@ extension Engine {
         return evicted.subtracting(contents.intact)
     }
 
-    /// Continues a client's replay from the archive. Returns false if it needs no more archived events.
+    /// Continues a client's replay from the archive. Returns nil if it needs no more archived events.
     mutating func replayArchive(
+        _ session: SessionID, _ resume: inout Resume, _ filters: [Filter], _ reaction: inout Reaction
+    ) -> ResumeStep? {
+        if let event = sendPage(session, &resume, &reaction) { return .showArchived(event) }
+        return resume.isWaiting || requestPage(session, &resume, filters, &reaction) ? .done : nil
+    }
+
+    /// Starts the next read, unless one is running. Returns false if none is needed.
+    private mutating func requestPage(
         _ session: SessionID, _ resume: inout Resume, _ filters: [Filter], _ reaction: inout Reaction
     ) -> Bool {
         if let replay = resume.replay, replay.ticket != nil || replay.retryAt ?? reaction.now > reaction.now {
@@ -133,7 +138,7 @@ extension Engine {
         }
     }
 
-    /// Sends a page of the archive to its client.
+    /// Receives a page of the archive for a client.
     mutating func replayed(_ result: ArchiveResult, to session: SessionID, _ reaction: inout Reaction) {
         guard let state = sessions[session], var resume = state.resume, var replay = resume.replay,
             replay.ticket == result.ticket
@@ -146,21 +151,37 @@ extension Engine {
             return resume.replay = replay
         }
         complete(&page, from: &replay, Array(state.filters ?? [.everySEMPEvent]))
+        (replay.unsent, replay.next) = (page.events[...], page.next)
+        resume.replay = replay
+    }
+
+    /// Sends the rest of a page, and then waits until the client has read it. It stops at a chat message and returns it, because
+    /// the chat service decides who may see those.
+    private mutating func sendPage(_ session: SessionID, _ resume: inout Resume, _ reaction: inout Reaction)
+        -> ArchivedEvent?
+    {
+        guard resume.replay?.unsent != nil, let state = sessions[session], var replay = resume.replay.take() else {
+            return nil
+        }
         var cursor = resume.archiveCursor(cluster.log)
-        let before = reaction.bytes.count
-        for event in page.events {
+        while let event = replay.unsent?.popFirst() {
+            meter.charge(steps: 1, bytes: event.json.count)
             let json = event.json
             let isKnown =
                 resume.covered[event.name.log] >= event.name.sequence
                 || event.copies.contains { resume.covered[$0.log] >= $0.sequence }
                 || replay.duplicates.contains(event.name)
                 || hasSeenCopy(of: event, resume)
-            guard !isKnown, mayRead(event.view, json.span.bytes, for: state.caller),
+            guard !isKnown, event.view.kind.isForMembers || mayRead(event.view, json.span.bytes, for: state.caller),
                 !history.rules.isErased(event)
             else { continue }
             resume.covered.advance(event.name.log, to: event.name.sequence)
             if !event.copies.isEmpty, replay.duplicates.count < ArchiveReplay.maximumDuplicates {
                 replay.duplicates.formUnion(event.copies)
+            }
+            guard !event.view.kind.isForMembers else {
+                resume.replay = replay
+                return event
             }
             cursor.merge(CompactVector(event.name.log, sequence: event.name.sequence))
             var text: [UInt8] = []
@@ -170,14 +191,15 @@ extension Engine {
             reaction.bytes += json
             EventFrame.close(state.form, from: start, cursor: state.wantsCursors ? text : nil, into: &reaction.bytes)
             reaction.effects.append(.send(session, start..<reaction.bytes.count))
+            resume.sentBytes += reaction.bytes.count - start
             counters.replayed += 1
         }
-        meter.charge(steps: page.events.count, bytes: reaction.bytes.count - before)
-        replay.next = page.next
-        resume.replay = page.next == nil ? nil : replay
-        if page.next == nil { resume.covered.merge(replay.end) }
-        guard reaction.bytes.count > before else { return }
-        resume.isWaiting = true
-        reaction.effects.append(.notify(session))
+        replay.unsent = nil
+        if replay.next == nil { resume.covered.merge(replay.end) } else { resume.replay = replay }
+        if resume.sentBytes > 0 {
+            resume.isWaiting = true
+            reaction.effects.append(.notify(session))
+        }
+        return nil
     }
 }

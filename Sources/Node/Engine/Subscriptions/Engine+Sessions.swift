@@ -68,7 +68,7 @@ extension Engine {
                         + "once as \"filters\", unsubscribe first, or use another connection"
                 )
             }
-            resume = try begin(seen, filters, now: reaction.now)
+            resume = try begin(seen, now: reaction.now)
         }
         // Charge for the session's existing filters as well as the new ones, because all of them are indexed again.
         for filter in (sessions[session]?.filters ?? []).union(filters) {

@@ -99,7 +99,7 @@ extension Engine {
     private static let resumeBytes = 256 << 10
 
     /// Starts a replay from a cursor. A nil cursor requests all retained events, and has no gaps.
-    mutating func begin(_ seen: CompactVector?, _ filters: [Filter], now: Instant) throws(NodeError) -> Resume {
+    mutating func begin(_ seen: CompactVector?, now: Instant) throws(NodeError) -> Resume {
         guard !isCatchingUp else { throw .catchingUp }
         counters.resumes += 1
         // Right after this node's start, refuse a cursor that names an unknown log instead of reporting that log as
@@ -110,7 +110,7 @@ extension Engine {
         let first = log.firstMissing(from: covered)
         var resume = Resume(seen: seen ?? CompactVector(), since: now, covered: covered, first: first, through: first)
         resume.reported = EntrySet(log.gaps(behind: covered))
-        if replaysArchive(for: filters), !resume.reported.isEmpty {
+        if history.archive != nil, !resume.reported.isEmpty {
             guard let lost = lostEntries(after: covered) else { throw .catchingUp }
             (resume.reported, resume.needsArchive) = (lost, true)
         }
@@ -219,15 +219,16 @@ extension Engine {
         let filters = (state.filters ?? [.everySEMPEvent]).map { $0 }
         // This node may have learned of more of the cursor's logs since the last call.
         resume.covered.merge(cluster.log.known(of: resume.seen))
-        if !replaysArchive(for: filters) {
+        if history.archive == nil {
             if resume.needsArchive || resume.next < cluster.log.start { sendDropped(session, &resume, &reaction) }
         } else if resume.lost.isEmpty, resume.needsArchive, isAhead(resume, now: reaction.now),
             mayLackRetirement(resume, now: reaction.now)
         {
             sendLost(session, &resume, &reaction)
             return suspend(resume, of: session)
-        } else if replayArchive(session, &resume, filters, &reaction) {
-            return suspend(resume, of: session)
+        } else if let step = replayArchive(session, &resume, filters, &reaction) {
+            _ = suspend(resume, of: session)
+            return step
         }
         sendLost(session, &resume, &reaction)
         if resume.lost.isEmpty, isAhead(resume, now: reaction.now), mayLackRetirement(resume, now: reaction.now) {

@@ -74,7 +74,7 @@ package struct Connections: ~Copyable, EngineView {
         try engine.checkChatSubscription([filter], agent)
         var resume: Resume?
         if let cursor, case .seen(let seen) = try CursorRequest(cursor) {
-            resume = try engine.begin(seen, [filter], now: reaction.now)
+            resume = try engine.begin(seen, now: reaction.now)
         }
         let session = try openStream(request, agent: agent)
         try engine.sessions.subscribe(session, [filter], wantsCursors: true, resume: resume, into: &reaction.effects)
@@ -253,4 +253,6 @@ package enum ResumeStep {
     case needsPositions(from: Int)
     /// Send the private event at this position with `Connections.sendMissed`, unless the client has seen it.
     case show(position: Int)
+    /// Send this private event with `Connections.sendMissed`, if the client may see it.
+    case showArchived(ArchivedEvent)
 }

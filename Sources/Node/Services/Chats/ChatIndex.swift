@@ -134,6 +134,15 @@ struct ChatIndex: Sendable {
         )
     }
 
+    /// The chat and the entry of an archived message; nil for any other event.
+    mutating func find(_ event: ArchivedEvent) -> (chat: Int, entry: ChatTimeline.Entry)? {
+        let json = event.json
+        guard event.view.kind == .chat, let name = Self.name(json.span.bytes, event.view.address),
+            let chat = all.index(of: name.span.bytes)
+        else { return nil }
+        return entry(for: event, in: chat).map { (chat, $0) }
+    }
+
     /// Removes messages that the log has dropped.
     private mutating func sweep(_ log: borrowing LogReader) {
         messageCount = 0

@@ -36,7 +36,7 @@ extension Chats {
             if participant != Int(entry.sender) { noteDelivered(chat, participant, entry.time, tx) }
         }
         guard !channels.isEmpty else { return }
-        let json = json(of: entry, in: chat, tx)
+        let json = json(of: FoundEvent(at: position, tx.events), entry, in: chat, tx)
         tx.clients.broadcast(privateEvent: json, at: position, on: channels)
         counters.shown += channels.count
     }
@@ -51,9 +51,11 @@ extension Chats {
     }
 
     /// A message as an event on the topic `Messages`.
-    private func json(of entry: ChatTimeline.Entry, in chat: Int, _ tx: borrowing Transaction) -> [UInt8] {
+    private func json(of message: FoundEvent, _ entry: ChatTimeline.Entry, in chat: Int, _ tx: borrowing Transaction)
+        -> [UInt8]
+    {
         var out: [UInt8] = []
-        tx.events.read(at: entry.position, for: .node) { json in
+        tx.events.read(message, for: .node) { json in
             guard let fields = try? ChatFields(json), let id = fields[.id], let from = fields[.from] else { return }
             out.append(constant: "{\"id\":")
             JSONText.compact(id, json, into: &out)
@@ -93,6 +95,11 @@ extension Chats {
             case .show(let position):
                 guard let json = missed(position, by: session, tx) else { continue }
                 tx.clients.sendMissed(to: session) { $0 += json }
+            case .showArchived(let event):
+                guard let (chat, entry) = index.find(event),
+                    let json = json(of: FoundEvent(event), entry, in: chat, for: session, tx)
+                else { continue }
+                tx.clients.sendMissed(to: session) { $0 += json }
             }
         }
     }
@@ -102,8 +109,7 @@ extension Chats {
         _ position: Int, by session: SessionID, _ tx: borrowing Transaction
     ) -> [UInt8]? {
         var fields = PayloadFingerprints()
-        guard let state = tx.clients.sessions[session], let agent = state.agent,
-            !tx.clients.hasSeen(position, session),
+        guard let state = tx.clients.sessions[session], !tx.clients.hasSeen(position, session),
             let view = tx.events.read(
                 at: position, for: .node,
                 { json in
@@ -111,13 +117,23 @@ extension Chats {
                         (state.filters ?? []).contains { $0.matches(view, json, &fields) } ? view : nil
                     }
                 }),
-            let (chat, entry) = index.find(position, view, tx), index[chat].includes(entry),
-            state.caller.may(.read, .chat, index.id(of: chat)),
-            let member = index[chat].member(agent), index[chat].maySee(entry, member),
+            let (chat, entry) = index.find(position, view, tx),
             !tx.clients.hasSeen(copyOf: view.id, besides: position, session)
         else { return nil }
+        return json(of: FoundEvent(at: position, tx.events), entry, in: chat, for: session, tx)
+    }
+
+    /// A message as an event for one client, and a note of its delivery; nil if the client may not read it.
+    private mutating func json(
+        of message: FoundEvent, _ entry: ChatTimeline.Entry, in chat: Int, for session: SessionID,
+        _ tx: borrowing Transaction
+    ) -> [UInt8]? {
+        guard let state = tx.clients.sessions[session], index[chat].includes(entry),
+            state.caller.may(.read, .chat, index.id(of: chat)),
+            let member = state.agent.flatMap(index[chat].member), index[chat].maySee(entry, member)
+        else { return nil }
         if member.participant != Int(entry.sender) { noteDelivered(chat, member.participant, entry.time, tx) }
-        return json(of: entry, in: chat, tx)
+        return json(of: message, entry, in: chat, tx)
     }
 
     // MARK: - Receipts

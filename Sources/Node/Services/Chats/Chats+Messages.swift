@@ -165,12 +165,11 @@ extension Chats {
     }
 
     /// Resolves a message id, a stamp or a time to a stamp.
-    private func stamp(
+    private mutating func stamp(
         of text: String, _ chat: Int, _ tx: borrowing Transaction
     ) throws(NodeError) -> HybridTimestamp {
         if let id = UUID(text) {
-            if let entry = message(id, in: chat, tx) { return tx.events.stamp(at: entry.position) }
-            guard let stamp = try archivedStamp(of: id, in: chat, tx) else {
+            guard let stamp = try message(id, in: chat, tx)?.stamp else {
                 throw .badQuery(
                     "after", "no message \(text) of this chat is stored here; use its stamp or timestamp instead")
             }
@@ -180,23 +179,24 @@ extension Chats {
         throw .badQuery("after", "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
     }
 
-    private func archivedStamp(of id: UUID, in chat: Int, _ tx: borrowing Transaction) throws(NodeError)
-        -> HybridTimestamp?
-    {
-        guard let event = try tx.archived(ArchiveQuery(.ids([id]), before: nil, most: 1)).events.first,
-            event.view.kind == .chat,
-            event.json[event.view.address].elementsEqual(index.id(of: chat).canonical)
-        else { return nil }
-        return event.stamp
-    }
-
-    private func message(_ id: UUID, in chat: Int, _ tx: borrowing Transaction) -> ChatTimeline.Entry? {
-        guard let position = tx.events.position(of: id), tx.events.holds(position),
-            tx.events.index.kind(at: position) == .chat,
-            let view = tx.events.read(at: position, for: .node, { EventView($0) }),
-            let found = index.find(position, view, tx), found.chat == chat, index[chat].includes(found.entry)
-        else { return nil }
-        return found.entry
+    /// A message of a chat, from memory or else from the archive.
+    private mutating func message(_ id: UUID, in chat: Int, _ tx: borrowing Transaction) throws(NodeError) -> (
+        entry: ChatTimeline.Entry, stamp: HybridTimestamp
+    )? {
+        var found: (chat: Int, entry: ChatTimeline.Entry)?
+        let stamp: HybridTimestamp
+        if let position = tx.events.position(of: id), tx.events.holds(position) {
+            guard tx.events.index.kind(at: position) == .chat,
+                let view = tx.events.read(at: position, for: .node, { EventView($0) })
+            else { return nil }
+            (found, stamp) = (index.find(position, view, tx), tx.events.stamp(at: position))
+        } else if let event = try tx.archived(ArchiveQuery(.ids([id]), before: nil, most: 1)).events.first {
+            (found, stamp) = (index.find(event), event.stamp)
+        } else {
+            return nil
+        }
+        guard let found, found.chat == chat, index[chat].includes(found.entry) else { return nil }
+        return (found.entry, stamp)
     }
 
     // MARK: - Unread messages
@@ -204,20 +204,14 @@ extension Chats {
     mutating func markRead(_ mark: ReadMark, _ tx: inout Transaction) throws(NodeError) -> Response<UnreadInChat> {
         let (id, message, chat, agent) = (mark.id, mark.message, try chat(mark.id), try tx.agent(or: mark.agent))
         guard let reader = try check(.read, chat, agent, tx) else { throw .unknownAgent(agent) }
-        let time: UInt64?
-        if let entry = UUID(message).flatMap({ self.message($0, in: chat, tx) }) {
-            time = index[chat].maySee(entry, reader) ? entry.time : nil
-        } else if let message = UUID(message) {
-            time = try archivedStamp(of: message, in: chat, tx)?.time
-        } else {
-            time = nil
-        }
-        guard let time else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored here") }
+        guard let uuid = UUID(message), let entry = try self.message(uuid, in: chat, tx)?.entry,
+            index[chat].maySee(entry, reader)
+        else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored here") }
         index[chat].readReceipts(id, tx)
         var stamp: HybridTimestamp?
-        if index[chat][reader.participant].read < time {
+        if index[chat][reader.participant].read < entry.time {
             stamp = try writeReceipts(
-                chat, [reader.participant: time], Receipt.readPrefix, &tx)
+                chat, [reader.participant: entry.time], Receipt.readPrefix, &tx)
         }
         let count = unreadCount(of: reader.participant, in: chat, tx)
         return .ok(UnreadInChat(chat: id, agent: agent, count: count), stamp: stamp)

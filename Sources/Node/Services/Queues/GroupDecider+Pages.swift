@@ -10,7 +10,7 @@ extension GroupDecider {
 
     /// The first of the entries that count as passed over, and are settled, when an item is first handed out.
     func passedStart(of key: EntryKey) -> UInt64 {
-        if case .page(_, let start)? = items[key]?.source { return start }
+        if let start = items[key]?.paged?.start { return start }
         return min(key.sequence, max(first(of: key.log), spilled[key.log] + 1))
     }
 
@@ -18,7 +18,7 @@ extension GroupDecider {
     var isPageUsedUp: Bool { lastPaged.flatMap { items[$0]?.wasTried } ?? true }
 
     /// The size of the events from pages that are not finished.
-    var pagedBytes: Int { items.values.reduce(0) { $0 + ($1.event?.json.count ?? 0) } }
+    var pagedBytes: Int { items.values.reduce(0) { $0 + ($1.paged?.event.json.count ?? 0) } }
 
     /// Whether the group has finished all spilled entries of a log.
     func hasSettledSpilled(of log: ReplicaID) -> Bool {
@@ -73,9 +73,9 @@ extension GroupDecider {
             let (key, inLog) = (EntryKey(event.name), ranges[event.name.log] ?? [])
             let at = inLog.partitionPoint { $0.upperBound >= key.sequence }
             if open.remove(key) != nil {
-                find(key, .page(event, start: key.sequence), affinity)
+                find(key, paged: Paged(event, start: key.sequence), affinity)
             } else if at < inLog.count, inLog[at].contains(key.sequence) {
-                find(key, .page(event, start: inLog[at].lowerBound), affinity)
+                find(key, paged: Paged(event, start: inLog[at].lowerBound), affinity)
                 (rest[key.log]![at], lastPaged) = (key.sequence + 1, key)
             }
         }

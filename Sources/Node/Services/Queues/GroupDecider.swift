@@ -97,16 +97,19 @@ struct GroupDecider: Sendable {
         case exhausted
     }
 
-    enum Source: Sendable {
-        case log(position: Int)
-        /// The event came in a page, which has no other event of the group between the sequence number `start` and this one, except
-        /// earlier items.
-        case page(ArchivedEvent, start: UInt64)
+    /// An event that came in a page. It is a class to keep `Item` small.
+    final class Paged: Sendable {
+        let event: ArchivedEvent
+        /// From this sequence number up to the event, the page has no events of the group except earlier items.
+        let start: UInt64
+
+        init(_ event: ArchivedEvent, start: UInt64) { (self.event, self.start) = (event, start) }
     }
 
     /// A log entry that this node coordinates and that still has to be delivered or acknowledged.
     struct Item: Sendable {
-        let source: Source
+        /// Exactly one of these is set.
+        let position: Int?, paged: Paged?
         let affinity: Affinity
         var attempt: UInt32
         var state = State.waiting
@@ -116,9 +119,6 @@ struct GroupDecider: Sendable {
         var wasTried: Bool
         /// Whether this attempt was sent again over a new link.
         var wasResent = false
-
-        var position: Int? { if case .log(let position) = source { position } else { nil } }
-        var event: ArchivedEvent? { if case .page(let event, _) = source { event } else { nil } }
 
         func isAssigned(at node: ReplicaID) -> Bool {
             if case .assigned(let consumer) = state { consumer.node == node } else { false }
@@ -217,7 +217,7 @@ struct GroupDecider: Sendable {
     /// Processes one input. Call `handOut` after each batch of inputs.
     mutating func handle(_ input: Input, now: Instant, into effects: inout [Effect]) {
         switch input {
-        case .found(let key, let position, let affinity): find(key, .log(position: position), affinity)
+        case .found(let key, let position, let affinity): find(key, position: position, affinity)
         case .paged(let covered, let events): receivePage(covered, events, into: &effects)
         case .void(let key): finish(key, into: &effects)
 
@@ -264,19 +264,19 @@ struct GroupDecider: Sendable {
 
     // MARK: - Finding
 
-    mutating func find(_ key: EntryKey, _ source: Source, _ affinity: Affinity) {
+    mutating func find(_ key: EntryKey, position: Int? = nil, paged: Paged? = nil, _ affinity: Affinity) {
         guard items[key] == nil, !isSettled(key) else { return }
         guard let known = attempt(of: key) else {
             guard coordinator(ofLog: key.log) == view.me else { return }
             let attempt = key.log == view.log ? 0 : takeoverBase(of: key.log, after: 0)
-            items[key] = Item(source: source, affinity: affinity, attempt: attempt, wasTried: false)
+            items[key] = Item(position: position, paged: paged, affinity: affinity, attempt: attempt, wasTried: false)
             freshCount += 1
             fresh.append(key)
             return
         }
         guard coordinator(of: key) == view.me else { return }
         let attempt = takeoverBase(of: key.log, after: known)
-        items[key] = Item(source: source, affinity: affinity, attempt: attempt, wasTried: true)
+        items[key] = Item(position: position, paged: paged, affinity: affinity, attempt: attempt, wasTried: true)
         note(key, attempt)
         isUrgent = true
         counters.takenOver += 1
@@ -365,7 +365,7 @@ struct GroupDecider: Sendable {
     /// Queues an item for its next attempt. The oldest goes first, to preserve log order as far as possible.
     mutating func retry(_ key: EntryKey) {
         guard let item = items[key] else { return }
-        let order = item.position ?? Int.min + Int((item.event?.time ?? 0) >> 1)
+        let order = item.position ?? Int.min + Int((item.paged?.event.time ?? 0) >> 1)
         retries.insert((order, key), at: retries.partitionPoint { $0.order <= order })
     }
 

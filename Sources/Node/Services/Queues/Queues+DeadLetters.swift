@@ -11,7 +11,7 @@ extension Queues {
         _ key: EntryKey, _ attempt: UInt32, of name: String, _ tx: inout Transaction
     ) {
         guard let options = groups[name]?.options,
-            let (failed, id) = tx.event(key, orCopy: groups[name]?.decider.items[key]?.event)
+            let (failed, id) = tx.event(key, orCopy: groups[name]?.decider.items[key]?.paged?.event)
         else { return decide(name, .void(key), &tx) }
         guard !tx.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &tx) }
         let topic = options.deadLetterTopic.canonical

@@ -57,10 +57,9 @@ extension Queues {
         for name in groups.keys.sorted() {
             let gone =
                 groups[name]?.decider.items.filter { _, item in
-                    switch item.source {
-                    case .log(let position): !tx.events.holds(position)
-                    case .page(let event, _): tx.retention.rules.isErased(event)
-                    }
+                    item.position.map { !tx.events.holds($0) } ?? item.paged.map {
+                        tx.retention.rules.isErased($0.event)
+                    } ?? true
                 } ?? [:]
             for (key, item) in gone.sorted(by: { $0.key < $1.key }) {
                 // Finishing an entry that was never handed out would also settle the waiting ones before it.
@@ -68,7 +67,7 @@ extension Queues {
             }
             if !gone.isEmpty { touch(name) }
             // Read the page again, so that the archive counts its dropped events before the group passes them.
-            guard gone.values.contains(where: { $0.event != nil && !$0.wasTried }) else { continue }
+            guard gone.values.contains(where: { $0.paged != nil && !$0.wasTried }) else { continue }
             groups[name]?.decider.startOver()
             decide(name, .clusterChanged(view), &tx)
         }

@@ -29,6 +29,7 @@ extension Queues {
     private static let spilledPrefix = "s/"
     /// The size of a group's unfinished events from pages above which no further page is read.
     private static let maximumPagedBytes = 16 << 20
+    private static let maximumUnsentBytes = 16 << 20
 
     // MARK: - Spilling
 
@@ -155,9 +156,17 @@ extension Queues {
         tx.retention.readBacklog(entries, for: BacklogReader(group: name, node: node, filter: filter))
     }
 
-    mutating func sendPage(_ page: BacklogPage, to reader: BacklogReader) {
+    mutating func sendPage(_ page: BacklogPage, to reader: BacklogReader, _ tx: borrowing Transaction) {
+        let page = isCongested(reader.node, tx) ? BacklogPage() : page
         send(.page(page, filter: Self.hash(reader.filter)), of: reader.group, to: reader.node)
         isDue = true
+    }
+
+    /// Whether the link to a peer has no capacity for events. A link that overflows is closed.
+    func isCongested(_ node: ReplicaID, _ tx: borrowing Transaction) -> Bool {
+        node != view.me
+            && outbox[node, default: []].reduce(tx.cluster.unsentBytes(to: node)) { $0 + $1.count }
+                > Self.maximumUnsentBytes
     }
 
     mutating func receivePage(
@@ -189,12 +198,9 @@ extension Queues {
 
     /// A spilled event, to send ahead of its assignment.
     func spilledEvent(_ key: EntryKey, of name: String, _ tx: borrowing Transaction) -> ArchivedEvent? {
-        switch groups[name]?.decider.items[key]?.source {
-        case .page(let event, _): event
-        case .log(let position) where tx.events.holds(position) && isSpilled(position, in: name, tx):
-            tx.retention.copy(at: position)
-        case .log, nil: nil
-        }
+        guard let item = groups[name]?.decider.items[key] else { return nil }
+        guard let position = item.position else { return item.paged?.event }
+        return tx.events.holds(position) && isSpilled(position, in: name, tx) ? tx.retention.copy(at: position) : nil
     }
 
     /// The entries of those ids that only the archive knows. It throws to wait for the disk, so call it before any write.

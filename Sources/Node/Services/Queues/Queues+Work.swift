@@ -149,7 +149,7 @@ extension Queues {
                     send(.ack(key), of: name, to: node)
                     continue
                 }
-                // The coordinator has yet to learn that this node has spilled the event. Let it try again.
+                // The coordinator's link is congested, or it has yet to learn that the event is spilled. Let it try again.
                 if event == nil, key.sequence <= groups[name]?.decider.spilled[key.log] ?? 0, node != view.me,
                     key.sequence <= tx.events.head(of: key.log), tx.events.position(of: key) == nil
                 {
@@ -202,7 +202,9 @@ extension Queues {
         for effect in effects {
             switch effect {
             case .send(let node, let message):
-                if case .assign(let key, _, _, _) = message, let event = spilledEvent(key, of: name, tx) {
+                if case .assign(let key, _, _, _) = message, !isCongested(node, tx),
+                    let event = spilledEvent(key, of: name, tx)
+                {
                     send(.event(event), of: name, to: node)
                 }
                 send(message, of: name, to: node)

@@ -150,7 +150,7 @@ package struct Queues: Service {
         switch occurrence {
         case .frame(.groups, let peer, let bytes): read(bytes, from: peer, &tx)
         case .eventsDeleted: forgetDeleted(&tx)
-        case .backlogRead(let page, let reader): sendPage(page, to: reader)
+        case .backlogRead(let page, let reader): sendPage(page, to: reader, tx)
         case .emptied(let session): update(session, &tx) { $0.emptied(session, into: &$1) }
         case .overran(let session): update(session, &tx) { $0.overran(session, into: &$1) }
         case .stopping:
