@@ -586,6 +586,14 @@ import CRDT
         forget(clockMs: checked.clockMs)
     }
 
+    /// A copy that can read only the entries that are not served to peers. It does not keep the other blocks in memory.
+    package var withoutServedBodies: ReplicatedLog {
+        var copy = self
+        copy.slabs = ContiguousArray(
+            slabs.prefix(unorderedEnd > start ? Int(records[unorderedEnd - 1].slab) - firstSlab + 1 : 0))
+        return copy
+    }
+
     /// Drops kept entries.
     mutating func release(_ positions: [Int]) {
         for position in positions {

@@ -62,7 +62,8 @@ struct Snapshot: Sendable {
 
     init(_ engine: borrowing Engine, for base: VersionVector?) {
         (documents, signals) = ((engine.documents, DocumentMap.Walk()), (engine.signals, SignalMap.Walk()))
-        (log, heads, self.base) = (engine.cluster.log, engine.cluster.log.heads, base)
+        (heads, self.base) = (engine.cluster.log.heads, base)
+        log = base == nil ? engine.cluster.log.withoutServedBodies : engine.cluster.log
         next = (log.remembered, log.nextStored(from: 0), base == nil ? log.end : log.start)
     }
 

@@ -64,7 +64,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// The local position of the event with this sequence number in a log; nil if this node has not applied it yet, or
     /// retention has dropped it.
     package func eventPosition(log: ReplicaID, sequence: UInt64) -> Int? {
-        guard let position = engine.cluster.log.heldPosition(of: log, sequence), position < engine.index.end,
+        guard let position = engine.heldPosition(of: log, sequence), position < engine.index.end,
             holds(position), engine.index.jsonOffset(at: position) != nil
         else { return nil }
         return position
@@ -84,7 +84,7 @@ package struct LogReader: ~Copyable, EngineView {
     package var positions: Range<Int> { engine.cluster.log.start..<engine.cluster.log.end }
 
     /// The first position from `position` on that may hold an entry.
-    package func nextStored(from position: Int) -> Int { engine.cluster.log.nextStored(from: position) }
+    package func nextStored(from position: Int) -> Int { engine.nextStored(from: position) }
 
     /// Whether `stamp(at:)` and `name(ofEntryAt:)` work for a position. They do for a while after its entry is dropped.
     package func hasStamp(at position: Int) -> Bool {
@@ -99,11 +99,11 @@ package struct LogReader: ~Copyable, EngineView {
 
     package func holds(_ position: Int) -> Bool { engine.holds(position) }
 
-    package func stamp(at position: Int) -> HybridTimestamp { engine.cluster.log.stamp(at: position) }
+    package func stamp(at position: Int) -> HybridTimestamp { engine.stamp(at: position) }
 
     package func name(ofEntryAt position: Int) -> EntryName { engine.entryName(at: position) }
 
-    package func byteCount(at position: Int) -> Int { Int(engine.cluster.log.record(at: position).length) }
+    package func byteCount(at position: Int) -> Int { engine.byteCount(at: position) }
 
     /// The encoded size in bytes of the latest document write. Valid only directly after that write.
     package var lastPutBytes: Int { engine.scratch.count }
@@ -148,7 +148,7 @@ package struct LogReader: ~Copyable, EngineView {
     package var nonEmptyLogs: [ReplicaID] { engine.nonEmptyLogs }
 
     /// Whether a log has ended for good.
-    package func isRetired(_ log: ReplicaID) -> Bool { engine.cluster.log.isRetired(log) }
+    package func isRetired(_ log: ReplicaID) -> Bool { engine.isRetired(log) }
 
     /// Whether a log has ended, retention has dropped all its entries, and no queue group has spilled any.
     package func isFreed(_ log: ReplicaID) -> Bool {
@@ -201,4 +201,15 @@ package struct LogReader: ~Copyable, EngineView {
     package func append(
         signal pattern: [UInt8], in scope: [UInt8], _ reading: Signal.Reading, atMs: UInt64, into out: inout [UInt8]
     ) { engine.append(signal: pattern, in: scope, reading, atMs: atMs, into: &out) }
+}
+
+/// Lookups that run for every event. Through `LogReader.engine`, the compiler would copy the whole `Cluster` for each call.
+extension Engine {
+    @inline(never) fileprivate func stamp(at position: Int) -> HybridTimestamp { cluster.log.stamp(at: position) }
+    @inline(never) fileprivate func byteCount(at position: Int) -> Int { Int(cluster.log.record(at: position).length) }
+    @inline(never) fileprivate func isRetired(_ log: ReplicaID) -> Bool { cluster.log.isRetired(log) }
+    @inline(never) fileprivate func nextStored(from position: Int) -> Int { cluster.log.nextStored(from: position) }
+    @inline(never) fileprivate func heldPosition(of log: ReplicaID, _ sequence: UInt64) -> Int? {
+        cluster.log.heldPosition(of: log, sequence)
+    }
 }

@@ -30,8 +30,7 @@ struct QueueGroup: Sendable {
     /// Events that are assigned to local consumers but not sent yet, for example because this node has not replicated
     /// them.
     var undelivered: [EntryKey] = []
-    /// The events in `undelivered` that their coordinators have sent along.
-    var received: [EntryKey: ArchivedEvent] = [:]
+
     /// Nil if this node has no spilled entries to read.
     var paging: BacklogPaging?
     /// The earliest time for the next progress write.
@@ -52,6 +51,8 @@ struct QueueGroup: Sendable {
             key.sequence > $0.read[key.log] && timeMs + Self.clockDifferenceMs >= $0.stamp.milliseconds
         }
     }
+
+    func awaits(_ key: EntryKey, timeMs: UInt64) -> Bool { !decider.isSettled(key) && includes(key, timeMs: timeMs) }
 
     /// Schedules a scan that starts at this log position or earlier.
     mutating func scan(from position: Int) { backlog = min(backlog ?? position, position) }

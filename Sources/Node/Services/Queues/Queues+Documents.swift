@@ -122,6 +122,7 @@ extension Queues {
         counters.past.add(group.decider.counters)
         touched.remove(name)
         dropCount += 1
+        received[name] = nil
         tx.retention.setHold(nil, of: name)
         for (session, consumer) in group.consumers.consumers.sorted(by: { $0.key < $1.key }) {
             tx.clients.presence.leave(session, name)

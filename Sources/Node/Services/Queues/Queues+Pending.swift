@@ -26,8 +26,8 @@ extension Queues {
     /// Whether a group has yet to finish an event that belongs to it.
     package func awaits(_ position: Int, in name: String, _ tx: borrowing Transaction) -> Bool {
         let key = tx.events.entryKey(at: position)
-        return groups[name]?.decider.isSettled(key) == false && tx.events.index.isCanonical(position)
-            && groups[name]?.includes(key, timeMs: tx.events.stamp(at: position).milliseconds) == true
+        return groups[name]?.awaits(key, timeMs: tx.events.stamp(at: position).milliseconds) == true
+            && tx.events.index.isCanonical(position)
             && !Receipts.isExpired(key.log, key.sequence, tx)
     }
 

@@ -162,7 +162,7 @@ extension Queues {
                         key, attempt: attempt, to: session, deadlineMs: deadlineMs, by: node, now: now, into: &$1)
                 }
                 if let event, EntryKey(event.name) == key, groups[name]?.undelivered.last == key {
-                    groups[name]?.received[key] = event
+                    received[name, default: [:]][key] = event
                 }
                 deliver(name, &adapter, &tx)
             case .revoke(let key, let attempt):
@@ -263,7 +263,7 @@ extension Queues {
                 postponeDeliveries(of: name)
                 continue
             }
-            guard let (event, id) = tx.event(key, orCopy: groups[name]?.received[key]) else {
+            guard let (event, id) = tx.event(key, orCopy: received[name]?[key]) else {
                 groups[name]?.undelivered.append(key)
                 undelivered.insert(name)
                 undeliveredEnd = tx.events.index.end
@@ -293,7 +293,7 @@ extension Queues {
                 continue
             }
             let assigned = AssignedEvent(
-                group: name, key: key, id: id, copy: groups[name]?.received[key], attempt: delivery.attempt,
+                group: name, key: key, id: id, copy: received[name]?[key], attempt: delivery.attempt,
                 session: delivery.session)
             let result = adapter.deliver(assigned, &tx)
             update(name, &tx) { $0.sent(key, id, into: &$1) }
@@ -306,9 +306,9 @@ extension Queues {
     }
 
     private mutating func forgetDelivered(_ name: String) {
-        guard let received = groups[name]?.received, !received.isEmpty else { return }
+        guard let events = received.removeValue(forKey: name), undelivered.contains(name) else { return }
         let waiting = Set(groups[name]?.undelivered ?? [])
-        groups[name]?.received = received.filter { waiting.contains($0.key) }
+        received[name] = events.filter { waiting.contains($0.key) }
     }
 
     private mutating func postponeDeliveries(of name: String) {

@@ -55,6 +55,8 @@ package struct Queues: Service {
     /// ended at the last attempt to send them.
     var undelivered: Set<String> = []
     var undeliveredEnd = 0
+    /// By group: those of its undelivered events that their coordinators have sent along.
+    var received: [String: [EntryKey: ArchivedEvent]] = [:]
     /// The work budget of this loop iteration for deliveries, scans and dead letters.
     var slice = Meter.Slice.empty
     /// Some deliveries were postponed to the next loop iteration.

@@ -8,8 +8,8 @@ import JSON
 struct Sweep: Sendable {
     /// The memory that a kept event needs besides its bytes.
     private static let overheadBytes = 256
-    /// The bytes that publishers can add to a backlog during a spill of normal duration.
-    private static let spillBytes = 32 << 20
+    /// The size of a group's pinned events at which it starts to spill, and the bytes that publishers can add meanwhile.
+    private static let spillBytes = 8 << 20, toleranceBytes = 32 << 20
 
     /// The bytes that each user takes from a shared limit.
     struct Shares<User: Hashable & Sendable>: Equatable, Sendable {
@@ -98,12 +98,12 @@ struct Sweep: Sendable {
 
     var refuses: Bool { !filters.isEmpty }
 
-    /// The events to spill, by group. A group starts at half of its share of the memory, so that it is done before that is full,
-    /// or at half of `--log-events`.
+    /// The events to spill, by group. A group starts early, so that it is done before its share of the memory is full.
     var overflow: [Consumer: [Int]] {
         spillable.filter { group, positions in
             let isLarge =
-                2 * totals.pinned.bytes[group, default: 0] > totals.pinned.allowance(of: group, limit: pinnedLimit)
+                totals.pinned.bytes[group, default: 0]
+                > min(Self.spillBytes, totals.pinned.allowance(of: group, limit: pinnedLimit) / 2)
                 || positions.count > pinnedEvents / 2
             return isLarge && !isArchiveFull(for: group)
         }
@@ -184,7 +184,8 @@ struct Sweep: Sendable {
         if maySpill { spillable[consumer, default: []].append(position) }
         // A backlog may exceed its share for as long as spilling works, but not without limit if the disk is too slow.
         let tolerance =
-            maySpill && !stuck.contains(consumer) && !isArchiveFull(for: consumer) ? pinnedLimit + Self.spillBytes : 0
+            maySpill && !stuck.contains(consumer) && !isArchiveFull(for: consumer)
+            ? pinnedLimit + Self.toleranceBytes : 0
         let isOverShare =
             isKept
             && totals.pinned.bytes[consumer, default: 0] + share > last.pinned.allowance(
