@@ -26,6 +26,8 @@ struct FinalState: Sendable {
     var graph: [UInt8] = []
     /// `GET /metrics`, by name.
     var metrics: [String: Int] = [:]
+    /// The number of open connections when the metrics were read.
+    var sessions = 0
 }
 
 /// The invariants of a cluster that has converged: no acknowledged event is lost, none is duplicated, all nodes return
@@ -276,7 +278,10 @@ extension Cluster {
             throw Violation("GET /api/graph/nodes returns 200", "\(status) at node \(node.index)")
         }
         finalState.graph = graph
-        finalState.metrics = FinalStateInvariants.metrics(try ask(node, .get("/metrics")).body)
+        repeat {
+            finalState.sessions = node.sessions.count(where: \.isOpen)
+            finalState.metrics = FinalStateInvariants.metrics(try ask(node, .get("/metrics")).body)
+        } while finalState.sessions != node.sessions.count(where: \.isOpen)
         return finalState
     }
 

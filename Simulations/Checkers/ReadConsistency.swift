@@ -113,7 +113,7 @@ extension Cluster {
                 events.count + finalState.topics.reduce(0) { $0 + $1.events.count } + messages
             },
             nodes: graph.count,
-            sessions: node.sessions.count(where: \.isOpen),
+            sessions: finalState.sessions,
             // Pass no expected counts if the simulator cannot know them. For example, the response to a duplicate chat
             // or mailbox message does not reveal which node accepted it.
             history: options.usesServices || node.observer.missesHistory || node.hasRecovered
