@@ -181,3 +181,87 @@ def test_a_backlog_in_a_lost_file_is_delivered_once_the_file_is_back(make_cluste
     (tmp_path / "segment").rename(lost)
     cluster.start()
     assert sorted(received + consume(node, "builders", "jobs", len(jobs) - len(received))) == sorted(jobs)
+
+
+# Nodes with different limits
+
+
+def test_the_node_with_the_least_space_stops_publishers_at_all_nodes(make_cluster, tmp_path):
+    cluster = make_cluster(1, durable=True, extra=SMALL_LOG).start()
+    large, small = cluster[0], cluster.add(tmp_path / "small", extra=("--history-bytes", "4MiB")).start()
+    cluster.wait_ready()
+    create_group(large, "builders", "jobs")
+    jobs, refusal = publish_until_refused(large, "jobs", most=20_000)
+    assert "builders" in refusal["message"] and small.name in refusal["message"], refusal
+    publish(large, "telemetry", 10)
+    assert consume(large, "builders", "jobs", len(jobs)) == jobs
+    poll(lambda: large.emit(bus("jobs")), PATIENCE_S, "publishing works again")
+
+    publish_until_refused(large, "jobs", most=20_000)
+    small.kill()
+    poll(lambda: large.emit(bus("jobs")), PATIENCE_S, "an absent node stops nobody")
+
+
+def test_jobs_that_only_a_small_node_has_to_drop_are_counted(make_cluster):
+    cluster = make_cluster(1).start()
+    large, small = cluster[0], cluster.add(extra=SMALL_LOG).start()
+    cluster.wait_ready()
+    set_policy(large, "jobs", when_full="drop")
+    create_group(large, "builders", "jobs")
+    settle([large, small])
+    jobs = publish(large, "jobs", 500, size=8_000, copies=2)
+    poll(lambda: not exists(small, f"/api/events/{jobs[200]}"), PATIENCE_S, "the small node drops the oldest jobs")
+    large.kill()
+    with join_group(small, "builders", "jobs") as stream:
+        received = stream.through(jobs[-1])
+    poll(lambda: len(received) + dropped(small) >= len(jobs), PATIENCE_S, "every job was delivered or counted")
+
+
+def test_a_purge_counts_the_jobs_of_a_node_with_a_longer_log_and_those_in_flight(make_cluster, tmp_path):
+    cluster = make_cluster(1, durable=True, extra=("--log-bytes", "4MiB")).start()
+    cluster.extra = SMALL_LOG
+    large, small = cluster[0], cluster.add(tmp_path / "small").start()
+    cluster.wait_ready()
+    create_group(large, "builders", "jobs")
+    settle([large, small])
+    jobs = publish(large, "jobs", 1_000, size=8_000, copies=2)
+    poll(lambda: small.metric("hypha_spilled_total") > 800, PATIENCE_S, "the small node has spilled the jobs")
+    settle([large, small])
+    with join_group(large, "builders", "jobs", ack="manual") as stream:
+        assert stream.event()["id"] == jobs[0]
+        call(large, "POST", "/api/purges", {"topic": "jobs"})
+        eventually(lambda: dropped(large), len(jobs), "all jobs count as dropped")
+
+
+# Drop policies
+
+
+def test_dropped_jobs_do_not_return_when_the_group_spills_later_ones(make_cluster):
+    cluster = make_cluster(1, durable=True, extra=SMALL_LOG).start()
+    node = cluster[0]
+    set_policy(node, "jobs", when_full="drop")
+    create_group(node, "builders", "jobs")
+    early = publish(node, "jobs", 500, size=8_000)
+    poll(lambda: dropped(node) > 200, PATIENCE_S, "the oldest jobs are dropped")
+    set_policy(node, "jobs")
+    settle([node])
+    node.end()
+    cluster.start()
+    jobs = early[dropped(node):] + spill(node)
+    assert consume(node, "builders", "jobs", len(jobs)) == jobs
+    assert not exists(node, f"/api/events/{early[0]}")
+
+
+def test_expired_jobs_of_a_drop_policy_do_not_return_with_the_spilled_jobs_around_them(world):
+    [node] = world.launch("a", *SMALL_LOG, durable=True)
+    set_policy(node, "jobs.lossy", when_full="drop", max_age_ms=MINUTE * 1_000)
+    create_group(node, "builders", "jobs.*")
+    jobs = []
+    for _ in range(50):
+        jobs += publish(node, "jobs.kept", 10, size=8_000)
+        publish(node, "jobs.lossy", 10, size=100)
+    poll(lambda: node.metric("hypha_spilled_total") > 200, PATIENCE_S, "the group has spilled")
+    world.elapse(2 * MINUTE)
+    eventually(lambda: dropped(node), 500, "the expired jobs are dropped")
+    eventually(lambda: stored(node, "jobs.lossy"), [], "they are not listed")
+    assert consume(node, "builders", "jobs.*", len(jobs)) == jobs

@@ -36,7 +36,11 @@ final class Instance {
     }
 
     /// Handles an input. Its effects are appended to `effects`.
+    /// Whether the core has had an input since its last `turnEnded`, which commits the writes of a durable node.
+    private(set) var isInTurn = false
+
     func handle(_ input: NodeCore.Input, _ bytes: RawSpan, at now: UInt64) {
+        if case .turnEnded = input { isInTurn = false } else { isInTurn = true }
         core.handle(input, bytes, now: Instant(microseconds: now), into: &effects)
     }
 
@@ -74,4 +78,16 @@ final class Instance {
     static func ring(of realm: String, from secrets: Cluster.Secrets, _ library: OpenSSL) -> KeyRing {
         secrets.ring.deriving { library.derive($0, for: "hypha tenant \(realm) 1") }
     }
+}
+
+/// Starts the next iteration of the event loop at once if a core has had an input after `turnEnded`. Connections report some
+/// inputs only while they are flushed. Their writes, and all output behind those, would otherwise wait for an unrelated timer.
+final class LateInputs: LoopObserver {
+    private let exist: () -> Bool
+
+    init(_ exist: @escaping () -> Bool) { self.exist = exist }
+
+    var deadline: UInt64 { exist() ? 0 : .max }
+
+    func endTurn(now: UInt64) {}
 }

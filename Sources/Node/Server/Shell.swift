@@ -175,6 +175,10 @@ final class Shell {
             feed(.turnEnded)
             for tenant in tenants.instances.values { feed(.turnEnded, to: tenant) }
         }
+        if store != nil {
+            loop.add(
+                LateInputs { [unowned self] in own.isInTurn || tenants.instances.values.contains(where: \.isInTurn) })
+        }
         loop.onWake = { [unowned self] in
             for instance in instances { takeDiskResults(of: instance) }
             takeSeeds()

@@ -7,7 +7,7 @@ struct ArchiveClient: Sendable {
     /// Why a job was started.
     enum Purpose: Sendable {
         /// Stores the log's entries before a position.
-        case store(through: Int, damagedSegments: Int)
+        case store(through: Int, damagedSegments: Int, dropped: EntrySet)
         case storeCopy(entries: Int)
         case maintain
         case search(ArchiveQuery, rulesVersion: Int)
@@ -35,6 +35,8 @@ struct ArchiveClient: Sendable {
     var contents: ArchiveContents?
     /// The log's entries before this position are in the archive.
     var storedThrough = 0
+    /// Dropped events that may still be in the files. The next store removes them, before the log can evict the record of their drop.
+    var dropped = EntrySet()
     var jobs: [UInt64: Purpose] = [:]
     var lastTicket: UInt64 = 0
     var isStoring = false
@@ -82,6 +84,7 @@ extension Engine {
         var context = ArchiveContext(limitBytes: settings.archiveBytes)
         (context.rules, context.usage, context.secrets) = (history.rules, history.usage, settings.secrets)
         context.declarations = declarations
+        (context.dropped, context.holdsAtErasure) = (history.archive?.dropped ?? EntrySet(), history.holdsAtErasure)
         (context.holds, context.activeLogs) = (history.hasHolds ? history.holds : nil, Set(nonEmptyLogs))
         if history.archive?.duplicates.version != index.lateDuplicatesVersion {
             var all: [EntryName: ArchiveContext.Duplicate] = [:]
@@ -145,7 +148,10 @@ extension Engine {
         guard !entries.isEmpty else { return history.archive!.storedThrough = max(stored, position) }
         history.archive?.isStoring = true
         submit(
-            .store(entries, events: events), for: .store(through: position, damagedSegments: contents.damagedSegments),
+            .store(entries, events: events),
+            for: .store(
+                through: position, damagedSegments: contents.damagedSegments,
+                dropped: history.archive?.dropped ?? EntrySet()),
             &reaction)
     }
 
@@ -160,7 +166,7 @@ extension Engine {
         if case .failed(let reason) = result.outcome { failure = reason }
         let retry = reaction.now.advanced(milliseconds: ArchiveClient.retryMs)
         switch purpose {
-        case .store(let position, let damaged):
+        case .store(let position, let damaged, let dropped):
             history.archive?.isStoring = false
             if let failure {
                 history.archive?.storeDue = retry
@@ -168,6 +174,8 @@ extension Engine {
                     .error, "cannot write history to the disk (\(failure)); the events stay in memory until it works")
             } else if damaged == history.archive?.contents?.damagedSegments {
                 history.archive?.storedThrough = position
+                let rest = history.archive?.dropped.subtracting(dropped)
+                history.archive?.dropped = rest ?? EntrySet()
             }
             // A request that has not used its answer yet would miss the events that the log may now evict.
             history.archive?.answers.removeAll()

@@ -69,7 +69,33 @@ package struct BacklogDrop: Sendable {
     package var count: Int
 }
 
+extension [BacklogDrop] {
+    /// Counts an event for each group that has spilled it and not finished it.
+    mutating func add(_ event: ArchivedEvent, _ holds: [String: BacklogHold]) {
+        for name in holds.filter({ $1.isSpilled(event.name) && $1.isUnfinished(event) }).keys.sorted() {
+            if let at = firstIndex(where: { $0.group == name && $0.log == event.name.log }) {
+                self[at].count += 1
+            } else {
+                append(BacklogDrop(group: name, log: event.name.log, count: 1))
+            }
+        }
+    }
+}
+
 extension Engine {
+    /// Reports the purged or erased events that a peer has spilled, and that this node has not archived yet. Its archive reports the others.
+    mutating func noteUnarchivedDrops(among positions: Set<Int>) {
+        guard let archived = history.archive?.storedThrough, !spilledEntries.isEmpty else { return }
+        var drops: [BacklogDrop] = []
+        for position in positions.sorted() where position >= archived && holds(position) {
+            guard let event = ArchivedEvent(at: position, in: self),
+                history.archive?.contents?.covered.contains(event.name.log, event.name.sequence) != true
+            else { continue }
+            drops.add(event, history.holds)
+        }
+        if !drops.isEmpty { notifications.occurrences.append(.backlogsDropped(drops)) }
+    }
+
     /// The entries that this node has applied and cannot read, in memory or in its archive.
     func unreadableEntries(among entries: EntrySet) -> EntrySet { entries.intersection(missingHistory) }
 

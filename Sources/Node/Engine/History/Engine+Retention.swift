@@ -77,26 +77,32 @@ extension Engine {
 
     /// Deletes held events at every node, and for good. Without this record, a restarted or new node would judge them by the
     /// policies and consumers of that later time. The record follows its events in the log, so it is never evicted before them.
-    mutating func recordDeletion(of positions: [Int], _ reaction: inout Reaction) {
-        let names = positions.sorted().filter { holds($0) }.map { entryName(at: $0) }
-        for start in stride(from: 0, to: names.count, by: Self.eventsPerDeletion) {
-            var entries = EntrySet()
-            for name in names[start...].prefix(Self.eventsPerDeletion) {
+    ///
+    /// Archives apply the limits of policies themselves. But they cannot tell which pending events were `dropped`, so the record lists
+    /// those a second time.
+    mutating func recordDeletion(of positions: [Int], dropped: Set<Int>, _ reaction: inout Reaction) {
+        let events = positions.sorted().filter { holds($0) }.map { (entryName(at: $0), dropped.contains($0)) }
+        for start in stride(from: 0, to: events.count, by: Self.eventsPerDeletion) {
+            var (entries, droppedEntries) = (EntrySet(), EntrySet())
+            for (name, isDropped) in events[start...].prefix(Self.eventsPerDeletion) {
                 entries.insert(name.log, name.sequence...name.sequence)
+                if isDropped { droppedEntries.insert(name.log, name.sequence...name.sequence) }
             }
             let stamp = nextStamp(now: reaction.now)
             scratch.removeAll(keepingCapacity: true)
             entries.encode(into: &scratch)
+            droppedEntries.encode(into: &scratch)
             _ = write(.deletion, time: stamp.time, &reaction)
             applyNewEntries(&reaction)
         }
     }
 
     mutating func apply(deletion position: Int, _ body: Range<Int>) {
-        let entries = cluster.log.read(position) { entry in
+        let (entries, dropped) = cluster.log.read(position) { entry in
             var cursor = ByteCursor(entry.extracting(body))
-            return try? EntrySet(&cursor, entry.extracting(body))
+            return (try? EntrySet(&cursor, entry.extracting(body)), try? EntrySet(&cursor, entry.extracting(body)))
         }
+        if let dropped { history.archive?.dropped.formUnion(dropped) }
         var (positions, budget) = ([Int](), Self.eventsPerDeletion)
         for (log, from, to) in entries?.list ?? [] {
             var sequence = from
@@ -128,10 +134,11 @@ extension Engine {
         for (id, time) in history.rules.erased where old.erased[id] != time {
             deleted += index.positions(of: id).filter { cluster.log.record(at: $0).time <= time }
         }
+        guard history.rules.purged != old.purged || history.rules.erased != old.erased else { return }
+        noteUnarchivedDrops(among: Set(deleted))
+        history.holdsAtErasure = history.hasHolds ? history.holds : nil
         delete(deleted.sorted(), freesIDs: true)
-        if deleted.isEmpty, history.rules.purged != old.purged || history.rules.erased != old.erased {
-            note(.eventsDeleted)
-        }
+        if deleted.isEmpty { note(.eventsDeleted) }
     }
 
     // MARK: - Backpressure

@@ -22,6 +22,8 @@ struct History: Sendable {
     var holds: [String: BacklogHold] = [:]
     /// False from a change of the whole state until the queue groups have renewed `holds`.
     var hasHolds = false
+    /// The holds when the latest purge or erasure arrived. Groups may pass its events before the archive has counted them.
+    var holdsAtErasure: [String: BacklogHold]?
     /// Nil for a node without an archive.
     var archive: ArchiveClient?
 }

@@ -48,13 +48,16 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Deletes events at this node. Their ids stay known, so that a retry is still a duplicate.
     package func delete(_ positions: [Int]) { engine.delete(positions, freesIDs: false) }
 
-    /// Deletes events at every node. Call it only if the node may write.
-    package func recordDeletion(of positions: [Int]) { engine.recordDeletion(of: positions, &reaction) }
-
-    /// Sets the backlogs for which new events are refused, and the usage of each rule.
-    package func report(_ backlogs: [FullBacklog], _ usage: [RuleUsage]) {
-        (engine.history.backlogs, engine.history.usage) = (backlogs, usage)
+    /// Deletes events at every node, and the `dropped` ones among them also in the archives. Call it only if the node may write.
+    package func recordDeletion(of positions: [Int], dropped: Set<Int>) {
+        engine.recordDeletion(of: positions, dropped: dropped, &reaction)
     }
+
+    /// Sets the backlogs for which new events are refused.
+    package func refuse(_ backlogs: [FullBacklog]) { engine.history.backlogs = backlogs }
+
+    /// Sets the usage of each rule.
+    package func report(_ usage: [RuleUsage]) { engine.history.usage = usage }
 
     // MARK: - Backlogs in the archive
 

@@ -14,6 +14,12 @@ struct Consumer: Hashable, Comparable, Sendable {
     /// For a mailbox, the receiver's canonical text.
     let name: Name
 
+    /// The message for a publisher that this consumer holds up.
+    func refusal(exceeding limit: String) -> String {
+        "the \(kind.rawValue) \(name.shown) is too far behind: its pending events exceed \(limit); let it "
+            + "catch up, remove it, or set the topic's retention policy to drop the oldest"
+    }
+
     static func < (a: Self, b: Self) -> Bool { (a.kind.rawValue, a.name) < (b.kind.rawValue, b.name) }
 }
 
@@ -61,6 +67,11 @@ struct Consumers: ~Copyable {
             if view.kind == .bus, let id = workflows.execution(awaiting: view, json, at: position, tx) {
                 waiting.append(Consumer(kind: .execution, name: id))
             }
+            // The first consumer's limits apply, and a temporary group must not cause a drop that the others would prevent.
+            if waiting.count > 1 {
+                let isLossy = waiting.map { $0.kind == .group && queues.blockingFilter(of: $0.name.text) == nil }
+                if let at = isLossy.firstIndex(of: false) { waiting.swapAt(0, at) }
+            }
             return (waiting, !groups.isEmpty)
         } ?? ([], false)
     }
@@ -74,18 +85,17 @@ struct Consumers: ~Copyable {
         }
     }
 
-    /// The events to refuse because a consumer is behind with the event at a position. Nil if refusing is not possible,
-    /// so that the backlog can only be limited by dropping.
-    func filterToRefuse(for consumer: Consumer, _ position: Int, _ tx: borrowing Transaction) -> Filter? {
-        tx.retention.withAddress(at: position) { kind, address -> Filter? in
-            guard kind != .bus || !tx.retention.isReserved(address) else { return nil }
-            if consumer.kind == .group { return queues.blockingFilter(of: consumer.name.text) }
-            guard consumer.kind != .mailbox || Mailboxes.mayBlock(consumer.name) else { return nil }
-            var filter = Filter.everySEMPEvent
-            let segments = address.array.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false)
-            (filter.kind, filter.address) = (kind, AddressPattern(segments.map { .text(Array($0)) }))
-            return filter
-        } ?? nil
+    /// The events to refuse because a consumer is behind. Nil if refusing is not possible, so that the backlog can only be limited by
+    /// dropping.
+    func filterToRefuse(_ overflow: Overflow, _ tx: borrowing Transaction) -> Filter? {
+        let (consumer, address) = (overflow.consumer, overflow.address)
+        guard overflow.kind != .bus || !tx.retention.isReserved(address.span.bytes) else { return nil }
+        if consumer.kind == .group { return queues.blockingFilter(of: consumer.name.text) }
+        guard consumer.kind != .mailbox || Mailboxes.mayBlock(consumer.name) else { return nil }
+        var filter = Filter.everySEMPEvent
+        let segments = address.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false)
+        (filter.kind, filter.address) = (overflow.kind, AddressPattern(segments.map { .text(Array($0)) }))
+        return filter
     }
 
     /// Whether a consumer could read the event at a position from the archive. Reserved topics are excluded, because a full

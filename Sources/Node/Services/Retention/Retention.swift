@@ -33,6 +33,8 @@ package struct Retention: Service {
         let position: Int
         var rule: Int
         var demand = Demand.unknown
+        /// Since when the event has exceeded its consumer's share of the memory.
+        var overShareSince: Instant?
     }
 
     /// The tracked events that the log has evicted, and those that it has not. Both are in the order of their positions.
@@ -48,6 +50,9 @@ package struct Retention: Service {
     private var trackedKinds: EventKinds = []
     private var sweep: Sweep?
     private var spill: Spill?
+    /// The backlogs that the last sweep has found full.
+    private var ownBacklogs: [FullBacklog] = []
+    private var overflows = Overflows()
     /// The groups whose last spill has released nothing.
     private var stuck: Set<Consumer> = []
     /// The result of the last sweep, and the bytes that were tracked since it began.
@@ -65,7 +70,10 @@ package struct Retention: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
-        case .everything: scheduleSweep(at: mayResweep)
+        case .everything:
+            scheduleSweep(at: mayResweep)
+            overflows.isStale = true
+        case .document(.overflow, _): overflows.isStale = true
         case .document(let kind, _) where last.hasPending && Consumer.Kind(rawValue: kind.rawValue) != nil:
             scheduleSweep(at: mayResweep)
         case .document, .event: break
@@ -75,6 +83,7 @@ package struct Retention: Service {
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .eventsDeleted: scheduleSweep(at: mayResweep)
+        case .membersChanged: overflows.isStale = true
         case .archiveConfirmed(let entries): spill?.confirm(entries, tx)
         case .backlogsDropped(let drops):
             for drop in drops where Sweep.reportsArchivedDeletion(in: drop.log, tx) {
@@ -105,13 +114,17 @@ package struct Retention: Service {
         if sweep != nil, Consumers.with(&tx, { continueSweep(&$0, $1) }) == true, let done = sweep.take() {
             finish(done, &tx)
         }
+        if overflows.isStale {
+            overflows.exchange(&tx)
+            tx.retention.refuse(ownBacklogs + overflows.ofPeers)
+        }
         if !unreported.isEmpty { reportDrops(&tx) }
         let hasMore =
             sweep != nil || spill?.isWaiting == false || trackedThrough + Self.eventsPerTurn / 2 < tx.events.index.end
             || tx.retention.evictableBlock != nil
         let soon = tx.now.advanced(milliseconds: 1)
         wake = hasMore ? soon : sweepDue.map { max($0, soon) }
-        if !unreported.isEmpty { wake = .earliest(wake, tx.now.advanced(milliseconds: 1_000)) }
+        if !unreported.isEmpty || overflows.isStale { wake = .earliest(wake, tx.now.advanced(milliseconds: 1_000)) }
     }
 
     // MARK: - Tracking
@@ -122,6 +135,7 @@ package struct Retention: Service {
         (inLog, trackedThrough, rules, sweep, last) = (
             [], tx.events.positions.lowerBound, AddressCache(), nil, Sweep.Totals()
         )
+        (ownBacklogs, overflows.isStale) = ([], true)
         for at in kept.indices { kept[at].rule = Self.rule(at: kept[at].position, tx) }
         isTracked = tx.retention.rules.all.map { $0.policy.hasLimits || Self.isReserved($0, tx) }
         trackedKinds = []
@@ -224,10 +238,12 @@ package struct Retention: Service {
     private mutating func finish(_ done: Sweep, _ tx: inout Transaction) {
         tx.retention.release(done.released)
         if !done.deleted.isEmpty, (try? tx.cluster.checkWritable()) != nil {
-            tx.retention.recordDeletion(of: done.deletionsToRecord(tx))
+            tx.retention.recordDeletion(of: done.deletionsToRecord(tx), dropped: done.droppedPositions)
         }
         tx.retention.delete(done.deleted)
-        tx.retention.report(done.backlogs(tx), done.usage)
+        (ownBacklogs, overflows.own) = (done.backlogs(tx), done.overflows)
+        tx.retention.refuse(ownBacklogs + overflows.ofPeers)
+        tx.retention.report(done.usage)
         if done.hasRemovals {
             kept.removeAll { !tx.events.holds($0.position) }
             inLog.removeAll { !tx.events.holds($0.position) }
@@ -239,11 +255,11 @@ package struct Retention: Service {
         // Progress that arrived during the sweep was ignored if nothing was pending before.
         if done.totals.hasPending, !last.hasPending { scheduleSweep(at: mayResweep) }
         last = done.totals
-        let overflow = done.overflow
-        if spill == nil, !overflow.isEmpty { spill = Spill(overflow) }
-        stuck.formIntersection(overflow.keys)
+        let toSpill = done.toSpill
+        if spill == nil, !toSpill.isEmpty { spill = Spill(toSpill) }
+        stuck.formIntersection(toSpill.keys)
         // The archive reports the size of backlogs with a delay, and a failed spill is retried.
-        if done.refuses || !stuck.isEmpty { scheduleSweep(at: tx.now.advanced(milliseconds: 1_000)) }
+        if done.isProvisional || !stuck.isEmpty { scheduleSweep(at: tx.now.advanced(milliseconds: 1_000)) }
         deleted += done.deleted.count
         unreported.merge(done.dropped, uniquingKeysWith: +)
         if let dueMs = done.nextExpiryMs { scheduleSweep(at: time(atMs: dueMs, tx)) }

@@ -50,6 +50,11 @@ struct Sweep: Sendable {
     private(set) var hasRemovals = false
     /// The pending events among `deleted` that this node has to announce.
     private(set) var dropped: [Consumer: Int] = [:]
+    /// The events among `deleted` that a policy has dropped, and those that this node has dropped for lack of memory.
+    private(set) var droppedPositions: Set<Int> = []
+    private var ownDrops: Set<Int> = []
+    /// Whether an event waits for another node to drop it.
+    private var isWaitingToDrop = false
     private(set) var nextExpiryMs: UInt64?
     private let last: Totals
     private let pinnedLimit: Int, pinnedEvents: Int, reserveLimit: Int
@@ -62,7 +67,7 @@ struct Sweep: Sendable {
     /// The events to refuse for a backlog that is past a limit.
     private var filters: [Backlog: Filter] = [:]
     /// Those among them that exceed their share of the memory, rather than their rule's `max_bytes`.
-    private var pinning: Set<Backlog> = []
+    private var pinning: [Backlog: Overflow] = [:]
 
     /// By group: the kept events that could be read from the archive instead, newest first.
     private var spillable: [Consumer: [Int]] = [:]
@@ -96,10 +101,11 @@ struct Sweep: Sendable {
 
     var isOverLimit: Bool { totals.pinned.total > pinnedLimit || totals.reserved.total > reserveLimit }
 
-    var refuses: Bool { !filters.isEmpty }
+    /// Whether the result can change without any new event or progress.
+    var isProvisional: Bool { !filters.isEmpty || isWaitingToDrop }
 
     /// The events to spill, by group. A group starts early, so that it is done before its share of the memory is full.
-    var overflow: [Consumer: [Int]] {
+    var toSpill: [Consumer: [Int]] {
         spillable.filter { group, positions in
             let isLarge =
                 totals.pinned.bytes[group, default: 0]
@@ -141,12 +147,13 @@ struct Sweep: Sendable {
         if case .pending(let consumer) = event.demand {
             guard
                 retains(
-                    position, Backlog(consumer: consumer, rule: rule), isKept: isKept,
+                    &event, Backlog(consumer: consumer, rule: rule), isKept: isKept,
                     isPastLimit: isOversized || isExpired, consumers, tx)
             else {
-                if Self.reportsDeletion(of: stamp, tx) {
+                if Self.reportsDeletion(of: stamp, tx) || ownDrops.contains(position) {
                     for other in consumers.find(position, tx).waiting { dropped[other, default: 0] += 1 }
                 }
+                if policy.whenFull == .drop { droppedPositions.insert(position) }
                 return delete(position, stamp, rule: isOversized ? rule : nil)
             }
         } else if isOversized || isExpired || policy.untilAcknowledged && event.demand == .finished {
@@ -175,9 +182,11 @@ struct Sweep: Sendable {
 
     /// Counts a pending event. Returns false if it has to be dropped.
     private mutating func retains(
-        _ position: Int, _ backlog: Backlog, isKept: Bool, isPastLimit: Bool, _ consumers: borrowing Consumers,
+        _ event: inout Retention.Tracked, _ backlog: Backlog, isKept: Bool, isPastLimit: Bool,
+        _ consumers: borrowing Consumers,
         _ tx: borrowing Transaction
     ) -> Bool {
+        let position = event.position
         let (consumer, policy, bytes) = (backlog.consumer, policies[backlog.rule], tx.events.byteCount(at: position))
         let share = bytes + Self.overheadBytes
         let maySpill = isKept && policy.whenFull == .refuse && consumers.maySpill(position, of: consumer, tx)
@@ -195,11 +204,21 @@ struct Sweep: Sendable {
         let pendingBytes = max(
             sizes[backlog.rule].pending + bytes, sizes[backlog.rule].unarchived + archivedBytes[backlog, default: 0])
         let isOversized = pendingBytes > policy.maxBytes ?? .max
-        if policy.whenFull == .drop, isOverShare || isPastLimit { return false }
-        if isOverShare || isOversized && policy.whenFull == .refuse {
-            guard let filter = consumers.filterToRefuse(for: consumer, position, tx) else { return false }
+        event.overShareSince = isOverShare ? event.overShareSince ?? tx.now : nil
+        if policy.whenFull == .drop {
+            if isPastLimit { return false }
+            if let since = event.overShareSince {
+                guard tx.now.milliseconds(since: since) < Self.dropDelayMs(of: tx.events.stamp(at: position), tx) else {
+                    ownDrops.insert(position)
+                    return false
+                }
+                isWaitingToDrop = true
+            }
+        } else if isOverShare || isOversized {
+            let address = tx.retention.withAddress(at: position) { Overflow(consumer, kind: $0, address: $1.array) }
+            guard let address, let filter = consumers.filterToRefuse(address, tx) else { return false }
             filters[backlog] = filter
-            if isOverShare { pinning.insert(backlog) }
+            if isOverShare { pinning[backlog] = address }
         }
         totals.hasPending = true
         sizes[backlog.rule].pending += bytes
@@ -221,6 +240,12 @@ struct Sweep: Sendable {
             || !tx.cluster.isPresent(writer) && tx.cluster.presentNodes.min() == tx.cluster.me
     }
 
+    /// Nodes run out of memory at different times, so each drops, counts and records by itself. They take turns, so that the record
+    /// of one usually reaches the others before they count the same event.
+    private static func dropDelayMs(of stamp: HybridTimestamp, _ tx: borrowing Transaction) -> UInt64 {
+        reportsDeletion(of: stamp, tx) ? 0 : 2_000 * UInt64(tx.cluster.presentNodes.count { $0 <= tx.cluster.me })
+    }
+
     /// Like `reportsDeletion`, for events that only nodes with a disk have.
     static func reportsArchivedDeletion(in log: ReplicaID, _ tx: borrowing Transaction) -> Bool {
         let nodes = tx.cluster.presentNodes.filter { $0 == tx.cluster.me || tx.cluster.member($0)?.isDurable == true }
@@ -235,15 +260,21 @@ struct Sweep: Sendable {
         return deleted.filter { position in
             guard tx.events.holds(position) else { return false }
             let stamp = tx.events.stamp(at: position)
+            if ownDrops.contains(position) { return true }
             return isIsolated
                 ? tx.cluster.node(of: stamp.replica) == tx.cluster.me : Self.reportsDeletion(of: stamp, tx)
         }
     }
 
+    /// The backlogs that exceed this node's memory.
+    var overflows: [Overflow] {
+        pinning.sorted { ($0.key.consumer, $0.key.rule) < ($1.key.consumer, $1.key.rule) }.map(\.value)
+    }
+
     /// The backlogs for which publishers are refused until the next sweep.
     func backlogs(_ tx: borrowing Transaction) -> [FullBacklog] {
         filters.sorted { ($0.key.consumer, $0.key.rule) < ($1.key.consumer, $1.key.rule) }.map { backlog, filter in
-            let (consumer, isPinning) = (backlog.consumer, pinning.contains(backlog))
+            let (consumer, isPinning) = (backlog.consumer, pinning[backlog] != nil)
             let limit =
                 isPinning
                 ? "this node's memory for pending events (--log-bytes)"
@@ -251,8 +282,7 @@ struct Sweep: Sendable {
                 : "max_bytes of the retention policy \(tx.retention.rules.all[backlog.rule].topic.shown)"
             return FullBacklog(
                 filter, rule: isPinning ? nil : backlog.rule,
-                "the \(consumer.kind.rawValue) \(consumer.name.shown) is too far behind: its pending events exceed \(limit); let it "
-                    + "catch up, remove it, or set the topic's retention policy to drop the oldest")
+                consumer.refusal(exceeding: limit))
         }
     }
 }

@@ -72,18 +72,8 @@ extension Archive {
 
     /// Records the spilled events that a rewrite has removed, so that the core announces them.
     mutating func noteDrops(among events: [ArchivedEvent]) {
-        for event in events where context.rules.isErased(event) {
-            for (name, hold) in (context.holds ?? [:]).filter({ $1.isSpilled(event.name) }).sorted(by: {
-                $0.key < $1.key
-            })
-            where hold.isUnfinished(event) {
-                if let at = drops.firstIndex(where: { $0.group == name && $0.log == event.name.log }) {
-                    drops[at].count += 1
-                } else {
-                    drops.append(BacklogDrop(group: name, log: event.name.log, count: 1))
-                }
-            }
-        }
+        let holds = context.holdsAtErasure ?? context.holds ?? [:]
+        for event in events where context.rules.isErased(event) { drops.add(event, holds) }
     }
 
     // MARK: - Reading
@@ -107,7 +97,9 @@ extension Archive {
             }
             for event in try events(among: page.covered, inBlock: block, of: at, &files) {
                 read.advance(event.name.log, to: event.name.sequence)
-                guard event.isCanonical, event.matches(.filter(filter)) else { continue }
+                guard event.isCanonical, event.matches(.filter(filter)),
+                    !context.dropped.contains(event.name.log, event.name.sequence)
+                else { continue }
                 page.events.append(event)
                 bytes += event.json.count
             }

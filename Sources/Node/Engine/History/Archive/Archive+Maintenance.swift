@@ -67,6 +67,13 @@ extension Archive {
         return true
     }
 
+    /// Rewrites the segments that may have events in `ArchiveContext.dropped`.
+    mutating func removeDropped(_ files: inout some ArchiveFiles) throws(Failure) {
+        for number in segments.filter({ $0.eventCount > 0 && context.dropped.intersects($0.covered) }).map(\.number) {
+            if let at = segments.firstIndex(where: { $0.number == number }) { try rewrite([at], &files) }
+        }
+    }
+
     private mutating func holdsDeleted(_ at: Int, _ files: inout some ArchiveFiles) throws(Failure) -> Bool {
         let rules = context.rules
         for (kind, address, tally) in segments[at].mayHavePurged ? try topics(of: at, &files) : [] {

@@ -87,6 +87,7 @@ package struct Archive: Sendable {
     {
         switch work {
         case .store(let entries, let dropped, let events):
+            try removeDropped(&files)
             try store(entries, dropped: dropped, events, &files)
             return .stored
         case .search(let query): return .page(try search(query, &files))
@@ -218,6 +219,7 @@ package struct Archive: Sendable {
         {
             return true
         }
+        if context.dropped.contains(event.name.log, event.name.sequence) { return true }
         guard !isExporting else { return false }
         let cutoff = cutoff(ofRule: rule)
         if event.time <= cutoff.time || event.wallMs < cutoff.wallMs, !isHeld(event) { return true }
@@ -329,7 +331,11 @@ package struct Archive: Sendable {
         (segment.covered, segment.dropped, segment.replaces) = (covered, dropped, old)
         var kept: [ArchivedEvent] = []
         for event in events.sorted(by: ArchivedEvent.isOrdered) where event.name != kept.last?.name {
-            if !(context.holds == nil ? context.rules.isErased(event) : isDeleted(event)) { kept.append(event) }
+            let isGone =
+                context.holds != nil
+                ? isDeleted(event)
+                : context.rules.isErased(event) || context.dropped.contains(event.name.log, event.name.sequence)
+            if !isGone { kept.append(event) }
         }
         let bytes = segment.build(kept, &seal)
         do { try files.write(segment.number, bytes) } catch { throw .files(error) }

@@ -86,6 +86,10 @@ package struct ArchiveContext: Sendable {
     var rules = RetentionRules()
     /// By group; nil while the node has not loaded its queue groups.
     var holds: [String: BacklogHold]? = [:]
+    /// The holds when the latest purge or erasure arrived; nil to use the current ones.
+    var holdsAtErasure: [String: BacklogHold]?
+    /// Pending events that were dropped in memory.
+    var dropped = EntrySet()
     /// Tells which topics are reserved for nodes.
     var declarations = Declarations()
     /// The logs that may have entries in memory.

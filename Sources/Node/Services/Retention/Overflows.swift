@@ -1,0 +1,94 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+extension DocumentKind {
+    /// By node: the backlogs that exceed its memory. It exists only while there are some.
+    static let overflow = DocumentKind(rawValue: "overflow")
+}
+
+/// A backlog that exceeds a node's memory, with the kind and address of one of its events.
+struct Overflow: Equatable, Sendable {
+    let consumer: Consumer
+    let kind: EventKind
+    let address: [UInt8]
+
+    init(_ consumer: Consumer, kind: EventKind, address: [UInt8]) {
+        (self.consumer, self.kind, self.address) = (consumer, kind, address)
+    }
+
+    fileprivate func encode(into out: inout [UInt8]) {
+        out.append(text: consumer.kind.rawValue)
+        for bytes in [consumer.name.bytes, address] {
+            out.append(varint: UInt64(bytes.count))
+            out += bytes
+        }
+        out.append(kind.rawValue)
+    }
+
+    fileprivate init?(_ cursor: inout ByteCursor, _ bytes: RawSpan) {
+        guard let consumer = (try? cursor.text(bytes, limit: 16)).flatMap(Consumer.Kind.init),
+            let name = try? cursor.block(bytes, limit: bytes.byteCount),
+            let address = try? cursor.block(bytes, limit: bytes.byteCount),
+            let kind = (try? cursor.u8(bytes)).flatMap(EventKind.init(rawValue:))
+        else { return nil }
+        self.init(
+            Consumer(kind: consumer, name: Name(bytes: bytes.extracting(name).array)), kind: kind,
+            address: bytes.extracting(address).array)
+    }
+}
+
+/// Shares the overflows of each node with its peers. Every node stores every pending event, so the node with the least space must
+/// stop the publishers at all of them. An absent node stops nobody.
+struct Overflows: Sendable {
+    private static let field = "backlogs"
+    /// The maximum number of overflows in one document.
+    private static let maximum = 256
+
+    var own: [Overflow] = [] { didSet { if own != oldValue { isStale = true } } }
+    /// The backlogs that are full at present peers.
+    private(set) var ofPeers: [FullBacklog] = []
+    /// Whether `exchange` is due.
+    var isStale = true
+
+    /// Writes this node's overflows if they have changed, and reads those of its peers.
+    mutating func exchange(_ tx: inout Transaction) {
+        isStale = (try? write(&tx)) == nil
+        var backlogs: [FullBacklog] = []
+        for document in tx.documents.newest(1_024, prefix: DocumentKind.overflow.prefix) {
+            guard let node = document.dropping(prefix: DocumentKind.overflow.prefix).flatMap({ ReplicaID(text: $0) }),
+                node != tx.cluster.me, let value = tx.documents.value(of: Self.field, in: document)
+            else { continue }
+            guard tx.cluster.isPresent(node), let name = tx.cluster.member(node)?.name else {
+                if tx.cluster.isAbsentWithoutEntries(node), (try? tx.cluster.checkWritable()) != nil {
+                    _ = try? tx.put(document, [.remove])
+                }
+                continue
+            }
+            let limit = "the space for them at the node \(name) (--log-bytes, and half of --history-bytes)"
+            _ = Consumers.with(&tx) { consumers, tx in
+                var cursor = ByteCursor(value.span.bytes)
+                while let overflow = Overflow(&cursor, value.span.bytes) {
+                    guard let filter = consumers.filterToRefuse(overflow, tx) else { continue }
+                    backlogs.append(FullBacklog(filter, rule: nil, overflow.consumer.refusal(exceeding: limit)))
+                }
+            }
+        }
+        ofPeers = backlogs
+    }
+
+    private func write(_ tx: inout Transaction) throws(NodeError) {
+        let document = DocumentKind.overflow.name(Name(tx.cluster.me.description))
+        var value: [UInt8] = []
+        for overflow in own.prefix(Self.maximum) { overflow.encode(into: &value) }
+        guard value != tx.documents.value(of: Self.field, in: document) ?? [] else { return }
+        try tx.cluster.checkWritable()
+        if value.isEmpty {
+            try tx.put(document, [.remove])
+        } else {
+            try tx.putOrCreate(document, [.set(field: Self.field, value: value)])
+        }
+    }
+}
