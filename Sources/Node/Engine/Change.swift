@@ -64,6 +64,8 @@ package enum Occurrence: Sendable {
     case evictionDue
     /// A retention policy has deleted events in memory, or there is a new purge or erasure.
     case eventsDeleted
+    /// A policy has dropped these pending events at some node.
+    case eventsDropped(EntrySet)
     /// The result of `RetentionView.readBacklog`.
     case backlogRead(BacklogPage, for: BacklogReader)
     /// The result of `RetentionView.confirmArchived`.

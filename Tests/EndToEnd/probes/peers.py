@@ -1,10 +1,13 @@
 """Probes for waits on other nodes, and the rows about replication, links and the disk."""
 
 from cluster import poll
+from history import create_group
 from probes.inputs import DAY, GET, KIB, MIB, MINUTE, POST, PUT, bus, name, publish, uid
 from probes.table import Section
 from probes.target import PATIENCE_S, hypha
+from readers import EventStream
 from test_clock import token
+from test_retention import publish_until_refused
 
 probe = Section("Waits for other nodes")
 
@@ -68,6 +71,28 @@ def log_bytes(t):
     t.fill(10, lambda _: publish(bus("x" * 1_000_000)))
     poll(lambda: t.metric("log_dropped_total") > 0 and t.metric("log_bytes") <= 16 * MIB, PATIENCE_S, "the log is trimmed")
     t.read("/api/events/topic/probe")
+
+
+@probe("backlogs of queue groups [on disk](retention.md#backlogs-on-disk)", flags=("--log-bytes", "1MiB", "--history-bytes", "16MiB"),
+       durable=True)
+def backlog_on_disk(t):
+    create_group(t.node, "builders", "probe")
+    jobs, refusal = publish_until_refused(t.node, "probe", most=20_000)
+    assert len(jobs) * 8_000 > 7 * MIB and "--history-bytes" in refusal["message"], refusal
+
+
+@probe("unfinished events of one group that were read from the disk", flags=("--log-bytes", "1MiB"), durable=True)
+def paged_events(t):
+    create_group(t.node, "builders", "probe")
+    t.fill(80, lambda _: publish(bus("x" * 500_000)))
+    poll(lambda: t.metric("spilled_total") > 60, PATIENCE_S, "the backlog is on the disk")
+    with EventStream(t.node, {"topic": "probe", "ack": "manual", "max_in_flight": 1}, group="builders") as stream:
+        stream.next("subscribed")
+        held = []
+        for _ in range(33):
+            held.append(stream.event()["id"])
+            t.node.post("/api/groups/builders/nack", {"id": held[-1], "delay_ms": 600_000})
+        assert t.node.get("/api/groups/builders").json()["pending"] < 40
 
 
 @probe("body of one entry", "changes in one write; the name of a document or field")

@@ -137,10 +137,12 @@ extension Engine {
         return page
     }
 
-    /// Adds the events in memory that a page covers but lacks, and removes those that were purged or erased since it was
+    /// Adds the events in memory that a page covers but lacks, and removes those that were deleted since it was
     /// read. An archive lacks a pending event if it has deleted it before it knew the group.
     func complete(_ page: inout BacklogPage, _ filter: Filter) {
-        page.events.removeAll(where: history.rules.isErased)
+        page.events.removeAll {
+            history.rules.isErased($0) || history.archive?.dropped.contains($0.name.log, $0.name.sequence) == true
+        }
         let (known, count) = (Set(page.events.map(\.name)), page.events.count)
         for position in heldPositions(among: page.covered) where !known.contains(entryName(at: position)) {
             guard position < index.end, holds(position), index.isCanonical(position),

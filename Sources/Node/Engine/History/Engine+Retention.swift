@@ -102,7 +102,10 @@ extension Engine {
             var cursor = ByteCursor(entry.extracting(body))
             return (try? EntrySet(&cursor, entry.extracting(body)), try? EntrySet(&cursor, entry.extracting(body)))
         }
-        if let dropped { history.archive?.dropped.formUnion(dropped) }
+        if let dropped, !dropped.isEmpty {
+            history.archive?.dropped.formUnion(dropped)
+            notifications.occurrences.append(.eventsDropped(dropped))
+        }
         var (positions, budget) = ([Int](), Self.eventsPerDeletion)
         for (log, from, to) in entries?.list ?? [] {
             var sequence = from

@@ -53,13 +53,12 @@ extension Queues {
     }
 
     /// Stops offering events that retention has deleted.
-    mutating func forgetDeleted(_ tx: inout Transaction) {
+    mutating func forgetDeleted(_ tx: inout Transaction, dropped: EntrySet = EntrySet()) {
         for name in groups.keys.sorted() {
             let gone =
-                groups[name]?.decider.items.filter { _, item in
-                    item.position.map { !tx.events.holds($0) } ?? item.paged.map {
-                        tx.retention.rules.isErased($0.event)
-                    } ?? true
+                groups[name]?.decider.items.filter { key, item in
+                    guard let paged = item.paged else { return item.position.map { !tx.events.holds($0) } ?? true }
+                    return dropped.contains(key.log, key.sequence) || tx.retention.rules.isErased(paged.event)
                 } ?? [:]
             for (key, item) in gone.sorted(by: { $0.key < $1.key }) {
                 // Finishing an entry that was never handed out would also settle the waiting ones before it.

@@ -152,6 +152,7 @@ package struct Queues: Service {
         switch occurrence {
         case .frame(.groups, let peer, let bytes): read(bytes, from: peer, &tx)
         case .eventsDeleted: forgetDeleted(&tx)
+        case .eventsDropped(let entries): forgetDeleted(&tx, dropped: entries)
         case .backlogRead(let page, let reader): sendPage(page, to: reader, tx)
         case .emptied(let session): update(session, &tx) { $0.emptied(session, into: &$1) }
         case .overran(let session): update(session, &tx) { $0.overran(session, into: &$1) }
