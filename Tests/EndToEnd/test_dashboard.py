@@ -123,7 +123,8 @@ def test_only_declared_fields_get_other_names(cluster):
     assert node.post(f"{BASE}/api/workflows", {"name": "echo", "steps": steps}).status_code == 201
     assert Dashboard(node).get("/api/workflows/echo")["steps"][1] == steps[1]
     run = node.post(f"{BASE}/api/workflows/echo/execute", {"input": data}).json()
-    assert run["input"] == run["output"] == data and run["stepResults"] == {"first_step": data, "next_step": data}
+    assert run["input"] == run["output"] == data
+    assert run["stepResults"] == {"first_step": {"initial": data, "previousSteps": {}}, "next_step": data}
     assert [(step["id"], step["agent"]) for step in run["steps"]] == [("first_step", "echo"), ("next_step", "echo")]
     echo.close()
 
@@ -144,7 +145,8 @@ def test_the_websocket_of_dashboards_pushes_without_a_subscription(make_cluster)
     with connect(node.url.replace("http", "ws") + f"{BASE}/ws", proxy=None) as page:
         poll(lambda: node.metric("hypha_execution_watchers") == 1, 5, "the node has registered the watcher")
         ada = Agent(node, "ada", lambda task: task["input"])
-        run = node.post("/api/executions", {"name": "one", "steps": [{"id": "only", "agent_id": "ada"}], "input": 5}).json()
+        run = node.post("/api/executions", {"name": "one", "steps": [{"id": "only", "agent_id": "ada", "input": "{{input}}"}],
+                                            "input": 5}).json()
         assert run["output"] == 5
         node.post("/api/logs", {"message": "done", "execution_id": run["id"]})
         frames = [json.loads(page.recv(timeout=5)) for _ in range(4)]
@@ -171,7 +173,7 @@ class Orchestrator:
 
 def test_an_orchestrator_has_its_three_strategies(cluster):
     one, two, three = cluster
-    agents = [Agent(two, "planner", lambda task: {"next": "critic", "plan": task["input"]}),
+    agents = [Agent(two, "planner", lambda task: {"next_actions": ["critic"], "plan": task["input"]}),
               Agent(three, "writer", lambda task: "written"), Agent(one, "critic", lambda task: "fine")]
     orchestrator = Orchestrator(one, ["planner", "writer", "critic"])
     row = orchestrator.run("ants")

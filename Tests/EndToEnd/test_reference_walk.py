@@ -143,6 +143,10 @@ def workflows(walk):
     walk("POST", "/api/workflows/{name}/estimate", name)
     plan = walk("PUT", "/api/schedules/{name}", name, body={"workflow": name, "cron": "0 0 1 1 *"})
     assert plan in walk("GET", "/api/schedules") and plan == walk("GET", "/api/schedules/{name}", name)
+    assert walk("GET", "/api/schedules/{name}/times", name)["times"][0] == plan["next_at"]
+    assert walk("POST", "/api/schedules/{name}/pause", name)["paused"]
+    assert not walk("POST", "/api/schedules/{name}/resume", name)["paused"]
+    walk("GET", "/api/approvals")
     walk("DELETE", "/api/schedules/{name}", name)
     walk("DELETE", "/api/workflows/{name}", name)
 

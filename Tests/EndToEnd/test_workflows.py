@@ -34,7 +34,7 @@ def test_steps_run_in_parallel_at_any_node(cluster):
         spans.append((began, time.monotonic()))
         return f"{task['input']['where']} on {task['input']['find']}"
 
-    agents = [Agent(cluster[1], "planner", lambda task: {"topic": task["input"]["about"] + "!"}),
+    agents = [Agent(cluster[1], "planner", lambda task: {"topic": task["input"]["initial"]["about"] + "!"}),
               Agent(cluster[2], "searcher", search),
               Agent(cluster[0], "writer", lambda task: " and ".join(task["input"]["found"]))]
     poll(lambda: cluster[0].metric("hypha_workers") == 3, 5, "node 1 knows the agents")
@@ -164,7 +164,7 @@ def test_agents_can_poll_for_work_over_http(cluster):
             url = cluster.url(turn + 1)
             tasks = session.post(f"{url}/api/tasks/claim", json={"agent_id": "gina", "wait_ms": 5000}).json()
             assert len(tasks) == 1, tasks
-            result = {"agent_id": "gina", "token": tasks[0]["token"], "result": tasks[0]["input"] + 1}
+            result = {"agent_id": "gina", "token": tasks[0]["token"], "result": tasks[0]["input"]["previous_steps"].get("agent1", tasks[0]["input"]["initial"]) + 1}
             assert session.post(f"{url}/api/tasks/{tasks[0]['id']}/complete", json=result).status_code == 200
     assert cluster[0].get("/api/executions/t1?wait_ms=5000").json()["output"] == 3
 

@@ -20,7 +20,7 @@ extension Script {
         1b POST /api/events {"topic":"paid","type":"t","source":"bob","correlation_id":"1"}
         1b POST /api/executions/e/steps/c/answer {"approved":false}
         0a POST /api/executions/e/fork {"from":"b","outputs":{"a":[]}}
-        0a PUT /api/schedules/s {"workflow":"sub","every_ms":1000,"missed":"all"}
+        0a PUT /api/schedules/s {"workflow":"sub","every_ms":1000,"missed":"all","overlap":"allow"}
         0o wait 3000
         1a GET /api/traces/e?format=otlp
         1a GET /api/costs

@@ -147,6 +147,7 @@ final class Shell {
             profile: options.profile, decay: options.decay, replication: options.replication,
             clockWaitMs: options.clockWaitMs)
         settings.pubSubAddress = pubSubAddress
+        settings.timeZoneFile = TimeZoneFiles.contents
         settings.joins = !options.join.isEmpty
         settings.secrets = found.secrets
         settings.searchesNetwork = options.discovers

@@ -80,7 +80,7 @@ struct TurnLimitTests {
         var world = NodeWorld(clocksAheadMs: [0])
         _ = world.send(
             0, .put("/api/workflows/wide"),
-            #"{"steps":[{"id":"a","for_each":"input","workflow":"wide","max_parallel":1}]}"#)
+            #"{"steps":[{"id":"a","for_each":"input","workflow":"wide","input":"{{input}}","max_parallel":1}]}"#)
         _ = world.send(0, .post("/api/workflows/wide/execute?wait_ms=0"), #"{"id":"e","input":\#(list(100))}"#)
         for _ in 0..<10 { world.turn() }
         // 25,000 descendants leave 249 to a child, 1 to a grandchild, and none to that one's children.

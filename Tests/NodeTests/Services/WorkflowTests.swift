@@ -18,17 +18,37 @@ struct ExpressionTests {
     ]
 
     @Test(
-        "Conditions evaluate as in CEL, and a missing value is null",
+        "Conditions evaluate as in CEL",
         arguments: [
             ("input.n == 5", true), ("input.n != 5.0", false), ("input.n > 4 && input.n <= 5", true),
-            ("input.text == 'ants' || false", true), ("input.missing.deeper", false), ("has(input.a.b)", true),
+            ("input.text == 'ants' || false", true), ("input?.missing.deeper == null", true), ("input.?n == 5", true),
+            ("input.list[?2] == null", true), ("has(input.x) && input.x > 1", false), ("has(input?.x.y)", false),
+            ("has(input.a.b)", true),
             ("!has(input.x)", true), ("2 in input.list", true), ("'text' in input", true), ("3 in [1, 2]", false),
-            ("size(input.text) == 4", true), ("input.empty", false), ("input['a'].b.c", true),
+            ("size(input.text) == 4", true), ("truthy(input.empty)", false), ("truthy(input.text)", true),
+            ("truthy(0)", false), ("input['a'].b.c", true),
             ("input.list[1] == 2", true),
-            ("!(input.n < 3) && !!input.a", true), ("input.text < 'bees'", true), ("input.text < 3", false),
+            ("!(input.n < 3) && !!input.a.b.c", true), ("input.text < 'bees'", true),
         ])
     func conditions(text: String, isTrue: Bool) throws {
-        #expect(try Expression(text).value(in: Scope(budget: Budget()) { names[$0] }).isTrue == isTrue)
+        #expect(try Expression(text).holds(in: Scope(budget: Budget()) { names[$0] }) == isTrue)
+    }
+
+    @Test(
+        "An unknown field or a wrong type is an error",
+        arguments: [
+            "input.missing == null", "input.n.x == null", "input.list[2] == 1", "input.list[0.5] == 1",
+            "input.list.n == 1", "input.text < 3",
+            "input.n == '5'", "input.n != '5'", "input?.missing > 1", "input.n in ['5']", "1 in input.text",
+            "1 in input", "!input.n",
+            "input.n && true", "input.missing || true", "size(input.n) == 0", "has(input.missing.x)", "has(input.n.x)",
+            "input.n", "null",
+        ])
+    func errors(text: String) throws {
+        let expression = try Expression(text)
+        #expect { try expression.holds(in: Scope(budget: Budget()) { names[$0] }) } throws: {
+            ($0 as? NodeError)?.message.hasPrefix(text) == true
+        }
     }
 
     @Test(
@@ -45,7 +65,7 @@ struct ExpressionTests {
     @Test("A text that is one expression becomes its value, and an expression in a longer text becomes text")
     func templates() throws {
         let value = try JSONValue(
-            Array(#"{"a":"{{input.list}}","b":"{{input.n}} {{input.text}}!","c":[1,"{{input.no}}"]}"#.utf8))
+            Array(#"{"a":"{{input.list}}","b":"{{input.n}} {{input.text}}!","c":[1,"{{input?.no}}"]}"#.utf8))
         let made = try Template(value).render(in: Scope(budget: Budget()) { names[$0] })
         #expect(String(decoding: made.encoded(), as: UTF8.self) == #"{"a":[1,2],"b":"5 ants!","c":[1,null]}"#)
     }
@@ -129,7 +149,7 @@ struct ExecutionTests {
                     case .result(let part, let result):
                         write("result/\(node)/\(part)", try JSONValue(result.stored), by: node)
                     case .end(let end): write("end/\(node)", end.json, by: node)
-                    case .begin, .ask, .request: Issue.record("nobody asked for that")
+                    case .begin, .ask, .request, .expire: Issue.record("nobody asked for that")
                     }
                 }
                 (execution, rounds) = (try read(node), rounds + 1)
@@ -186,21 +206,37 @@ struct ScheduleTests {
         ("0 12 13 * 5", "2026-11-01T00:00:00.000Z", "2026-11-06T12:00:00.000Z"),
         ("0 0 * * 7", "2026-12-24T00:00:00.000Z", "2026-12-27T00:00:00.000Z"),
     ]) func crontabLines(line: String, after: String, next: String) throws {
-        let found = try CronTimes(line).next(after: try #require(ISOTime.milliseconds(after)))
+        let found = try CronTimes(line).next(after: try #require(ISOTime.milliseconds(after)), in: .utc)
         #expect(found.map { ISOTime.text(milliseconds: $0) } == next)
     }
 
-    @Test func whatNeverComesEnds() throws { #expect(try CronTimes("0 0 30 2 *").next(after: 0) == nil) }
+    @Test func aDamagedTimeZoneFileIsRefused() {
+        var rng = SeededRandom(seed: 1)
+        let header =
+            Array("TZif2".utf8) + [UInt8](repeating: 0, count: 31) + [0, 0, 0, 1, 0, 0, 0, 0] + [0, 0, 14, 16, 0, 0]
+        let file = header + header + Array("\nCET-1CEST,M3.5.0,M10.5.0/3\n".utf8)
+        #expect(TimeZone(tzif: file)?.period(at: 1_814_400_000).offset == 7_200)
+        for count in 0...2 * header.count { #expect(TimeZone(tzif: Array(file.prefix(count))) == nil) }
+        for _ in 0..<2_000 {
+            var damaged = file
+            damaged[Int(rng.below(UInt64(file.count)))] = UInt8(rng.below(256))
+            #expect(TimeZone(tzif: damaged)?.period(at: 1_814_400_000).end ?? .max > 1_814_400_000)
+        }
+    }
 
     @Test(arguments: [
         "* * * *", "60 * * * *", "* * 0 * *", "5-1 * * * *", "*/0 * * * *", "a * * * *", "1, * * * *", "* * * * 8",
+        "0 0 30 2 *",
     ])
     func badLinesAreRefused(line: String) { #expect(throws: NodeError.self) { try CronTimes(line) } }
 
     @Test func missedTimesAreMadeUpForAsWished() throws {
         func due(_ missed: String) throws -> [UInt64]? {
             var schedule = try Schedule(
-                json: .object([("workflow", .string("w")), ("every_ms", .number(1_000)), ("missed", .string(missed))]))
+                json: .object([
+                    ("workflow", .string("w")), ("every_ms", .number(1_000)), ("missed", .string(missed)),
+                    ("overlap", "allow"),
+                ]))
             schedule.lastMs = 100_000_000
             return schedule.due(at: 100_003_500)?.start
         }

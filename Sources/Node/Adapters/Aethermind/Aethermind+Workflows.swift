@@ -57,6 +57,14 @@ private struct LinkedWorkflow: JSONRecord {
                 "parallel", \.isParallel, .bool, "Must be true: steps that do not depend on each other run at once."),
         ]
 
+        /// In Aethermind, `step.field` holds if that field exists and is truthy.
+        var when: String? {
+            guard let condition, case let path = condition.split(separator: "."), path.count > 1,
+                condition.allSatisfy({ $0.isLetter || $0.isNumber || $0 == "_" || $0 == "." })
+            else { return condition }
+            return "truthy(\(path.joined(separator: "?.")))"
+        }
+
         func validate() throws(NodeError) {
             guard isParallel else { throw .invalid(field: "parallel", "must be true; order the steps with next") }
         }
@@ -92,9 +100,10 @@ private struct LinkedWorkflow: JSONRecord {
         while let id = open.popLast() { if reached.insert(id).inserted { open += successors[id] ?? [] } }
         let native = steps.map { step -> JSONValue in
             let fields: [(key: String, value: JSONValue)] = [
-                ("id", .string(step.id)), ("agent_id", .string(step.agent)), ("input", step.input ?? .null),
+                ("id", .string(step.id)), ("agent_id", .string(step.agent)),
+                ("input", step.input ?? ["initial": "{{input}}", "previousSteps": "{{previous_steps}}"]),
                 ("depends_on", .texts(predecessors[step.id]?.sorted() ?? [])),
-                ("when", reached.contains(step.id) ? .optional(step.condition) : "false"),
+                ("when", reached.contains(step.id) ? .optional(step.when) : "false"),
             ]
             return .object(fields.filter { $0.value != .null })
         }

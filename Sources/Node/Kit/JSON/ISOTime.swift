@@ -80,7 +80,7 @@ package enum ISOTime {
         return seconds < 0 ? nil : UInt64(seconds) * 1_000 + UInt64(fraction)
     }
 
-    private static func length(ofMonth month: Int, year: Int) -> Int {
+    package static func length(ofMonth month: Int, year: Int) -> Int {
         month == 12 ? 31 : days(year: year, month: month + 1, day: 1) - days(year: year, month: month, day: 1)
     }
 
@@ -98,7 +98,7 @@ package enum ISOTime {
     }
 
     /// Converts a date to days since the Unix epoch (Hinnant's `days_from_civil`).
-    private static func days(year: Int, month: Int, day: Int) -> Int {
+    package static func days(year: Int, month: Int, day: Int) -> Int {
         let y = month <= 2 ? year - 1 : year
         let era = y / 400
         let yoe = y - era * 400

@@ -9,11 +9,24 @@ struct AwaitedEvent: Hashable, Sendable {
     enum Text: Hashable, Sendable {
         case exactly(Name)
         case prefixed(String)
+        case pattern(AddressPattern)
+
+        /// The same text, with `*` and `>` as wildcards.
+        var asTopic: Text {
+            switch self {
+            case .exactly(let name): name.wildcardPattern.map { .pattern($0) } ?? self
+            case .prefixed(let prefix): .prefixed(String(prefix.prefix { $0 != "*" && $0 != ">" }))
+            case .pattern: self
+            }
+        }
 
         func matches(_ name: Name) -> Bool {
             switch self {
-            case .exactly(let wanted): name == wanted
-            case .prefixed(let prefix): name.text.utf8.starts(with: prefix.utf8)
+            case .exactly(let wanted): return name == wanted
+            case .prefixed(let prefix): return name.text.utf8.starts(with: prefix.utf8)
+            case .pattern(let pattern):
+                let address = name.canonical
+                return pattern.matches(address.span.bytes)
             }
         }
     }
@@ -25,7 +38,7 @@ struct AwaitedEvent: Hashable, Sendable {
     /// Whether the oldest matching event will end the wait, so that later ones are not needed.
     var isDefinite: Bool {
         switch (topic, correlation) {
-        case (.exactly, nil), (.exactly, .exactly): true
+        case (.exactly, nil), (.exactly, .exactly), (.pattern, nil), (.pattern, .exactly): true
         default: false
         }
     }
@@ -36,11 +49,13 @@ struct AwaitedEvent: Hashable, Sendable {
 /// Every node computes them from the replicated executions, so a node that takes an execution over has its events.
 /// Executions are read only when retention asks, and only if they have changed.
 struct AwaitedEvents: Sendable {
-    /// The events that are pinned for a definite wait. One would do, but the execution may not be allowed to read it.
+    /// The events that are pinned for a definite wait, besides one for each wait of its execution. The execution may not be
+    /// allowed to read all of them.
     private static let eventsPerWait = 16
 
     private struct Waiter: Sendable {
         let createdMs: UInt64
+        let waitCount: Int
         /// The waits by their exact correlation id, or under nil.
         let waits: [Name?: [AwaitedEvent]]
         /// For each definite wait: the lowest positions that have matched it, in ascending order.
@@ -77,7 +92,7 @@ struct AwaitedEvents: Sendable {
             if case .exactly(let name) = $0.correlation { name } else { Name?.none }
         }
         waiters[id] = Waiter(
-            createdMs: execution.created.milliseconds, waits: waits,
+            createdMs: execution.created.milliseconds, waitCount: execution.waitCount, waits: waits,
             oldest: old?.oldest.filter { all.contains($0.key) } ?? [:])
         for key in waits.keys { byCorrelation[key, default: []].insert(id) }
         for wait in all { topics[wait.topic, default: 0] += 1 }
@@ -101,7 +116,8 @@ struct AwaitedEvents: Sendable {
                     guard counts else { continue }
                     guard wait.isDefinite else { return id }
                     let known = waiters[id]?.oldest[wait]?.filter { $0 != position && tx.events.holds($0) } ?? []
-                    let oldest = Array((known + [position]).sorted().prefix(Self.eventsPerWait))
+                    let oldest = Array(
+                        (known + [position]).sorted().prefix(Self.eventsPerWait + (waiters[id]?.waitCount ?? 0)))
                     waiters[id]?.oldest[wait] = oldest
                     if oldest.contains(position) { return id }
                 }

@@ -14,24 +14,41 @@ struct EventFinder {
     private let since: HybridTimestamp
     private let mandate: Mandate
     /// The candidates for each correlation id, and for each topic without one. Many parts may wait for the same.
-    private var correlated: [Name: [Name: [Int]]] = [:]
+    private var correlated: [Name: [Int]] = [:]
     private var onTopic: [Name: [Int]] = [:]
 
-    /// `since` is the creation of the execution.
-    init(since: HybridTimestamp, _ mandate: Mandate) { (self.since, self.mandate) = (since, mandate) }
+    /// The events that have ended a wait of the execution.
+    private var consumed: Set<UUID>
 
-    /// The first event on a topic with a correlation id, or without one the first since the execution began.
+    init(for execution: Execution, _ mandate: Mandate) {
+        (since, self.mandate, consumed) = (
+            execution.created, mandate, execution.waitCount > 1 ? execution.consumedEvents : []
+        )
+    }
+
+    /// The event that ends a wait. No other wait of the execution gets it.
+    mutating func take(for part: Execution.Part, untilMs: UInt64 = .max, _ tx: borrowing Transaction) -> JSONValue? {
+        let event = first(on: part.target ?? "", correlation: part.correlation, untilMs: untilMs, tx)
+        if let id = event?["id"]?.string.flatMap({ UUID($0) }) { consumed.insert(id) }
+        return event
+    }
+
+    /// The first unconsumed event on a topic or pattern with a correlation id, or without one the first since the execution began.
     /// Events after `untilMs` do not count, and with `agent` only those from that source do.
     mutating func first(
         on topic: Name, correlation: Name?, from agent: Name? = nil, untilMs: UInt64 = .max,
         _ tx: borrowing Transaction
     ) -> JSONValue? {
-        let address = topic.canonical
-        let positions =
-            correlation.map { candidates(correlation: $0, tx)[topic] ?? [] } ?? candidates(on: topic, tx)
-        for position in positions where tx.wallMs(of: tx.events.stamp(at: position)) <= untilMs {
+        guard let pattern = AddressPattern(topic.canonical) else { return nil }
+        let positions = correlation.map { candidates(correlation: $0, tx) } ?? candidates(on: topic, pattern, tx)
+        tx.meter.charge(steps: positions.count / 8)
+        for position in positions {
+            guard tx.retention.withAddress(at: position, { $0 == .bus && pattern.matches($1) }) == true,
+                tx.events.index.id(at: position).map(consumed.contains) == false,
+                tx.wallMs(of: tx.events.stamp(at: position)) <= untilMs
+            else { continue }
             let event = tx.events.read(at: position, for: mandate.starter) { json -> JSONValue? in
-                guard let view = EventView(json), view.kind == .bus, json.extracting(view.address).isEqual(to: address),
+                guard let view = EventView(json),
                     agent.map({ Self.isSource(Name(canonical: json.extracting(view.agent)) ?? "", $0) })
                         ?? true
                 else { return nil }
@@ -54,9 +71,14 @@ struct EventFinder {
         positions.map { (tx.events.stamp(at: $0), $0) }.sorted { $0.0 < $1.0 }.map(\.1)
     }
 
-    private mutating func candidates(on topic: Name, _ tx: borrowing Transaction) -> [Int] {
+    private mutating func candidates(on topic: Name, _ pattern: AddressPattern, _ tx: borrowing Transaction) -> [Int] {
         if let known = onTopic[topic] { return known }
-        let all = tx.events.index.candidates(.bus, address: topic.canonical.span.bytes)
+        var filter = Filter.everySEMPEvent
+        (filter.kind, filter.address) = (.bus, pattern)
+        let all =
+            pattern.address.map { tx.events.index.candidates(.bus, address: $0.span.bytes) }
+            ?? tx.events.index.positions(from: 0, wanting: [filter]).filter { tx.events.index.isCanonical($0) }
+            .reversed()
         tx.meter.charge(steps: all.count / 2)
         let recent = Self.oldestFirst(
             all.filter { tx.events.stamp(at: $0).milliseconds + Self.earlyMs > since.milliseconds }.suffix(
@@ -66,22 +88,29 @@ struct EventFinder {
         return recent
     }
 
-    /// The events with a correlation id, by topic.
-    private mutating func candidates(correlation: Name, _ tx: borrowing Transaction) -> [Name: [Int]] {
+    private mutating func candidates(correlation: Name, _ tx: borrowing Transaction) -> [Int] {
         if let known = correlated[correlation] { return known }
         let wanted = correlation.canonical
-        var found: [Name: [Int]] = [:]
         let all = tx.events.index.candidates(trace: wanted.span.bytes, most: Self.maximumCandidates)
-        for position in Self.oldestFirst(all, tx) {
-            let topic = tx.events.read(at: position, for: mandate.starter) { json -> Name? in
-                guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: wanted) else {
-                    return nil
-                }
-                return Name(canonical: json.extracting(view.address))
-            }
-            if let topic { found[topic, default: []].append(position) }
+        let found = Self.oldestFirst(all, tx).filter { position in
+            tx.events.read(at: position, for: mandate.starter) { json in
+                EventView(json).map { json.extracting($0.correlation).isEqual(to: wanted) }
+            } == true
         }
         correlated[correlation] = found
         return found
+    }
+}
+
+extension Name {
+    /// The topic as a pattern; nil if it has no wildcards.
+    var wildcardPattern: AddressPattern? { AddressPattern(canonical).flatMap { $0.address == nil ? $0 : nil } }
+}
+
+extension [Name: AddressPattern] {
+    func keys(matching topic: Name) -> [Name] {
+        guard !isEmpty else { return [] }
+        let address = topic.canonical
+        return filter { $0.value.matches(address.span.bytes) }.keys.sorted()
     }
 }

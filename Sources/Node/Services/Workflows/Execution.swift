@@ -18,6 +18,8 @@ struct Execution: Sendable {
         var status = StepStatus.pending
         var output = JSONValue.null
         var error: String?
+        /// For a failed `for_each`: the reason for each element that has failed, and null for the others.
+        var errors: [JSONValue]?
         /// Its parts that are not over, in order.
         var open: [Part] = []
         /// The list for whose elements it is done; nil without one.
@@ -28,6 +30,7 @@ struct Execution: Sendable {
         var digest = Basis.start
 
         var isOver: Bool { status == .completed || status == .failed || status == .skipped }
+        var hasOutput: Bool { status == .completed || output != .null }
         /// Its basis and how it has ended.
         var course: Basis { basis.adding(status == .completed ? 1 : status == .failed ? 2 : isOver ? 3 : 0) }
     }
@@ -42,6 +45,10 @@ struct Execution: Sendable {
         /// For an open part: the agent or topic that its step names, and the correlation id that it waits for.
         var target: Name?
         var correlation: Name?
+        /// Why those could not be computed. The part then fails.
+        var problem: String?
+        /// The execution will not complete, but waits for this attempt, because its result would have to be undone.
+        var isDraining = false
     }
 
     /// The most steps of the `Meter` for parsing one execution: 16 MiB of text, or 500,000 values.
@@ -62,15 +69,16 @@ struct Execution: Sendable {
     private(set) var usages: [String: [Usage]] = [:]
     /// What agents noted for the next attempt.
     private var notes: [String: [(value: JSONValue, basis: Basis?, stamp: HybridTimestamp)]] = [:]
-    private var wish: (state: Status, by: Name, stamp: HybridTimestamp)?
-    private var orphan = (isSet: false, stamp: HybridTimestamp.none)
+    /// The state `failed` means that the deadline has passed.
+    private var wish: (state: Status, by: Name, stamp: HybridTimestamp, atMs: UInt64)?
+    private var orphan = (isSet: false, stamp: HybridTimestamp.none, atMs: UInt64(0))
     /// All endings that nodes have written, and the earliest one that follows from the merged results.
     private var ends: [ExecutionEnd] = []
     private(set) var end: ExecutionEnd?
     /// The output of its last step, or of each if there are several. Null unless all steps have succeeded.
     private var finalOutput = JSONValue.null
     /// The first failure of a step that fails the execution.
-    private var cause: Basis?
+    private(set) var cause: Basis?
     /// The waits for events that have timed out, with their deadlines.
     private(set) var expiredWaits: [(part: Part, untilMs: UInt64)] = []
     private(set) var updatedMs: UInt64
@@ -114,11 +122,11 @@ struct Execution: Sendable {
             case .wish:
                 let other = try read(ExecutionWish.jsonType)
                 // A cancellation outranks a later pause or resumption from the other side of a partition.
-                let rank = (other.state == .cancelled ? 1 : 0, field.stamp)
+                let rank = (other.state.isFinal ? 1 : 0, field.stamp)
                 if rank > (cancellation != nil ? 1 : 0, wish?.stamp ?? .none) {
-                    wish = (other.state, other.by, field.stamp)
+                    wish = (other.state, other.by, field.stamp, field.wallMs)
                 }
-            case .orphan: if field.stamp > orphan.stamp { orphan = (try read(.bool), field.stamp) }
+            case .orphan: if field.stamp > orphan.stamp { orphan = (try read(.bool), field.stamp, field.wallMs) }
             case .end:
                 var end = try read(ExecutionEnd.jsonType)
                 end.stamp = field.stamp
@@ -131,12 +139,18 @@ struct Execution: Sendable {
     var status: Status { end?.status ?? (wish?.state == .paused ? .paused : .running) }
 
     private var cancellation: (by: Name, stamp: HybridTimestamp)? {
-        wish.flatMap { $0.state == .cancelled ? ($0.by, $0.stamp) : nil }
+        wish.flatMap { $0.state.isFinal ? ($0.by, $0.stamp) : nil }
     }
+
+    /// When it was cancelled, or its deadline took effect.
+    var cancelledMs: UInt64? { wish.flatMap { $0.state.isFinal ? $0.atMs : nil } ?? (isOrphan ? orphan.atMs : nil) }
+
+    /// The time by which it must end; nil if there is none, or if it is ending already.
+    var deadlineMs: UInt64? { isCancelled || cause != nil ? nil : terms.timeoutMs.map { createdMs + $0 } }
 
     /// Its parent started it on a basis that no longer holds. It is cancelled for as long as that is so.
     var isOrphan: Bool { orphan.isSet }
-    private var isCancelled: Bool { cancellation != nil || isOrphan }
+    var isCancelled: Bool { cancellation != nil || isOrphan }
     var hasEverEnded: Bool { !ends.isEmpty }
 
     /// Null unless it has completed, or is about to.
@@ -182,19 +196,30 @@ struct Execution: Sendable {
     func resultBasis(_ part: String) -> Basis? { owner(of: part).map { steps[$0.step].basis } }
 
     /// The step to which a part belongs, also if its list no longer has that element.
-    private func owner(of part: String) -> (step: Int, isUndo: Bool)? {
-        guard let dot = part.utf8.lastIndex(of: UInt8(ascii: ".")) else {
-            return workflow.numbers[part].map { ($0, false) }
+    private func owner(of part: String) -> (step: Int, isUndo: Bool)? { parse(part).map { ($0.step, $0.isUndo) } }
+
+    /// Parses `[undo.]STEP[.INDEX]`.
+    private func parse(_ part: String) -> (step: Int, isUndo: Bool, index: Int?)? {
+        guard part.utf8.contains(UInt8(ascii: ".")) else { return workflow.numbers[part].map { ($0, false, nil) } }
+        var words = part.utf8.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false).map {
+            String(decoding: $0, as: UTF8.self)
         }
-        let head = String(part[..<dot])
-        if head == "undo", let at = workflow.numbers[String(part[dot...].dropFirst())] { return (at, true) }
-        return workflow.numbers[head].map { ($0, false) }
+        let index = words.last.flatMap { Int($0) }
+        if index != nil { words.removeLast() }
+        guard words.count == 1 || words.count == 2 && words[0] == "undo",
+            let step = workflow.numbers[words[words.count - 1]]
+        else { return nil }
+        return (step, words.count == 2, index)
     }
 
     /// Whether the execution still leads to a child that it has started.
     func needsChild(for part: String, basis: Basis) -> Bool {
         guard let (at, isUndo) = owner(of: part), self.basis(ofStep: at, isUndo: isUndo) == basis else { return false }
-        return isUndo ? cause != nil || isCancelled : !isCancelled
+        guard !isUndo else { return cause != nil || isCancelled }
+        // After a failure, a child that still runs is needed only if its result has to be undone.
+        let hasFailed = cause != nil || end?.status == .failed
+        return !isCancelled
+            && (!hasFailed || workflow.steps[at].undo != nil || result(part) != nil || claim(part)?.state == .failed)
     }
 
     /// The `ending` of the child from which a part has its outcome.
@@ -251,33 +276,42 @@ struct Execution: Sendable {
     }
 
     func part(_ name: String) -> Part? {
-        if let at = workflow.numbers[name] { return Part(name: name, step: at) }
-        guard let dot = name.lastIndex(of: ".") else { return nil }
-        let (head, tail) = (String(name[..<dot]), String(name[name.index(after: dot)...]))
-        if head == "undo", let at = workflow.numbers[tail] { return Part(name: name, step: at, isUndo: true) }
-        guard let at = workflow.numbers[head], let index = Int(tail), let items = steps[at].items,
-            items.indices.contains(index)
-        else { return nil }
-        return Part(name: name, step: at, item: items[index], index: index)
+        guard let (at, isUndo, index) = parse(name) else { return nil }
+        guard let index else { return Part(name: name, step: at, isUndo: isUndo) }
+        guard let items = steps[at].items, items.indices.contains(index) else { return nil }
+        return Part(name: name, step: at, item: items[index], index: index, isUndo: isUndo)
     }
 
-    /// The names that the expressions of a part can use, or those of a whole step.
-    private func scope(_ part: Part?, _ budget: Budget) -> Scope {
-        let (item, index) = (part?.item, part?.index)
-        return Scope(budget: budget) { [terms, id, steps, numbers = workflow.numbers] name in
+    private func scope(ofStep at: Int, _ budget: Budget) -> Scope { scope(Part(name: "", step: at), budget) }
+
+    /// The names that the expressions of a part can use. In the undo of an element, the step's output is that of the element.
+    func scope(_ part: Part, _ budget: Budget) -> Scope {
+        let undone =
+            part.isUndo && part.index != nil ? result(part.name.dropping(bytes: "undo.".utf8.count))?.value : nil
+        return Scope(budget: budget) { [terms, id, steps, workflow] name in
             switch name {
             case "input": return terms.input
-            case "item": return item
-            case "index": return index.map { .number($0) }
-            case "execution": return ["id": .name(id), "workflow": .name(terms.workflow)]
+            case "item": return part.item
+            case "index": return part.index.map { .number($0) }
+            case "execution":
+                return .members([
+                    "id": .name(id), "workflow": .name(terms.workflow),
+                    "scheduled_at": terms.schedule.map { _ in .time(terms.scheduledMs) },
+                ])
+            case "previous_steps":
+                let earlier = workflow.ancestors(of: part.step)
+                try? budget.spend(steps: earlier.reduce(0) { $0 + 1 + workflow.steps[$1].dependsOn.count })
+                return .object(earlier.filter { steps[$0].hasOutput }.map { (workflow.steps[$0].id, steps[$0].output) })
             default: break
             }
-            guard let at = numbers[name] else { return nil }
-            let step = steps[at]
+            guard let at = workflow.numbers[name] else { return nil }
+            var step = steps[at]
+            if let undone, at == part.step { step.output = undone }
             var members: [(key: String, value: JSONValue)] = [
                 ("output", step.output), ("status", .string(step.status.rawValue)),
                 ("success", .bool(step.status == .completed)), ("error", .optional(step.error)),
             ]
+            if workflow.steps[at].forEach != nil { members.append(("errors", step.errors.map { .array($0) } ?? .null)) }
             // `write.text` is short for `write.output.text`.
             if case .object(let inner) = step.output {
                 members = inner.filter { member in !members.contains { $0.key == member.key } } + members
@@ -322,7 +356,7 @@ struct Execution: Sendable {
         conclude(failures)
     }
 
-    private func failedClaim(_ part: String) -> PartClaim? {
+    func failedClaim(_ part: String) -> PartClaim? {
         claim(part).flatMap { $0.state == .failed && result(part) == nil ? $0 : nil }
     }
 
@@ -332,7 +366,7 @@ struct Execution: Sendable {
         let step = workflow.steps[at]
         let basis = step.dependsOn.sorted().reduce(Basis.start) { $0.adding(steps[$1].course) }
         guard !step.dependsOn.isEmpty, step.dependsOn.allSatisfy({ steps[$0].isOver }),
-            let list = try? step.forEach?.value(in: scope(nil, budget)).encoded()
+            let list = try? step.forEach?.value(in: scope(ofStep: at, budget)).encoded()
         else { return basis }
         // If this exhausts the budget, `view` fails the step.
         try? budget.spend(bytes: list.count)
@@ -355,7 +389,7 @@ struct Execution: Sendable {
         let budget = Budget()
         for name in names.sorted() {
             guard let claim = failedClaim(name), claim.isProvisional,
-                let part = part(name).flatMap({ try? named($0, budget) })
+                let part = part(name).map({ named($0, budget) })
             else { continue }
             expiredWaits.append((part, claim.untilMs))
         }
@@ -363,7 +397,13 @@ struct Execution: Sendable {
 
     /// Finds the ending that counts, or else the open parts and the ending that is due.
     private mutating func conclude(_ failures: [ExecutionEnd]) {
-        let undo = isCancelled || !failures.isEmpty ? undoing() : []
+        var undo: [Part] = []
+        if isCancelled || !failures.isEmpty {
+
+            undo = draining()
+            if undo.isEmpty { undo = undoing() }
+        }
+        let hasExpired = wish?.state == .failed
         var completion: ExecutionEnd?
         if failures.isEmpty, steps.allSatisfy(\.isOver) {
             completion = ExecutionEnd(status: .completed, basis: steps.reduce(Basis.start) { $0.adding($1.course) })
@@ -374,7 +414,9 @@ struct Execution: Sendable {
             if end.isProvisional, let cancellation, cancellation.stamp < end.stamp { return false }
             switch end.status {
             case .completed: return end.basis == completion?.basis
-            case .failed: return undo.isEmpty && failures.contains { $0.basis == end.basis }
+            case .failed:
+                return undo.isEmpty
+                    && (hasExpired && end.basis == .start || failures.contains { $0.basis == end.basis })
             case .cancelled: return isCancelled && undo.isEmpty
             case .running, .paused: return false
             }
@@ -382,7 +424,11 @@ struct Execution: Sendable {
         guard end == nil else { return }
         open = isCancelled || !failures.isEmpty ? undo : steps.flatMap(\.open)
         guard open.isEmpty else { return }
-        if isCancelled {
+        if hasExpired {
+            outcome = ExecutionEnd(
+                status: .failed, error: "it did not end within its timeout_ms of \(terms.timeoutMs ?? 0)", basis: .start
+            )
+        } else if isCancelled {
             let reason = cancellation.map { "cancelled by \($0.by)" } ?? "its parent no longer needs it"
             outcome = ExecutionEnd(status: .cancelled, error: reason, basis: .start)
         } else if var due = failures.first ?? completion {
@@ -414,93 +460,83 @@ struct Execution: Sendable {
         }
         let isCutOff = !before.isEmpty && before.allSatisfy { $0.view.status == .skipped }
         guard isNeeded, !isVoid, !isCutOff else { return StepView(status: .skipped) }
-        if let when = step.when, try !when.value(in: scope(nil, budget)).isTrue { return StepView(status: .skipped) }
+        if let when = step.when, try !when.holds(in: scope(ofStep: at, budget)) { return StepView(status: .skipped) }
         var view = StepView()
         var parts = [Part(name: step.id, step: at)]
         if let list = step.forEach {
-            guard let items = try list.value(in: scope(nil, budget)).elements, items.count <= Self.maximumParts else {
-                throw NodeError(
-                    .tooMuchWork, "for_each: expected a list of at most \(Self.maximumParts) elements")
+            let value = try list.value(in: scope(ofStep: at, budget))
+            guard let items = value.elements, items.count <= Self.maximumParts else {
+                throw .evaluation(
+                    "for_each: expected an array of at most \(Self.maximumParts) elements, found \(value.phrase)")
             }
             try budget.spend(steps: 10 * items.count)
             parts = items.enumerated().map { Part(name: "\(step.id).\($0)", step: at, item: $1, index: $0) }
             view.items = items
         }
-        fill(&view, parts)
-        // The steps that handle a rejection can read who rejected, and why.
-        if view.status == .completed || view.status == .failed && step.isApproval {
+        fill(&view, parts, of: step)
+        // The steps that handle a failure can read the other elements' results, and who has rejected an approval.
+        if view.status == .completed || view.status == .failed && (step.isApproval || view.errors != nil) {
             let values = parts.map { result($0.name)?.value ?? .null }
             view.output = step.forEach == nil ? values[0] : .array(values)
         }
-        let started = view.open.prefix(step.maximumParallel)
-        view.open = try started.map { (part) throws(NodeError) in try named(part, budget) }
+        view.open = view.open.prefix(step.maximumParallel).map { named($0, budget) }
         return view
     }
 
     /// A part with its target and correlation id.
-    private func named(_ part: Part, _ budget: Budget) throws(NodeError) -> Part {
+    func named(_ part: Part, _ budget: Budget) -> Part {
         func text(_ template: Template?) throws(NodeError) -> Name? {
             guard let template else { return nil }
             if let constant = template.constant { return Name(constant) }
-            return Name(try template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes).plain)
+            let value = try template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes)
+            guard value.string != nil || value.double != nil else {
+                throw .evaluation("expected a string or a number as a name or id, found \(value.phrase)")
+            }
+            return Name(value.plain)
         }
+        func wildcards(in text: String) -> Int { text.utf8.count { "*>".utf8.contains($0) } }
         var named = part
-        named.target = try text(work(part).target)
-        if case .event(_, let correlation, _) = work(part) { named.correlation = try text(correlation) }
+        do throws(NodeError) {
+            named.target = try text(work(part).target)
+            guard case .event(let topic, let correlation, _) = work(part), let target = named.target else {
+                return named
+            }
+            // Data must not widen a wait to the events of others.
+            guard AddressPattern(target.canonical) != nil,
+                wildcards(in: target.text) == wildcards(in: topic.literalText)
+            else {
+                throw .evaluation("\(target.shown) is not a topic, or an expression has added a wildcard to it")
+            }
+            named.correlation = try text(correlation)
+        } catch {
+            named.problem = error.message
+        }
         return named
     }
 
-    /// The events that can still end a wait. An event counts even if it arrives before its step begins, so this includes
-    /// the steps that have not begun.
-    var awaitedEvents: Set<AwaitedEvent> {
-        guard end == nil else { return [] }
-        let budget = Budget()
-        func text(_ template: Template, _ part: Part?) -> AwaitedEvent.Text {
-            let isKnown =
-                part != nil
-                || template.names.allSatisfy { name in
-                    name == "input" || name == "execution" || workflow.numbers[name].map { steps[$0].isOver } == true
-                }
-            if isKnown, let value = try? template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes) {
-                return .exactly(Name(value.plain))
-            }
-            if case .text(let pieces) = template, case .plain(let prefix) = pieces[0] { return .prefixed(prefix) }
-            return .prefixed("")
-        }
-        var all: Set<AwaitedEvent> = []
-        func add(_ work: Step.Work, _ part: Part?) {
-            if case .event(let topic, let correlation, _) = work {
-                all.insert(AwaitedEvent(topic: text(topic, part), correlation: correlation.map { text($0, part) }))
-            } else if case .request = work, let part, let claim = claim(part.name) {
-                let asked = Workflows.correlation(self, part, claim.attempt)
-                all.insert(AwaitedEvent(topic: .exactly(Workflows.answerTopic), correlation: .exactly(asked)))
-            }
-        }
-        for part in open { add(work(part), part) }
-        for (step, view) in zip(workflow.steps, steps) where !view.isOver {
-            // The elements beyond `max_parallel` are not open yet.
-            if view.open.isEmpty || view.open.count == step.maximumParallel { add(step.work, nil) }
-        }
-        return all
-    }
+    static let maximumParts = 10_000
 
-    private static let maximumParts = 10_000
-
-    private func fill(_ view: inout StepView, _ parts: [Part]) {
-        for part in parts {
+    /// Sorts a step's parts. The first failure ends the step, unless its `on_fail` lets the other elements finish.
+    private func fill(_ view: inout StepView, _ parts: [Part], of step: Step) {
+        var errors: [Int: String] = [:]
+        for (at, part) in parts.enumerated() {
             if let result = result(part.name) {
                 view.digest = view.digest.adding(result.digest)
-                guard workflow.steps[part.step].isApproval, result.value?["approved"] != .bool(true) else { continue }
-                let reason = result.value?["by"]?.string.map { "rejected by \($0.isEmpty ? "an operator" : $0)" }
-                (view.status, view.error) = (.failed, view.error ?? reason ?? "nobody approved in time")
+                guard step.isApproval, result.value?["approved"] != .bool(true) else { continue }
+                errors[at] =
+                    result.value?["by"]?.string.map { "rejected by \($0.isEmpty ? "an operator" : $0)" }
+                    ?? "nobody approved in time"
             } else if let claim = claim(part.name), claim.state == .failed {
-                (view.status, view.error) = (.failed, view.error ?? claim.reason)
+                errors[at] = claim.reason ?? "failed"
             } else {
                 view.open.append(part)
             }
         }
-        if view.status == .failed {
-            view.open = []
+        if let first = errors.min(by: { $0.key < $1.key }), step.onFailure == .fail || view.open.isEmpty {
+            (view.status, view.error, view.open) = (.failed, first.value, [])
+            guard step.forEach != nil, step.onFailure != .fail else { return }
+            view.errors = parts.indices.map { .optional(errors[$0]) }
+            view.error = "\(errors.count) of \(parts.count) elements failed; element \(first.key): \(first.value)"
         } else if view.open.isEmpty {
             view.status = .completed
         } else {
@@ -509,20 +545,7 @@ struct Execution: Sendable {
         }
     }
 
-    /// What is to be undone next: completed steps that say how, the last one first, one at a time.
-    private func undoing() -> [Part] {
-        for at in workflow.order.reversed() where workflow.steps[at].undo != nil && steps[at].status == .completed {
-            let name = "undo.\(workflow.steps[at].id)"
-            if result(name) == nil, claim(name)?.state != .failed {
-                // Without a target the part fails in `Workflows.facts`.
-                let part = Part(name: name, step: at, isUndo: true)
-                return [(try? named(part, Budget())) ?? part]
-            }
-        }
-        return []
-    }
-
-    /// - Throws: 422 if the input is too large or takes too much work.
+    /// - Throws: 400 if an expression fails, and 422 if the input is too large or takes too much work.
     func input(_ part: Part, _ meter: Meter) throws(NodeError) -> JSONValue {
         let step = workflow.steps[part.step]
         return try render(part.isUndo ? step.undo?.input ?? .constant(.null) : step.input, for: part, meter)
@@ -547,6 +570,9 @@ struct Execution: Sendable {
             "execution \(id.shown) would hold more than 16 MiB or 500,000 values; store large results elsewhere "
                 + "and pass a reference")
     }
+
+    /// Whether an open part has asked for an approval.
+    func asks(_ part: Part) -> Bool { if case .approval = work(part) { claim(part.name) != nil } else { false } }
 
     func work(_ part: Part) -> Step.Work {
         let step = workflow.steps[part.step]

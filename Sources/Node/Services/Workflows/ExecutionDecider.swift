@@ -28,6 +28,14 @@ struct ExecutionDecider: Sendable {
         /// The value that the part has when its time is over.
         case timeout(JSONValue)
         case child(ExecutionEnd, output: JSONValue, ending: Basis)
+
+        var isSuccess: Bool {
+            switch self {
+            case .value, .timeout: true
+            case .failure: false
+            case .child(let end, _, _): end.status == .completed
+            }
+        }
     }
 
     enum Effect: Sendable {
@@ -40,19 +48,23 @@ struct ExecutionDecider: Sendable {
         /// An agent is asked by an event of this type.
         case request(Execution.Part, type: String, attempt: Int)
         case end(ExecutionEnd)
+        /// The deadline has passed. The execution is undone as after a cancellation, and then fails.
+        case expire
 
         /// The part that it is about. The effects about one part follow each other and belong together.
         var part: String? {
             switch self {
             case .claim(let name, _), .result(let name, _): name
             case .offer(let part, _, _), .begin(let part, _), .ask(let part, _), .request(let part, _, _): part.name
-            case .end: nil
+            case .end, .expire: nil
             }
         }
     }
 
     /// How long an agent may be gone before its part goes to another one, in milliseconds.
     static let reconnectMs: UInt64 = 10_000
+    /// How long an agent may still report a result after a cancellation, before the undo begins.
+    private static let cancelMs: UInt64 = 10_000
     private static let maximumLost = 10
     private static let maximumEarlierAgents = 16
 
@@ -71,9 +83,15 @@ struct ExecutionDecider: Sendable {
     mutating func check(_ facts: Facts) -> [Effect] {
         guard execution.end == nil else { return [] }
         if let outcome = execution.outcome { return [.end(outcome)] }
+        if let deadline = execution.deadlineMs {
+            guard deadline > cluster.nowMs else { return [.expire] }
+            wake(at: deadline)
+        }
         let isPaused = execution.status == .paused
         for part in execution.open where !facts.unknown.contains(part.name) {
-            if let reason = facts.refusals[part.name] {
+            if part.isDraining {
+                drain(part, facts)
+            } else if let reason = facts.refusals[part.name] {
                 effects.append(settlement(of: part, .failure(reason)))
             } else if let outcome = facts.outcomes[part.name] {
                 if case .failure(let reason) = outcome, case .request = execution.work(part),
@@ -192,6 +210,26 @@ struct ExecutionDecider: Sendable {
         }
         wake(at: waiting.untilMs)
         effects.append(.claim(part.name, waiting))
+    }
+
+    /// Waits for the end of an attempt, and starts no other. One that ends without a result is left as if a retry were due, in case a
+    /// merge overrules the failure of the execution.
+    private mutating func drain(_ part: Execution.Part, _ facts: Facts) {
+        guard let claim = execution.claim(part.name) else { return }
+        switch (facts.outcomes[part.name], execution.work(part)) {
+        case (let outcome?, _): if outcome.isSuccess { return effects.append(settlement(of: part, outcome)) }
+        case (nil, .workflow): return
+        case (nil, let work):
+            let untilMs = min(claim.untilMs, execution.cancelledMs.map { $0 + Self.cancelMs } ?? .max)
+            guard untilMs > cluster.nowMs else { break }
+            wake(at: untilMs)
+            if case .request = work { return }
+            return watch(part, claim, facts)
+        }
+        var next = new(part, .waiting)
+        (next.agent, next.attempt, next.lost, next.untilMs) = (claim.agent, claim.attempt, claim.lost, cluster.nowMs)
+        (next.reason, next.isProvisional) = ("it was abandoned, because the execution was ending", true)
+        effects.append(.claim(part.name, next))
     }
 
     private mutating func request(_ part: Execution.Part, _ type: String, attempt: Int) {

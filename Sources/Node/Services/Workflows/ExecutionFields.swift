@@ -28,11 +28,11 @@ extension HybridTimestamp {
 /// | `result/<log>/<part>` | the node at which the agent answered | `PartResult` |
 /// | `note/<log>/<part>` | the node at which the agent spoke | `{basis, value}`: the checkpoint for the next attempt |
 /// | `usage/<log>/<part>` | the node that a gateway told | model usage: `[Usage]` |
-/// | `wish/<log>` | the node that was asked | `{state, by}`: cancelled, paused or running |
+/// | `wish/<log>` | the node that was asked | `{state, by}`: cancelled, paused, running, or failed for a deadline that has passed |
 /// | `orphan/<log>` | a node that decided | whether its parent no longer leads to it; the latest counts |
 /// | `end/<log>` | a node that decided | `ExecutionEnd` |
 ///
-/// A part is a step, `step.3` for the fourth element of its list, or `undo.step`. Claims, results, notes and endings count
+/// A part is a step, `step.3` for the fourth element of its list, and either of these after `undo.`. Claims, results, notes and endings count
 /// only while their `Basis` holds.
 enum ExecutionField: String {
     case claim, result, note, usage, wish, orphan, end
@@ -89,6 +89,9 @@ struct ExecutionTerms: Equatable, JSONRecord {
     var definers: [Author] = []
     /// The workflow itself, for an execution that brings its own.
     var definition: JSONValue?
+    /// The time within which it must end.
+    var timeoutMs: UInt64?
+    var labels: [String: String] = [:]
     /// The execution whose results it began with.
     var forkOf: Name?
     /// The schedule that began it, and the time for which it did, in milliseconds since the Unix epoch.
@@ -125,7 +128,8 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .field("descendants", \.descendants, .count).omitting(json: "\(Workflows.maximumDescendants)"),
         .field("basis", \.basis, .record).omitting(json: #""0""#), .field("definition", \.definition, .optional(.json)),
         .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .count).omitting(json: "0"),
-        .ifSet("fork_of", \.forkOf, .anyName),
+        .ifSet("fork_of", \.forkOf, .anyName), .ifSet("timeout_ms", \.timeoutMs, .count),
+        .field("labels", \.labels, .labels).omitting(json: "{}"),
     ]
 }
 

@@ -22,6 +22,10 @@ struct ExecutionIndex: Sendable {
         let status: Execution.Status
         let workflow: Name
         let version: String
+        let createdMs: UInt64
+        let labels: [String: String]
+        /// Whether a step waits for an approval.
+        let asks: Bool
         let bytes: Int
         /// The account of its author; nil for an operator.
         let account: Name?
@@ -31,6 +35,9 @@ struct ExecutionIndex: Sendable {
 
         init(_ execution: Execution) {
             (created, status) = (execution.created, execution.status)
+            (createdMs, labels, asks) = (
+                execution.createdMs, execution.terms.labels, execution.open.contains(where: execution.asks)
+            )
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
             (bytes, account) = (execution.byteCount, execution.terms.author.account)
             (parent, ending) = (ParentLink(execution.terms), execution.ending)

@@ -2,9 +2,12 @@ import JSON
 
 /// A condition or a value in a workflow: a subset of CEL, the Common Expression Language (cel-spec, "Syntax").
 ///
-/// There are literals, lists, members and elements, `! && || == != < <= > >= in`, `size()` and `has()`. Beyond CEL, what does not
-/// exist is null, so that a step which was skipped breaks no condition, and any value can be a condition: null, false, 0 and what is
-/// empty are false.
+/// There are literals, lists, fields and elements, `! && || == != < <= > >= in`, `size()` and `has()`. An unknown field or a wrong
+/// type is an error, so that a misspelt guard cannot pass. That includes `==` and `in` between different types, which CEL's type
+/// checker refuses. Null can be compared with anything.
+///
+/// `a?.b` and `a[?i]` are null if there is no such field or element, and so is the rest of their path. `truthy()` is not in CEL: it
+/// is false for null, false, 0 and empty values.
 struct Expression: Equatable, Sendable {
     enum Comparison: String, Sendable {
         case equal = "==", unequal = "!=", less = "<", atMost = "<=", more = ">", atLeast = ">=", within = "in"
@@ -14,17 +17,19 @@ struct Expression: Equatable, Sendable {
         case literal(JSONValue)
         case list([Node])
         case name(String)
-        case member(Node, String)
-        case element(Node, Node)
+        /// Selects a field or an element. `path` is the source text of the base, for error messages.
+        case select(Node, Node, isOptional: Bool, path: String)
         case not(Node)
         case all([Node])
         case any([Node])
         case compare(Comparison, Node, Node)
         case size(Node)
-        case has(Node)
+        case has(Node, Node, isOptional: Bool, path: String)
+        case truthy(Node)
     }
 
     private let root: Node
+    private let text: String
     /// The names that it uses: `input`, `item` and steps.
     let names: Set<String>
 
@@ -38,17 +43,31 @@ struct Expression: Equatable, Sendable {
         } catch {
             throw .invalid("\"\(text.shown)\": \(error.reason) at byte \(error.offset)")
         }
-        names = parser.names
+        (self.text, names) = (text, parser.names)
     }
 
     private static let maximumBytes = 4_096
 
     // MARK: - Evaluating
 
-    /// The value, null for what does not exist. It may share memory with other values: measure it before using it whole.
+    /// The value may share memory with other values: measure it before using it whole.
     ///
-    /// - Throws: 422 if the scope's budget is exhausted.
-    func value(in scope: Scope) throws(NodeError) -> JSONValue { try Self.value(root, scope) }
+    /// - Throws: 400 for an unknown field or a wrong type, and 422 if the scope's budget is exhausted.
+    func value(in scope: Scope) throws(NodeError) -> JSONValue {
+        do { return try Self.value(root, scope) } catch {
+            guard error.status == 400 else { throw error }
+            throw .evaluation("\(text.shown): \(error.message)")
+        }
+    }
+
+    /// The value of a condition, which must be true or false.
+    func holds(in scope: Scope) throws(NodeError) -> Bool {
+        let value = try value(in: scope)
+        guard case .bool(let holds) = value else {
+            throw .evaluation("\(text.shown): expected true or false, found \(value.phrase)")
+        }
+        return holds
+    }
 
     private static func value(_ node: Node, _ scope: Scope) throws(NodeError) -> JSONValue {
         let budget = scope.budget
@@ -58,38 +77,31 @@ struct Expression: Equatable, Sendable {
             if case .number(let text) = value { try budget.spend(bytes: 8 * text.utf8.count) }
             return value
         }
-        func member(_ name: String, of base: JSONValue) throws(NodeError) -> JSONValue? {
-            guard case .object(let fields) = base else { return nil }
-            try budget.spend(steps: fields.count / 4, bytes: fields.count * name.utf8.count / 4)
-            return base.member(name)
-        }
         try budget.spend()
         switch node {
         case .literal(let value): return value
         case .list(let nodes): return .array(try nodes.map(value))
         case .name(let name):
-            let value = scope.value(name) ?? .null
+            guard let value = scope.value(name) else { throw .evaluation("\(name) is not defined here") }
             if case .object(let fields) = value { try budget.spend(steps: fields.count / 4) }
             return value
-        case .member(let base, let name): return try member(name, of: value(base)) ?? .null
-        case .element(let base, let index):
-            let (base, index) = (try value(base), try value(index))
-            if let name = index.string { return try member(name, of: base) ?? .null }
-            guard let elements = base.elements, let at = index.double.flatMap({ Int(exactly: $0) }),
-                elements.indices.contains(at)
-            else { return .null }
-            return elements[at]
-        case .not(let node): return .bool(try !value(node).isTrue)
-        case .all(let nodes):
-            for node in nodes where try !value(node).isTrue { return .bool(false) }
-            return .bool(true)
-        case .any(let nodes):
-            for node in nodes where try value(node).isTrue { return .bool(true) }
-            return .bool(false)
+        case .select(let base, let key, let isOptional, let path):
+            let (base, key) = (try value(base), try value(key))
+            if let found = try select(key, of: base, isOptional: isOptional, path, budget) { return found }
+            guard !isOptional else { return .null }
+            throw .evaluation(
+                key.string == nil
+                    ? "\(path) has no element \(key.plain.shown); use [?…] if it is optional"
+                    : "\(path) has no field \(key.plain.shown); use has() or ?. if it is optional")
+        case .has(let base, let key, let isOptional, let path):
+            return .bool(try select(value(key), of: value(base), isOptional: isOptional, path, budget) != nil)
+        case .not(let node): return .bool(try !boolean(value(node), for: "!"))
+        case .all(let nodes): return .bool(try !contains(false, nodes, for: "&&", scope))
+        case .any(let nodes): return .bool(try contains(true, nodes, for: "||", scope))
         case .compare(let comparison, let left, let right):
             let (left, right) = (try value(left), try value(right))
-            if comparison == .within, let name = left.string, case .object = right {
-                return .bool(try member(name, of: right) != nil)
+            if comparison == .within, case .object = right {
+                return .bool(try select(left, of: right, isOptional: false, "the right side of in", budget) != nil)
             }
             // Comparing takes about three times as long as walking: objects are sorted, and numbers parsed.
             let before = budget.used
@@ -101,30 +113,75 @@ struct Expression: Equatable, Sendable {
             if comparison == .within, let count = right.elements?.count {
                 try budget.spend(steps: count, bytes: left.double == nil ? 0 : count * left.plain.utf8.count)
             }
-            return .bool(compare(comparison, left, right))
+            guard let holds = compare(comparison, left, right) else {
+                throw .evaluation("\(comparison.rawValue) cannot compare \(left.phrase) with \(right.phrase)")
+            }
+            return .bool(holds)
         case .size(let node):
             let value = try value(node)
             try budget.spend(bytes: 4 * (value.string?.utf8.count ?? 0))
-            return .number(value.size)
-        case .has(let node): return .bool(try value(node) != .null)
+            guard let size = value.size else {
+                throw .evaluation("size() needs a string, an array or an object, not \(value.phrase)")
+            }
+            return .number(size)
+        case .truthy(let node):
+            let value = try value(node)
+            return .bool(
+                value != .null && value != .bool(false) && value.double != 0 && value != ""
+                    && (value.string != nil || value.size != 0))
         }
     }
 
-    private static func compare(_ comparison: Comparison, _ left: JSONValue, _ right: JSONValue) -> Bool {
-        // Values that cannot be compared are neither more nor less.
+    /// A field of an object or an element of an array; nil if there is none.
+    private static func select(
+        _ key: JSONValue, of base: JSONValue, isOptional: Bool, _ path: String, _ budget: Budget
+    ) throws(NodeError) -> JSONValue? {
+        switch (base, key) {
+        case (.object(let fields), .string(let name)):
+            try budget.spend(steps: fields.count / 4, bytes: fields.count * name.utf8.count / 4)
+            return base.member(name)
+        case (.array(let elements), .number) where key.wholeNumber != nil:
+            return key.wholeNumber.flatMap { elements.indices.contains($0) ? elements[$0] : nil }
+        default:
+            guard !isOptional else { return nil }
+            throw .evaluation(
+                "\(path) is \(base.phrase), which has no \(key.string == nil ? "element" : "field") \(key.plain.shown)")
+        }
+    }
+
+    private static func boolean(_ value: JSONValue, for symbol: String) throws(NodeError) -> Bool {
+        guard case .bool(let holds) = value else {
+            throw .evaluation("\(symbol) needs true or false, not \(value.phrase)")
+        }
+        return holds
+    }
+
+    /// Evaluates from left to right until a node has the wanted value. Unlike in CEL, a later operand cannot hide an error.
+    private static func contains(_ wanted: Bool, _ nodes: [Node], for symbol: String, _ scope: Scope) throws(NodeError)
+        -> Bool
+    {
+        for node in nodes where try boolean(value(node, scope), for: symbol) == wanted { return true }
+        return false
+    }
+
+    /// Nil if the types cannot be compared.
+    private static func compare(_ comparison: Comparison, _ left: JSONValue, _ right: JSONValue) -> Bool? {
         func isLess(_ a: JSONValue, _ b: JSONValue) -> Bool? {
             if let a = a.double, let b = b.double { return a < b }
             guard let a = a.string, let b = b.string else { return nil }
             return Name(a) < Name(b)
         }
-        return switch comparison {
-        case .equal: left.means(right)
-        case .unequal: !left.means(right)
-        case .within: right.elements?.contains { $0.means(left) } ?? false
-        case .less: isLess(left, right) == true
-        case .more: isLess(right, left) == true
-        case .atMost: isLess(right, left) == false
-        case .atLeast: isLess(left, right) == false
+        switch comparison {
+        case .equal, .unequal: return left.isComparable(with: right) ? left.means(right) == (comparison == .equal) : nil
+        case .within:
+            guard let elements = right.elements, elements.isEmpty || elements.contains(where: left.isComparable) else {
+                return nil
+            }
+            return elements.contains { $0.means(left) }
+        case .less: return isLess(left, right)
+        case .more: return isLess(right, left)
+        case .atMost: return isLess(right, left).map(!)
+        case .atLeast: return isLess(left, right).map(!)
         }
     }
 
@@ -203,16 +260,24 @@ struct Expression: Equatable, Sendable {
         }
 
         private mutating func postfix() throws(Problem) -> Node {
-            var node = try primary()
+            skipSpace()
+            let start = at
+            var (node, isOptional) = (try primary(), false)
             let outer = depth
             defer { depth = outer }
             while true {
                 depth += 1
                 guard depth <= 2 * Self.maximumDepth else { throw problem("more than \(Self.maximumDepth) levels") }
-                if take(".") {
-                    node = .member(node, try word())
+                let end = at
+                func path() -> String { String(decoding: text[start..<end].prefix(128), as: UTF8.self) }
+                // CEL spells it `.?`, and most other languages `?.`.
+                let isOptionalField = take("?.") || take(".?")
+                if isOptionalField || take(".") {
+                    isOptional = isOptional || isOptionalField
+                    node = .select(node, .literal(.string(try word())), isOptional: isOptional, path: path())
                 } else if take("[") {
-                    node = .element(node, try enclosed(until: "]"))
+                    isOptional = take("?") || isOptional
+                    node = .select(node, try enclosed(until: "]"), isOptional: isOptional, path: path())
                 } else {
                     return node
                 }
@@ -248,9 +313,13 @@ struct Expression: Equatable, Sendable {
             case "true": return .literal(.bool(true))
             case "false": return .literal(.bool(false))
             case "null": return .literal(.null)
-            case "size" where take("("), "has" where take("("):
-                let node = try enclosed(until: ")")
-                return name == "size" ? .size(node) : .has(node)
+            case "size" where take("("): return .size(try enclosed(until: ")"))
+            case "truthy" where take("("): return .truthy(try enclosed(until: ")"))
+            case "has" where take("("):
+                guard case .select(let base, let key, let isOptional, let path) = try enclosed(until: ")") else {
+                    throw problem("has() needs a field, as in has(input.amount)")
+                }
+                return .has(base, key, isOptional: isOptional, path: path)
             default:
                 names.insert(name)
                 return .name(name)
@@ -293,25 +362,23 @@ extension UInt8 {
 }
 
 extension JSONValue {
-    /// Whether it holds as a condition.
-    var isTrue: Bool {
-        switch self {
-        case .null: false
-        case .bool(let value): value
-        case .number: double != 0
-        case .string(let text): !text.isEmpty
-        case .array(let elements): !elements.isEmpty
-        case .object(let members): !members.isEmpty
+    /// Whether both have the same type, or one is null.
+    fileprivate func isComparable(with other: JSONValue) -> Bool {
+        switch (self, other) {
+        case (.null, _), (_, .null), (.bool, .bool), (.number, .number), (.string, .string), (.array, .array),
+            (.object, .object):
+            true
+        default: false
         }
     }
 
-    /// How many members, elements or characters it has.
-    fileprivate var size: Int {
+    /// The number of fields, elements or Unicode scalars.
+    fileprivate var size: Int? {
         switch self {
         case .array(let elements): elements.count
         case .object(let members): members.count
         case .string(let text): text.unicodeScalars.count
-        case .null, .bool, .number: 0
+        case .null, .bool, .number: nil
         }
     }
 
@@ -320,4 +387,9 @@ extension JSONValue {
         guard case .object(let members) = self else { return nil }
         return members.last { $0.key.isSame(as: name) }?.value
     }
+}
+
+extension NodeError {
+    /// An expression or its value is wrong. It becomes the error of a step.
+    static func evaluation(_ message: String) -> NodeError { NodeError(.invalidRequest, message) }
 }

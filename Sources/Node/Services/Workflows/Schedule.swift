@@ -24,6 +24,9 @@ struct Schedule: JSONRecord {
     var workflow: Name = ""
     var input = JSONValue.null
     var cron: (text: String, times: CronTimes)?
+    /// The name of the zone in which `cron` is read, and its rules once the node has looked them up.
+    var zoneName: String?
+    var zone: TimeZone? = .utc
     /// It runs at the whole multiples of this since the Unix epoch.
     var everyMs: UInt64?
     var overlap = Overlap.skip
@@ -35,14 +38,21 @@ struct Schedule: JSONRecord {
     var author = Author()
     /// Why it starts no more executions; nil while it does.
     var stopped: String?
+    var isPaused = false
 
     private static let cronType = JSONType<String>.shortText.converting(
         read: { (text: $0, times: try CronTimes($0)) }, write: { $0.text })
 
     static let fields: [JSONField<Self>] = [
         .required("workflow", \.workflow, .name(bytes: 1...128), "The workflow that runs."),
-        .field("input", \.input, .json, "The input of each execution."),
-        .ifSet("cron", \.cron, cronType, "Minute, hour, day, month and weekday in UTC: `30 8 * * 1-5`."),
+        .field(
+            "input", \.input, .json, "The input of each execution. An object or null gets the field `scheduled_at`."),
+        .ifSet(
+            "cron", \.cron, cronType,
+            "Minute, hour, day, month and weekday, as in `30 8 * * mon-fri`, or a name such as `@daily`."),
+        .ifSet(
+            "timezone", \.zoneName, .text(bytes: 1...64),
+            "The IANA time zone of `cron`, such as `Europe/Berlin`; UTC by default."),
         .ifSet("every_ms", \.everyMs, .integer(1_000...31_536_000_000), "In place of `cron`."),
         .field("overlap", \.overlap, .choice, "What happens while the previous execution still runs."),
         .field("missed", \.missed, .choice, "Which of the times run that have passed while no node was up."),
@@ -52,9 +62,27 @@ struct Schedule: JSONRecord {
         guard (cron == nil) != (everyMs == nil) else {
             throw .invalid("give either cron, such as \"0 8 * * *\", or every_ms")
         }
+        guard zoneName == nil || cron != nil else { throw .invalid(field: "timezone", "applies to cron; set cron") }
+        guard missed != .all || overlap == .allow else {
+            throw .invalid(field: "missed", "all starts several executions at once; set overlap to allow")
+        }
+        guard input["scheduled_at"] == nil else {
+            throw .invalid(field: "input", "the node sets its field scheduled_at; use another name")
+        }
     }
 
-    func next(after ms: UInt64) -> UInt64? { everyMs.map { (ms / $0 + 1) * $0 } ?? cron?.times.next(after: ms) }
+    /// The input of the execution for a time.
+    func input(at ms: UInt64) -> JSONValue {
+        switch input {
+        case .null: ["scheduled_at": .time(ms)]
+        case .object(let fields): .object(fields + [("scheduled_at", .time(ms))])
+        default: input
+        }
+    }
+
+    func next(after ms: UInt64) -> UInt64? {
+        everyMs.map { (ms / $0 + 1) * $0 } ?? zone.flatMap { cron?.times.next(after: ms, in: $0) }
+    }
 
     /// The times for which executions begin now, and the last one that is over.
     func due(at nowMs: UInt64) -> (start: [UInt64], lastMs: UInt64)? {

@@ -3,7 +3,7 @@ import JSON
 /// The names that expressions can use, and the work that they may still do.
 struct Scope {
     let budget: Budget
-    /// The value of `input`, `item`, `index`, `execution` or a step.
+    /// The value of `input`, `item`, `index`, `execution`, `previous_steps` or a step.
     let value: (String) -> JSONValue?
 }
 

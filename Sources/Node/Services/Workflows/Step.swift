@@ -13,6 +13,15 @@ struct Step: Sendable {
         case pause(ms: UInt64)
         case event(topic: Template, correlation: Template?, withinMs: UInt64?)
 
+        /// All its templates.
+        var templates: [Template] {
+            switch self {
+            case .approval(let question, _, _, _): [question]
+            case .event(let topic, let correlation, _): [topic] + (correlation.map { [$0] } ?? [])
+            default: target.map { [$0] } ?? []
+            }
+        }
+
         /// The agent or the topic that it names.
         var target: Template? {
             switch self {
@@ -74,8 +83,13 @@ struct Step: Sendable {
         guard id.utf8.allSatisfy(\.isInName), id.utf8.first?.isDigit != true else {
             throw .invalid(field: "id", "expected letters, digits and _, as in write_report")
         }
+        guard !Self.ownNames.contains(id) else {
+            throw .invalid(field: "id", "\(id) has a meaning in expressions; choose another id")
+        }
         work = try given.action.work()
-        input = try Template(given.action.input ?? "{{input}}")
+        var defaultInput: JSONValue = ["initial": "{{input}}", "previous_steps": "{{previous_steps}}"]
+        if given.forEach != nil { defaultInput = defaultInput.merging(["item": "{{item}}", "index": "{{index}}"]) }
+        input = try Template(given.action.input ?? defaultInput)
         func expression(_ text: String?, _ field: String) throws(NodeError) -> Expression? {
             guard var text else { return nil }
             if text.hasPrefix("{{"), text.hasSuffix("}}") { text = String(text.dropFirst(2).dropLast(2)) }
@@ -92,13 +106,19 @@ struct Step: Sendable {
             undo = try given.undo.map { (undo) throws(NodeError) in (try undo.work(), try Template(undo.input ?? .null))
             }
         } catch { throw error.located(at: "undo") }
+        let withoutElement = forEach == nil ? names.union(undoNames) : (when?.names ?? []).union(forEach?.names ?? [])
+        if let name = withoutElement.intersection(["item", "index"]).min() {
+            throw .invalid("\(name) is defined only for the elements of a for_each, and not in its when")
+        }
     }
 
-    /// The names that its expressions use.
+    /// The names in expressions that are not steps.
+    static let ownNames: Set<String> = ["input", "item", "index", "execution", "previous_steps"]
+
+    var undoNames: Set<String> { undo.map { ($0.work.templates + [$0.input]).reduce([]) { $0.union($1.names) } } ?? [] }
+
+    /// The names that its expressions use, except those of its undo.
     var names: Set<String> {
-        var templates = [input, work.target]
-        if case .approval(let question, _, _, _) = work { templates.append(question) }
-        if case .event(_, let correlation, _) = work { templates.append(correlation) }
-        return templates.reduce((when?.names ?? []).union(forEach?.names ?? [])) { $0.union($1?.names ?? []) }
+        ([input] + work.templates).reduce((when?.names ?? []).union(forEach?.names ?? [])) { $0.union($1.names) }
     }
 }

@@ -1,6 +1,6 @@
 import JSON
 
-/// A step as clients write it (docs/guides/workflows.md, "Steps").
+/// A step as clients write it (docs/reference/workflows.md, "Steps").
 struct StepDefinition: JSONRecord {
     private static let longestMs = 366 * 86_400_000
 

@@ -49,6 +49,12 @@ indirect enum Template: Sendable {
         return .text(pieces)
     }
 
+    /// The text outside the expressions.
+    var literalText: String {
+        guard case .text(let pieces) = self else { return constant ?? "" }
+        return pieces.map { if case .plain(let text) = $0 { text } else { "" } }.joined()
+    }
+
     /// The text, if the template is one without expressions.
     var constant: String? { if case .constant(.string(let text)) = self { text } else { nil } }
 

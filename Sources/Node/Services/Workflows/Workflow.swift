@@ -63,10 +63,13 @@ struct Workflow: Sendable {
                 steps[at].dependsOn.insert(try number(id, "steps[\(at)].depends_on"))
             }
             // What a step talks about has to be over.
-            for name in steps[at].names.sorted() where !Self.ownNames.contains(name) {
+            for name in steps[at].names.sorted() where !Step.ownNames.contains(name) {
                 let other = try number(name, "steps[\(at)]: an expression")
                 guard other != at else { throw .invalid(field: "steps[\(at)]", "it uses its own result") }
                 steps[at].dependsOn.insert(other)
+            }
+            for name in steps[at].undoNames.subtracting(Step.ownNames).sorted() {
+                _ = try number(name, "steps[\(at)].undo: an expression")
             }
             if case .step(let id) = steps[at].onFailure {
                 let rescue = try number(id, "steps[\(at)].on_fail")
@@ -100,7 +103,12 @@ struct Workflow: Sendable {
         }
     }
 
-    private static let ownNames: Set<String> = ["input", "item", "index", "execution"]
+    /// The steps on which a step depends, directly or not, in the order of the definition.
+    func ancestors(of step: Int) -> [Int] {
+        var (found, open) = (Set<Int>(), [step])
+        while let at = open.popLast() { open += steps[at].dependsOn.filter { found.insert($0).inserted } }
+        return found.sorted()
+    }
 
     private static func sorted(_ steps: [Step]) throws(NodeError) -> [Int] {
         var (order, isPlaced) = ([Int](), [Bool](repeating: false, count: steps.count))

@@ -15,7 +15,7 @@ package struct WorkflowDefinition: JSONRecord {
             "description", \.description, .text(bytes: 0...65_536), "For readers of the workflow and its executions."),
         .ifSet(
             "steps", \.steps, .list(of: StepDefinition.jsonType.verbatim, count: 0...Workflow.maximumSteps),
-            "See docs/guides/workflows.md."),
+            "See docs/reference/workflows.md."),
         .ifSet(
             "agents", \.agents, .list(of: .text, count: 1...Workflow.maximumSteps),
             "A short form: one step for each agent."),
@@ -44,26 +44,20 @@ package struct WorkflowDefinition: JSONRecord {
     private static let maximumHops = 25
 
     private func row(_ agents: [String]) -> [JSONValue] {
-        func step(_ id: String, _ agent: String, _ input: String) -> JSONValue {
-            ["id": .string(id), "agent_id": .string(agent), "input": .string(input), "on_fail": "continue"]
+        func step(_ number: Int, _ agent: String) -> JSONValue {
+            .members([
+                "id": .string(name(number)), "agent_id": .string(agent), "on_fail": "continue",
+                "depends_on": number == 0 || mode == .parallel ? nil : .string(name(number - 1)),
+            ])
         }
         func name(_ number: Int) -> String { "agent\(number + 1)" }
-        switch mode ?? .sequential {
-        case .sequential:
-            // Each is given what the one before it has said.
-            return agents.enumerated().map { number, agent in
-                step(name(number), agent, number == 0 ? "{{input}}" : "{{\(name(number - 1)).output}}")
+        guard mode == .adaptive else { return agents.enumerated().map(step) }
+        return [step(0, decide ?? agents.first ?? "")]
+            + (1..<Self.maximumHops).map { number in
+                let next = "\(name(number - 1)).output?.next_actions[0]"
+                return step(number, "{{\(next)}}").merging([
+                    "when": .string("\(next) in \(JSONValue.texts(agents).plain)")
+                ])
             }
-        case .parallel: return agents.enumerated().map { step(name($0), $1, "{{input}}") }
-        case .adaptive:
-            let list = JSONValue.texts(agents).plain
-            let first = step(name(0), decide ?? agents.first ?? "", "{{input}}")
-            return [first]
-                + (1..<Self.maximumHops).map { number in
-                    let before = name(number - 1)
-                    return step(name(number), "{{\(before).output.next}}", "{{\(before).output}}")
-                        .merging(["when": .string("\(before).output.next in \(list)")])
-                }
-        }
     }
 }

@@ -61,11 +61,17 @@ extension Workflows {
     package struct Start: JSONRecord {
         var id: Name?
         var input = JSONValue.null
+        var timeoutMs: UInt64?
+        var labels: [String: String] = [:]
         var waitMs = 60_000
 
         package static let fields: [JSONField<Self>] = [
             .field("input", \.input, .json, "The input of the steps."),
             .newExecutionID(\.id),
+            .ifSet(
+                "timeout_ms", \.timeoutMs, .integer(1...366 * 86_400_000),
+                "The execution is undone and fails unless it has ended after this time."),
+            .field("labels", \.labels, .labels, "Your own fields, by which lists can be filtered."),
             JSONField.waitMs(\.waitMs).inQuery,
         ]
 
@@ -106,16 +112,27 @@ extension Workflows {
     struct ExecutionQuery: JSONRecord {
         var workflow: Name?
         var status: Execution.Status?
+        var label: String?
+        var sinceMs: UInt64?, untilMs: UInt64?
         var page = Page<HybridTimestamp>()
 
         static let fields: [JSONField<Self>] = [
             .ifSet("workflow", \.workflow, .anyName, "Only executions of this workflow."),
             .ifSet("status", \.status, .choice, "Only executions with this status."),
+            .ifSet("label", \.label, .text(bytes: 1...512), "Only executions with this label: `KEY` or `KEY=VALUE`."),
+            .ifSet("start_at", \.sinceMs, .time, "Only executions that started at or after this time."),
+            .ifSet("end_at", \.untilMs, .time, "Only executions that started at or before this time."),
             .inline(\.page),
         ]
 
         func matches(_ entry: ExecutionIndex.Entry) -> Bool {
-            status ?? entry.status == entry.status && workflow ?? entry.workflow == entry.workflow
+            guard status ?? entry.status == entry.status, workflow ?? entry.workflow == entry.workflow,
+                entry.createdMs >= sinceMs ?? 0, entry.createdMs <= untilMs ?? .max
+            else { return false }
+            guard let words = label?.split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false) else {
+                return true
+            }
+            return entry.labels[String(words[0])].map { words.count == 1 || $0 == words[1] } ?? false
         }
     }
 
@@ -163,5 +180,18 @@ extension JSONField {
                 return id
             }, write: { $0 })
         return ifSet("id", path, type, "With an id, the request can be repeated at any node.")
+    }
+}
+
+extension JSONType<[String: String]> {
+    static var labels: Self {
+        JSONType<[(key: Name, value: String)]>.entries(of: .text(bytes: 0...256), atMost: 16, keyBytes: 1...64)
+            .converting(
+                read: { entries in
+                    guard !entries.contains(where: { $0.key.text.contains("=") }) else {
+                        throw NodeError.invalid("expected keys without =")
+                    }
+                    return Dictionary(entries.map { ($0.key.text, $0.value) }) { $1 }
+                }, write: { $0.sorted { $0.key < $1.key }.map { (Name($0.key), $0.value) } })
     }
 }

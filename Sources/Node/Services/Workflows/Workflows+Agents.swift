@@ -138,7 +138,10 @@ extension Workflows {
         var current: Set<Name> = []
         let slice = tx.meter.slice()
         for part in execution.open {
-            guard let claim = execution.claim(part.name), claim.state == .running else { continue }
+            // A cancellation is sent to the agent at once, although the execution still waits for a result.
+            guard let claim = execution.claim(part.name), claim.state == .running,
+                !part.isDraining || execution.cancelledMs == nil
+            else { continue }
             let task: Name = "\(execution.id):\(part.name)"
             // Another node may have lost sight of an agent that is still connected here.
             func isHeldHere(_ other: PartClaim) -> Bool {

@@ -97,7 +97,9 @@ extension Workflows {
     private mutating func listen(_ key: Name, _ execution: Execution) {
         for part in execution.open {
             switch execution.work(part) {
-            case .event: listening[part.target ?? "", default: []].insert(key)
+            case .event:
+                listening[part.target ?? "", default: []].insert(key)
+                if let topic = part.target, let pattern = topic.wildcardPattern { patterns[topic] = pattern }
             case .request: listening[Self.answerTopic, default: []].insert(key)
             case .agent, .capability, .workflow, .approval, .pause: continue
             }
@@ -135,7 +137,7 @@ extension Workflows {
         }
         guard execution.end != nil else { return }
         for topic in listening.keys where listening[topic]?.remove(key) != nil && listening[topic]?.isEmpty == true {
-            listening[topic] = nil
+            (listening[topic], patterns[topic]) = (nil, nil)
         }
         tx.wake(Self.end(of: execution.id))
     }
@@ -145,15 +147,13 @@ extension Workflows {
         _ execution: Execution, _ mandate: Mandate, _ tx: borrowing Transaction
     ) -> ExecutionDecider.Facts {
         var facts = ExecutionDecider.Facts(workers: workers.workers)
-        var events = EventFinder(since: execution.created, mandate)
+        var events = EventFinder(for: execution, mandate)
         let slice = tx.meter.slice()
         tx.meter.charge(steps: 20 * execution.open.count)
         for part in execution.open {
             let work = execution.work(part)
             do throws(NodeError) {
-                guard work.target == nil || part.target != nil else {
-                    throw .conflict("its agent or topic is too long")
-                }
+                if let problem = part.problem { throw .evaluation(problem) }
                 try mandate.check(work, target: part.target, tx)
             } catch {
                 facts.refusals[part.name] = error.message
@@ -168,7 +168,7 @@ extension Workflows {
             switch work {
             case .workflow: facts.outcomes[part.name] = outcome(ofChildFor: part, execution, tx)
             case .event:
-                let event = events.first(on: part.target ?? "", correlation: part.correlation, tx)
+                let event = events.take(for: part, tx)
                 facts.outcomes[part.name] = event.map { .value($0) }
             case .request where claim.state == .running:
                 let asked = Self.correlation(execution, part, claim.attempt)
@@ -189,7 +189,7 @@ extension Workflows {
         let id = Self.child(for: part, execution)
         guard index.all[id]?.status.isFinal == true,
             let child = try? self.execution(id, for: .node, tx),
-            let end = child.end, let ending = child.ending, !child.isOrphan
+            let end = child.end, let ending = child.ending, !child.isOrphan || part.isDraining
         else { return nil }
         // The id of a child is no cryptographic hash.
         guard child.terms.parent == "\(execution.id)/\(part.name)", child.terms.author == execution.terms.author else {

@@ -27,7 +27,7 @@ extension Workflows {
         }
     }
 
-    /// The most bytes of a result or an output, and of the other changes in the same put. Together they fit into an entry.
+    /// The most bytes of a result, and of the other changes in the same put. Together they fit into an entry.
     private static let maximumValueBytes = 1_152 << 10
     private static let maximumOtherBytes = 192 << 10
 
@@ -88,6 +88,8 @@ extension Workflows {
             var wanted = Self.need(of: part, execution)
             wanted.restrictions = mandate.restrictions
             guard !decided.unmet.contains(wanted) else { return }
+            // The node of the agent renders the input again, and must not fail then. An error must not wait for an agent either.
+            _ = try execution.input(part, tx.meter)
             // A gateway stands in for the agent that was named, whose grant was checked.
             var need = need(of: part, execution, tx)
             if need == Self.need(of: part, execution) { need = wanted }
@@ -97,8 +99,6 @@ extension Workflows {
                 // Where that is a gateway, a program that takes work under the agent's name may come first.
                 return workers.wait(key, for: wanted)
             }
-            // The node of the agent renders the input again, and must not fail then.
-            _ = try execution.input(part, tx.meter)
             counters.given += 1
             if lost > 0 { counters.lost += 1 }
             let claim = decider.give(part, to: agent, at: seat, attempt: attempt, lost: lost)
@@ -112,8 +112,8 @@ extension Workflows {
             let text = try execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter)
             tx.meter.charge(bytes: 4 * text.encoded().count)
             decided.events.append(("asked", [("step", .string(part.name)), ("question", text)]))
+        case .expire: decided.set(ExecutionField.wish.own(nil, tx), ExecutionWish(state: .failed).encoded())
         case .end(var end):
-            if end.status == .completed { _ = try Self.limited(execution.output.encoded(), "the output") }
             end.atMs = decider.cluster.nowMs
             decided.set(ExecutionField.end.own(nil, tx), end.encoded())
             decided.events.append(
@@ -141,7 +141,7 @@ extension Workflows {
         guard parent.depth < Self.maximumDepth else {
             throw .conflict("workflows within workflows may be \(Self.maximumDepth) deep")
         }
-        let siblings = part.isUndo ? 1 : execution.steps[part.step].items?.count ?? 1
+        let siblings = execution.steps[part.step].items?.count ?? 1
         let share = parent.descendants / max(1, execution.workflow.childSteps) / max(1, siblings)
         guard share > 0 else {
             throw .conflict(

@@ -35,13 +35,16 @@ extension Workflows {
         let terms = ExecutionTerms(
             workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
             by: tx.caller.name ?? "", author: Author(tx.caller, tx),
-            definers: old.terms.definers, definition: old.terms.definition, forkOf: id)
+            definers: old.terms.definers, definition: old.terms.definition, timeoutMs: old.terms.timeoutMs,
+            labels: old.terms.labels, forkOf: id)
         try mandate(of: terms, tx).check(old.workflow, tx)
         // An approval was given for the old execution, so the fork asks again.
         var visited: [Name: Bool] = [:]
         let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, tx) }
         var results = old.results.keys.sorted().compactMap { part -> (part: String, result: PartResult)? in
             guard let known = old.part(part), !known.isUndo, !isNew[known.step], !asks[known.step] else { return nil }
+            // A step that was undone has to be done again.
+            guard old.result("undo.\(part)") == nil else { return nil }
             return old.result(part).map { (part, $0) }
         }
         for (name, value) in request.outputs {

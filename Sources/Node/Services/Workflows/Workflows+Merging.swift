@@ -51,9 +51,9 @@ extension Workflows {
         guard !effects.isEmpty || !execution.expiredWaits.isEmpty,
             let mandate = try? mandate(of: execution.terms, tx)
         else { return false }
-        var events = EventFinder(since: execution.created, mandate)
+        var events = EventFinder(for: execution, mandate)
         for (part, untilMs) in execution.expiredWaits {
-            let event = events.first(on: part.target ?? "", correlation: part.correlation, untilMs: untilMs, tx)
+            let event = events.take(for: part, untilMs: untilMs, tx)
             if let event { effects += decider.revise(part, to: .value(event)) }
         }
         return try carryOut(effects, of: decider, key, mandate, &tx)
@@ -85,6 +85,8 @@ struct ExpiredWaits: Sendable {
     }
 
     private var topics: [Name: Topic] = [:]
+    /// The keys of `topics` that have wildcards.
+    private var patterns: [Name: AddressPattern] = [:]
     private var byExecution: [Name: [Name]] = [:]
 
     var isEmpty: Bool { topics.isEmpty }
@@ -93,7 +95,7 @@ struct ExpiredWaits: Sendable {
     mutating func note(_ key: Name, _ waits: [(part: Execution.Part, untilMs: UInt64)]) {
         for topic in byExecution.removeValue(forKey: key) ?? [] {
             topics[topic]?.executions.remove(key)
-            if topics[topic]?.executions.isEmpty == true { topics[topic] = nil }
+            if topics[topic]?.executions.isEmpty == true { (topics[topic], patterns[topic]) = (nil, nil) }
         }
         for (part, untilMs) in waits {
             let topic = part.target ?? ""
@@ -102,11 +104,14 @@ struct ExpiredWaits: Sendable {
                 byExecution[key, default: []].append(topic)
             }
             topics[topic]?.latestMs = latestMs
+            patterns[topic] = topic.wildcardPattern
         }
     }
 
     /// The executions for which an event of this time may have been in time.
     func executions(on topic: Name, atMs: UInt64) -> Set<Name> {
-        topics[topic].flatMap { atMs <= $0.latestMs ? $0.executions : nil } ?? []
+        ([topic] + patterns.keys(matching: topic)).reduce(into: []) { found, key in
+            if let waits = topics[key], atMs <= waits.latestMs { found.formUnion(waits.executions) }
+        }
     }
 }

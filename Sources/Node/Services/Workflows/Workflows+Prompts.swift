@@ -72,10 +72,11 @@ extension Workflows {
             throw .notFound("there is no agent \(request.agent.shown); start it, or introduce it with a manifest")
         }
         let prompt = Prompt(of: request.agent, tx)
-        let step = JSONValue.object([("id", "answer"), ("agent_id", .name(request.agent))]).merging([
-            "timeout_ms": prompt?.timeoutMs.map { .number($0) } ?? .null,
-            "retry": prompt?.retries.map { ["attempts": .number($0 + 1)] } ?? .null,
-        ])
+        let step = JSONValue.object([("id", "answer"), ("agent_id", .name(request.agent)), ("input", "{{input}}")])
+            .merging([
+                "timeout_ms": prompt?.timeoutMs.map { .number($0) } ?? .null,
+                "retry": prompt?.retries.map { ["attempts": .number($0 + 1)] } ?? .null,
+            ])
         return try start(Self.unnamed, bringing: WorkflowDefinition(steps: [step]), request.start, &tx)
     }
 }

@@ -183,7 +183,11 @@ extension Workflows {
         let isVoid = known.voidClaims[part]?.contains { $0.token == token && $0.agent == agent } ?? false
         let isEarlier = !isVoid && claims.contains { $0.token > token && $0.voidToken.map { $0 < token } ?? true }
         guard isCurrent || isCompletion && isEarlier, known.part(part) != nil else { throw stale(token) }
-        guard known.end == nil else {
+        // A late result of a step with an undo reopens the execution, in order to undo it.
+        let isUndoable = known.part(part).map { !$0.isUndo && known.workflow.steps[$0.step].undo != nil } == true
+        guard
+            known.end == nil || isCompletion && isUndoable && known.end?.status != .completed && known.end?.basis != nil
+        else {
             throw .conflict("execution \(known.id.shown) is \(known.status.rawValue); nobody needs this any more")
         }
         // Other steps, and undos, may have followed from the failure.

@@ -41,6 +41,9 @@ struct Mandate: Sendable {
             case .workflow(let name):
                 try caller.require(.write, .task, name)
                 try caller.require(.read, .task, name)
+            case .event where target?.wildcardPattern != nil:
+                // Events that an author may not read do not end the wait.
+                try caller.require(.read, .topic, nil)
             case .event:
                 try caller.require(.read, .topic, target)
                 if let target, let grant = tx.events.missingGrant(toRead: target, caller) {

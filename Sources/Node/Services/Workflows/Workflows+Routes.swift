@@ -87,6 +87,10 @@ extension Workflows {
             guard read.waitMs == 0 else { return try service.wait(for: read.id, ms: read.waitMs, tx) }
             return .ok(try service.view(of: read.id, for: tx.caller, tx))
         },
+        Route(
+            .get, "/api/approvals", "List the pending approvals", about: "By execution, the newest first.", tag: tag,
+            needs: [.read(.task)]
+        ) { (service: inout Self, query: ExecutionQuery, tx) in try service.approvals(query, tx) },
         wish("cancel", "Cancel an execution", .cancelled), wish("pause", "Begin no further steps", .paused),
         wish("resume", "Continue after a pause", .running),
         Route(

@@ -10,6 +10,7 @@ extension Workflows {
     private static let plan = Stored(.schedule, "plan", Schedule.jsonType)
     private static let scheduler = Stored(.schedule, "author", Author.jsonType)
     private static let stopped = Stored(.schedule, "stopped", .text)
+    private static let paused = Stored(.schedule, "paused", .bool)
     private static let ran = Table<UInt64>(.schedule, "ran", .count)
     private static let began = Table<UInt64>(.schedule, "began", .count)
 
@@ -28,11 +29,35 @@ extension Workflows {
             .computed(
                 "stopped", \.schedule.stopped, .optional(.text),
                 "Why it starts no more executions. Setting it again resumes it."),
-            .computed("last_execution", \.lastExecution, .anyName),
+            .computed("paused", \.schedule.isPaused, .bool), .computed("last_execution", \.lastExecution, .anyName),
         ]
 
-        var nextMs: UInt64? { schedule.stopped == nil ? schedule.next(after: schedule.lastMs) : nil }
+        var nextMs: UInt64? {
+            schedule.stopped == nil && !schedule.isPaused ? schedule.next(after: schedule.lastMs) : nil
+        }
         var lastExecution: Name { Workflows.execution(of: name, at: schedule.begunMs.max() ?? schedule.lastMs) }
+    }
+
+    private struct TimesQuery: JSONRecord {
+        /// The year 10000, which RFC 3339 cannot express.
+        static let endMs: UInt64 = 253_402_300_800_000
+
+        var name: Name = ""
+        var startMs: UInt64?
+        var count = 10
+
+        static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .anyName, "The schedule's name."),
+            .ifSet("start_at", \.startMs, .time, "The earliest time to list; now by default."),
+            .field("count", \.count, .integer(1...100), "The number of times."),
+        ]
+    }
+
+    private struct Times: JSONView {
+        let times: [UInt64]
+
+        static let schemaName: String? = "ScheduleTimes"
+        static let fields: [JSONField<Self>] = [.computed("times", \.times, .list(of: .time))]
     }
 
     static let scheduleRoutes: [Route<Self>] = [
@@ -70,12 +95,55 @@ extension Workflows {
             try tx.check(.write, .task, try schedule(request.name, tx).workflow)
             return .noContent(stamp: try tx.put(DocumentKind.schedule.name(request.name), [.remove]))
         },
+        Route(
+            .get, "/api/schedules/{name}/times", "List the next times of a schedule", about: "Also for a paused one.",
+            tag: tag, needs: [.read(.task)], statuses: [404: unknown]
+        ) {
+            (_, query: TimesQuery, tx) -> Response<Times> in
+            let schedule = try schedule(query.name, tx)
+            try tx.check(.read, .task, schedule.workflow)
+            guard schedule.zone != nil else { throw unknownZone(schedule.zoneName) }
+            let times = sequence(first: max(query.startMs ?? tx.nowMs, 1) - 1, next: schedule.next).dropFirst().prefix(
+                query.count)
+            tx.meter.charge(steps: 500 * query.count)
+            return .ok(Times(times: times.filter { $0 < TimesQuery.endMs }))
+        },
+        pausing(true, "pause", "Pause a schedule"),
+        pausing(false, "resume", "Resume a schedule, without the times that have passed"),
     ]
+
+    private static func pausing(_ isPaused: Bool, _ verb: String, _ summary: String) -> Route<Self> {
+        Route(
+            .post, "/api/schedules/{name}/\(verb)", summary, tag: tag, needs: [.write(.task)], statuses: [404: unknown]
+        ) {
+            (_, request: ByName, tx) -> Response<NamedSchedule> in
+            let old = try schedule(request.name, tx)
+            try tx.check([.write(.task, old.workflow), .read(.task, old.workflow)])
+            let stamp =
+                old.isPaused == isPaused
+                ? nil : try tx.put(DocumentKind.schedule.name(request.name), [paused.set(isPaused)])
+            return .ok(NamedSchedule(name: request.name, schedule: try schedule(request.name, tx)), stamp: stamp)
+        }
+    }
+
+    /// Nil if this node's tz database has no such zone.
+    private static func zone(_ name: String?, _ tx: borrowing Transaction) -> TimeZone? {
+        guard let name, name != "UTC" else { return .utc }
+        return tx.settings.timeZoneFile(name).flatMap { TimeZone(tzif: $0) }
+    }
+
+    private static func unknownZone(_ name: String?) -> NodeError {
+        .invalid(
+            field: "timezone",
+            "this node's tz database has no zone \((name ?? "").shown); use a name such as Europe/Berlin, and install tzdata on every node"
+        )
+    }
 
     private mutating func set(
         _ schedule: Schedule, _ name: Name, _ tx: inout Transaction
     ) throws(NodeError) -> Response<NamedSchedule> {
         try Self.check(name: name)
+        guard Self.zone(schedule.zoneName, tx) != nil else { throw Self.unknownZone(schedule.zoneName) }
         try tx.check(.write, .task, schedule.workflow)
         let author = Author(tx.caller, tx)
         let (terms, workflow) = try terms(of: schedule, name, by: author, tx)
@@ -105,10 +173,11 @@ extension Workflows {
         let fields = tx.documents.fields(of: DocumentKind.schedule.name(name))
         tx.meter.charge(steps: fields.parseSteps)
         guard var schedule = try plan.value(in: fields),
-            let setMs = fields.first(where: { $0.name == plan.name })?.wallMs
+            let setMs = fields.filter({ $0.name == plan.name || $0.name == paused.name }).map(\.wallMs).max()
         else { return nil }
         schedule.author = try scheduler.value(in: fields) ?? Author()
         schedule.stopped = try stopped.value(in: fields)
+        (schedule.isPaused, schedule.zone) = (try paused.value(in: fields) ?? false, zone(schedule.zoneName, tx))
         // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
         let latestMs = tx.nowMs + 60_000
         schedule.lastMs = try ran.entries(in: fields).map(\.value).filter { $0 <= latestMs }.reduce(setMs, max)
@@ -137,9 +206,14 @@ extension Workflows {
     mutating func checkSchedule(_ name: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck
     {
         let document = DocumentKind.schedule.name(name)
-        guard let schedule = try Self.findSchedule(name, tx), schedule.stopped == nil else { return .onChange }
+        guard let schedule = try Self.findSchedule(name, tx), schedule.stopped == nil, !schedule.isPaused else {
+            return .onChange
+        }
         guard Self.coordinates(document, tx), tx.cluster.canDecide else { return NextCheck(atMs: nil, isLive: true) }
-        do throws(NodeError) { try check(schedule.author, mayRun: schedule.workflow, tx) } catch {
+        do throws(NodeError) {
+            try check(schedule.author, mayRun: schedule.workflow, tx)
+            if schedule.zone == nil { throw Self.unknownZone(schedule.zoneName) }
+        } catch {
             tx.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
             _ = try? tx.put(document, [Self.stopped.set(error.message)])
             return .onChange
@@ -165,7 +239,7 @@ extension Workflows {
             for ms in isUnderWay && schedule.overlap == .skip ? [] : due.start {
                 let id = Self.execution(of: name, at: ms)
                 if !tx.documents.exists(DocumentKind.execution.name(id)) {
-                    (terms.schedule, terms.scheduledMs) = (name, ms)
+                    (terms.schedule, terms.scheduledMs, terms.input) = (name, ms, schedule.input(at: ms))
                     try begin(id, terms, &tx)
                 }
                 begunMs = ms

@@ -64,7 +64,7 @@ extension Workflows {
             TracedEvent(
                 kind: "workflow", id: execution.id.text, type: terms.workflow.text, agent: terms.by.text,
                 atMs: execution.createdMs, endMs: end?.atMs, parents: parents, payload: terms.input,
-                output: end == nil ? .null : execution.output, error: end?.error)
+                output: end == nil ? .null : execution.output, error: execution.error)
         ]
         let parts = execution.begunParts.sorted().compactMap { name in
             execution.part(name).map { (part: $0, from: execution.startMs(name)) }

@@ -24,6 +24,11 @@ package struct ExecutionView: JSONView {
         .computed("author", \.execution.terms.author.name, .anyName, "The caller with whose grants its steps run."),
         .computed("error", \.error, .optional(.record)),
         .computed("agent_id", \.agent, .optional(.anyName), "The agent, if there is only one step.").omittingNull,
+        .computed("labels", \.execution.terms.labels, .labels).omitting(json: "{}"),
+        .computed(
+            "deadline_at", { view in view.execution.terms.timeoutMs.map { view.execution.createdMs + $0 } },
+            .optional(.time)
+        ).omittingNull,
         .computed("fork_of", \.execution.terms.forkOf, .optional(.anyName)).omittingNull,
         .computed("token_usage", \.usage, .optional(.record)).omittingNull,
         .computed("input", \.input, .optional(.json)),
@@ -34,7 +39,7 @@ package struct ExecutionView: JSONView {
 
     private var durationMs: UInt64? { execution.end.map { $0.atMs - min($0.atMs, execution.createdMs) } }
     private var output: JSONValue { execution.end == nil ? .null : execution.output }
-    private var error: MessageView? { execution.end?.error.map { MessageView(message: $0) } }
+    private var error: MessageView? { execution.error.map { MessageView(message: $0) } }
     private var input: JSONValue? { isFull ? execution.terms.input : nil }
     private var steps: [StepView]? {
         isFull ? execution.steps.indices.map { StepView(execution: execution, at: $0) } : nil
@@ -52,7 +57,7 @@ package struct ExecutionView: JSONView {
 
     private var results: [(key: Name, value: JSONValue)]? {
         guard isFull else { return nil }
-        return zip(execution.workflow.steps, execution.steps).filter { $1.status == .completed }.map {
+        return zip(execution.workflow.steps, execution.steps).filter { $1.hasOutput }.map {
             (Name($0.id), $1.output)
         }
     }
@@ -70,6 +75,11 @@ package struct ExecutionView: JSONView {
             .computed("started_at", { $0.claim?.atMs }, .optional(.time)),
             .computed("completed_at", { $0.result?.atMs }, .optional(.time)),
             .computed("depends_on", \.dependencies, .list(of: .text)),
+            .computed(
+                "undo_status", { $0.execution.undo(ofStep: $0.at)?.status }, .optional(.choice),
+                "Set if the step has work to undo."
+            ).omittingNull,
+            .computed("undo_error", { $0.execution.undo(ofStep: $0.at)?.error }, .optional(.text)).omittingNull,
         ]
 
         var id: String { execution.workflow.steps[at].id }
@@ -104,16 +114,18 @@ extension Workflows {
     /// For what an execution waits, in words.
     private func waiting(_ execution: Execution, _ tx: borrowing Transaction) -> [ExecutionView.Waiting] {
         let slice = tx.meter.slice()
-        return execution.open.prefix(100).compactMap { part in
-            reason(toWaitFor: part, execution, slice, tx).map { ExecutionView.Waiting(step: part.name, why: $0) }
+        return execution.open.prefix(100).map {
+            ExecutionView.Waiting(step: $0.name, why: reason(toWaitFor: $0, execution, slice, tx))
         }
     }
 
     private func reason(
         toWaitFor part: Execution.Part, _ execution: Execution, _ slice: Meter.Slice, _ tx: borrowing Transaction
-    ) -> String? {
+    ) -> String {
         let claim = execution.claim(part.name)
         let (agent, due) = (claim?.agent ?? "", ISOTime.text(milliseconds: claim?.untilMs ?? 0))
+        if part.isDraining { return "its running attempt, whose result would have to be undone" }
+        if claim == nil, execution.status == .paused { return "the execution is paused" }
         switch (execution.work(part), claim?.state) {
         case (.agent, nil), (.capability, nil):
             let (need, nodes) = (need(of: part, execution, tx), tx.cluster.presentNodes.count)
@@ -132,12 +144,60 @@ extension Workflows {
                 let text = try? execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter)
             else { return "\(who) is to answer" }
             return "\(who) is to answer: \(text.plain)"
-        case (.pause, _): return "goes on at \(due)"
-        case (.event, _): return "an event on \(part.target ?? "")"
+        case (.pause, _?): return "goes on at \(due)"
+        case (.event, _?): return "an event on \(part.target ?? "")"
         case (.request(let type, _), .running?): return "an answer to the event \(type)"
         case (.request, .waiting?): return "asked again at \(due): \(claim?.reason ?? "")"
         case (.workflow(let name), _): return "workflow \(name)"
-        default: return nil
+        default: return "the coordinating node is about to start it"
+        }
+    }
+
+    /// The pending approvals of one execution.
+    struct Approvals: JSONView {
+        struct Question: JSONView {
+            let step: String, question: JSONValue, approvers: [Name], askedMs: UInt64, deadlineMs: UInt64?
+
+            static let schemaName: String? = "Approval"
+            static let fields: [JSONField<Self>] = [
+                .computed("step", \.step, .text),
+                .computed("question", \.question, .json, "Null if it is too large for the list."),
+                .computed("by", \.approvers, .list(of: .anyName), "The agents that may answer."),
+                .computed("asked_at", \.askedMs, .time), .computed("deadline_at", \.deadlineMs, .optional(.time)),
+            ]
+        }
+
+        let execution: Execution, questions: [Question]
+
+        static let schemaName: String? = "PendingApprovals"
+        static let fields: [JSONField<Self>] = [
+            .computed("execution_id", \.execution.id, .anyName),
+            .computed("workflow", \.execution.terms.workflow, .anyName),
+            .computed("approvals", \.questions, .list(of: .record), "The first 100."),
+        ]
+    }
+
+    mutating func approvals(_ query: ExecutionQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<
+        [Approvals]
+    > {
+        try query.page.response(of: index.all, tx.meter) { _, entry in
+            entry.asks && query.matches(entry) && tx.may(.read, .task, entry.workflow)
+        } element: { id in
+            guard let execution = try? execution(id, for: tx.caller, tx) else { return nil }
+            let slice = tx.meter.slice()
+            let questions = execution.open.filter(execution.asks).prefix(100).compactMap {
+                part -> Approvals.Question? in
+                guard case .approval(let question, let by, _, _) = execution.work(part),
+                    let claim = execution.claim(part.name)
+                else { return nil }
+                let text =
+                    tx.meter.isOver(slice) ? nil : try? execution.render(question, for: part, limit: 64 << 10, tx.meter)
+                return Approvals.Question(
+                    step: part.name, question: text ?? .null,
+                    approvers: by.isEmpty ? [execution.terms.definer.name] : by, askedMs: claim.atMs,
+                    deadlineMs: claim.untilMs == 0 ? nil : claim.untilMs)
+            }
+            return questions.isEmpty ? nil : Approvals(execution: execution, questions: questions)
         }
     }
 }

@@ -66,6 +66,8 @@ package struct Workflows: Service {
     var sent: [SessionID: [Name: FencingToken]] = [:]
     /// Executions that wait for an event on a topic.
     var listening: [Name: Set<Name>] = [:]
+    /// The keys of `listening` that have wildcards.
+    var patterns: [Name: AddressPattern] = [:]
     var expiredWaits = ExpiredWaits()
     var awaited = AwaitedEvents()
     var counters = (started: 0, ended: 0, given: 0, lost: 0, refused: 0, dropped: 0)
@@ -186,7 +188,8 @@ package struct Workflows: Service {
         let id = request.id ?? Name(tx.newID().text)
         let terms = ExecutionTerms(
             workflow: name, version: version, input: request.input, by: tx.caller.name ?? "", author: author,
-            definers: [definition == nil ? try Self.definer(of: name, tx) : author], definition: definition?.json)
+            definers: [definition == nil ? try Self.definer(of: name, tx) : author], definition: definition?.json,
+            timeoutMs: request.timeoutMs, labels: request.labels)
         // The response shows the execution, so a caller who could not read it must not start it.
         try tx.check(.read, .task, name)
         try mandate(of: terms, tx).check(workflow, tx)
@@ -289,6 +292,13 @@ package struct Workflows: Service {
         let known = try execution(id, for: tx.caller, tx)
         try tx.check(.write, .task, known.terms.workflow)
         guard known.end == nil else { throw .conflict("execution \(id.shown) is \(known.status.rawValue)") }
+        // This node has one field for its requests, so a later one would replace the cancellation.
+        guard known.cancelledMs == nil || known.isOrphan else {
+            guard state == .cancelled else {
+                throw .conflict("execution \(id.shown) is being undone, and cannot be paused or resumed")
+            }
+            return .ok(view(of: known, tx))
+        }
         let wish = ExecutionWish(state: state, by: tx.caller.name ?? Name(tx.settings.name))
         let stamp = try ExecutionField.wish.put(wish.encoded(), of: id, &tx)
         return .ok(try view(of: id, for: tx.caller, tx), stamp: stamp)
@@ -397,6 +407,9 @@ package struct Workflows: Service {
             if !expiredWaits.isEmpty {
                 let atMs = tx.wallMs(of: tx.events.stamp(at: event.position))
                 for key in expiredWaits.executions(on: topic, atMs: atMs) { documents.recheck(key) }
+            }
+            for pattern in patterns.keys(matching: topic) {
+                for key in listening[pattern] ?? [] { documents.recheck(key) }
             }
             if topic == Self.answerTopic, listening[topic] != nil {
                 // Many executions may wait for answers, and each answer names its own.

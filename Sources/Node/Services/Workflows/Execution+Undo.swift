@@ -1,0 +1,72 @@
+import JSON
+
+/// Compensation after a failure, a cancellation or a deadline (Garcia-Molina and Salem, "Sagas", SIGMOD 1987).
+///
+/// The execution first waits for the running attempts of steps with an undo, and then undoes every finished part. A result that
+/// arrives even later makes the ending void until it is undone too.
+extension Execution {
+    /// The parts of a step that may have begun.
+    private func parts(ofStep at: Int, isUndo: Bool = false) -> [Part] {
+        let name = (isUndo ? "undo." : "") + workflow.steps[at].id
+        guard let items = steps[at].items else { return [Part(name: name, step: at, isUndo: isUndo)] }
+        return items.enumerated().map { Part(name: "\(name).\($0)", step: at, item: $1, index: $0, isUndo: isUndo) }
+    }
+
+    /// The running attempts of steps with an undo.
+    func draining() -> [Part] {
+        let budget = Budget()
+        return steps.indices.filter { workflow.steps[$0].undo != nil }.flatMap { parts(ofStep: $0) }.compactMap {
+            part in
+            guard let claim = claim(part.name), claim.state == .running, !claim.isProposal, result(part.name) == nil,
+                failure(part.name) == nil
+            else { return nil }
+            var part = named(part, budget)
+            part.isDraining = true
+            return part
+        }
+    }
+
+    /// The undos of a step's finished parts.
+    private func undoParts(ofStep at: Int) -> [Part] {
+        guard workflow.steps[at].undo != nil, steps[at].status != .skipped else { return [] }
+        return zip(parts(ofStep: at), parts(ofStep: at, isUndo: true)).compactMap { part, undo in
+            guard let value = result(part.name)?.value,
+                !workflow.steps[at].isApproval || value["approved"] == .bool(true)
+            else { return nil }
+            return undo
+        }
+    }
+
+    /// The undos to do next: those of one step at a time, in reverse order.
+    func undoing() -> [Part] {
+        let budget = Budget()
+        for at in workflow.order.reversed() {
+            let open = undoParts(ofStep: at).filter { result($0.name) == nil && claim($0.name)?.state != .failed }
+            if !open.isEmpty {
+                return open.reversed().prefix(workflow.steps[at].maximumParallel).map { named($0, budget) }
+            }
+        }
+        return []
+    }
+
+    /// The state of a step's undo, and the first reason for which it has failed; nil if nothing is to be undone.
+    func undo(ofStep at: Int) -> (status: StepStatus, error: String?)? {
+        guard isCancelled || cause != nil, end?.status != .completed, case let all = undoParts(ofStep: at), !all.isEmpty
+        else { return nil }
+        if let failed = all.lazy.compactMap({ failedClaim($0.name) }).first {
+            return (.failed, failed.reason ?? "failed")
+        }
+        if all.allSatisfy({ result($0.name) != nil }) { return (.completed, nil) }
+        return (all.contains { claim($0.name) != nil } ? .running : .pending, nil)
+    }
+
+    /// Why it has not completed, followed by the undos that have failed.
+    var error: String? {
+        guard let reason = end?.error else { return nil }
+        let failed = steps.indices.compactMap { at in
+            undo(ofStep: at)?.error.map { "the undo of \(workflow.steps[at].id) has failed: \($0)" }
+        }
+        return ([reason] + failed.prefix(10)).joined(separator: "; ")
+    }
+
+}

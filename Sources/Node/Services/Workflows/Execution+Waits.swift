@@ -1,0 +1,65 @@
+import JSON
+
+extension Execution {
+    /// The events that can still end a wait. An event counts even if it arrives before its step begins, so this includes
+    /// the steps that have not begun.
+    var awaitedEvents: Set<AwaitedEvent> {
+        guard end == nil else { return [] }
+        let budget = Budget()
+        func text(_ template: Template, _ part: Part?, of step: Int) -> AwaitedEvent.Text {
+            let isKnown =
+                part != nil
+                || template.names.allSatisfy { name in
+                    name == "input" || name == "execution" || workflow.numbers[name].map { steps[$0].isOver } == true
+                }
+            if isKnown,
+                let value = try? template.render(
+                    in: scope(part ?? Part(name: "", step: step), budget), limit: 2 * Name.maximumBytes)
+            {
+                return .exactly(Name(value.plain))
+            }
+            if case .text(let pieces) = template, case .plain(let prefix) = pieces[0] { return .prefixed(prefix) }
+            return .prefixed("")
+        }
+        var all: Set<AwaitedEvent> = []
+        func add(_ work: Step.Work, _ part: Part?, of step: Int) {
+            if case .event(let topic, let correlation, _) = work {
+                all.insert(
+                    AwaitedEvent(
+                        topic: text(topic, part, of: step).asTopic,
+                        correlation: correlation.map { text($0, part, of: step) }))
+            } else if case .request = work, let part, let claim = claim(part.name) {
+                let asked = Workflows.correlation(self, part, claim.attempt)
+                all.insert(AwaitedEvent(topic: .exactly(Workflows.answerTopic), correlation: .exactly(asked)))
+            }
+        }
+        for part in open { add(work(part), part, of: part.step) }
+        for (at, view) in steps.enumerated() where !view.isOver {
+            let step = workflow.steps[at]
+            // The elements beyond `max_parallel` are not open yet.
+            if view.open.isEmpty || view.open.count == step.maximumParallel { add(step.work, nil, of: at) }
+        }
+        return all
+    }
+
+    /// The ids of the events that have ended a wait. Each ends only one.
+    var consumedEvents: Set<UUID> {
+        Set(
+            results.keys.compactMap { name in
+                guard let part = part(name), case .event = work(part) else { return nil }
+                return result(name)?.value?["id"]?.string.flatMap { UUID($0) }
+            })
+    }
+
+    /// The number of parts that wait for an event, have done so, or are known to do so later.
+    var waitCount: Int {
+        steps.indices.reduce(0) {
+            if case .event = workflow.steps[$1].work {
+                $0 + (steps[$1].items?.count ?? (workflow.steps[$1].forEach == nil ? 1 : Self.maximumParts))
+            } else {
+                $0
+            }
+        }
+    }
+
+}

@@ -1,0 +1,263 @@
+"""Guards, data flow, cancellation and undo in workflows (docs/reference/workflows.md)."""
+
+import uuid
+
+import pytest
+
+from cluster import poll
+from test_stream import bus
+from world import call, respond, world  # noqa: F401
+
+ONCE = {"retry": {"attempts": 1}}
+
+
+class Run:
+    """An execution at one node. `@` in its steps becomes a prefix that makes agents and topics unique."""
+
+    def __init__(self, node, steps=None, input=None, **fields):
+        self.node, self.id = node, f"x{uuid.uuid4().hex}"
+        call(node, "POST", "/api/executions?wait_ms=0",
+             {"id": self.id, "input": input, **self.named({"steps": steps} if steps else {}), **self.named(fields)})
+
+    def named(self, value):
+        if isinstance(value, dict):
+            return {key: self.named(inner) for key, inner in value.items()}
+        if isinstance(value, list):
+            return [self.named(inner) for inner in value]
+        return value.replace("@", self.id) if isinstance(value, str) else value
+
+    def read(self) -> dict:
+        return call(self.node, "GET", f"/api/executions/{self.id}")
+
+    def step(self, name: str) -> dict:
+        return next(step for step in self.read()["steps"] if step["id"] == name)
+
+    def ended(self) -> dict:
+        return poll(lambda: (found := self.read())["completed_at"] and found, 30, "the execution has ended")
+
+    def claim(self, agent: str, wait_ms: int = 20_000, most: int = 1) -> list[dict]:
+        return call(self.node, "POST", "/api/tasks/claim", {"agent_id": self.id + agent, "wait_ms": wait_ms, "max": most})
+
+    def report(self, agent: str, task: dict, verb: str = "complete", **fields):
+        call(self.node, "POST", f"/api/tasks/{task['id']}/{verb}", {"agent_id": self.id + agent, "token": task["token"], **fields})
+
+    def do(self, agent: str, verb: str = "complete", **fields):
+        """Takes one task and reports on it. Returns the task's input."""
+        [task] = self.claim(agent)
+        self.report(agent, task, verb, **fields)
+        return task["input"]
+
+    def post(self, path: str, body=None):
+        return call(self.node, "POST", f"/api/executions/{self.id}/{path}", body)
+
+
+# Guards
+
+REFUND = [{"id": "review", "when": "input.amount > 100", "approve": {}},
+          {"id": "read", "wait": {"for_ms": 1}},
+          {"id": "pay", "agent_id": "@bank", "depends_on": ["read"], "when": "review.output?.approved != false"}]
+
+
+@pytest.mark.parametrize("input, error", [
+    ({"amount": "5000"}, 'cannot compare "5000"'), ({"amuont": 5_000}, "has no field amount"), (None, "input is null"),
+])
+def test_a_wrong_type_or_a_misspelling_in_a_condition_fails_the_step(one, input, error):
+    run = Run(one, REFUND, input)
+    ended = run.ended()
+    assert ended["status"] == "failed" and "input.amount > 100" in ended["error"]["message"]
+    assert error in ended["error"]["message"]
+    assert run.step("pay")["attempt"] == 0 and run.claim("bank", 0) == []
+
+
+@pytest.mark.parametrize("amount, answer, pays", [(50, None, True), (5_000, True, True), (5_000, False, False)])
+def test_a_condition_decides_whether_an_approval_is_needed(one, amount, answer, pays):
+    run = Run(one, REFUND, {"amount": amount})
+    if answer is not None:
+        listed = poll(lambda: [entry for entry in call(one, "GET", "/api/approvals") if entry["execution_id"] == run.id], 30, "it asks")
+        assert [approval["step"] for approval in listed[0]["approvals"]] == ["review"] and run.claim("bank", 0) == []
+        assert respond(one, "POST", f"/api/executions/{run.id}/steps/review/answer", {"approved": "yes"}).status_code == 400
+        assert respond(one, "POST", f"/api/executions/{run.id}/steps/review/answer", {"aproved": True}).status_code == 400
+        run.post("steps/review/answer", {"approved": answer})
+    if pays:
+        run.do("bank")
+    assert run.ended()["status"] == ("completed" if pays else "failed")
+    assert run.id not in [entry["execution_id"] for entry in call(one, "GET", "/api/approvals")]
+
+
+@pytest.mark.parametrize("step, error", [
+    ({"when": "input.count"}, "expected true or false"), ({"when": "input.flag == true"}, "cannot compare"),
+    ({"when": "!input.flag"}, "needs true or false"), ({"when": "input.flag in [1, 2]"}, "cannot compare"),
+    ({"input": "{{input.cuont}}"}, "has no field"), ({"agent_id": "{{input?.agent}}"}, "found null"),
+    ({"for_each": "{{input.count}}"}, "expected an array"),
+    ({"agent_id": None, "wait": {"topic": "@", "correlation_id": "{{input.ordre}}"}}, "has no field"),
+    ({"agent_id": None, "wait": {"topic": "@.{{input.any}}"}}, "wildcard"),
+    ({"agent_id": None, "workflow": "@misspelt"}, "no workflow"),
+])
+def test_an_error_that_cannot_go_away_fails_the_step_without_any_agent(one, step, error):
+    step = {key: value for key, value in {"id": "a", "agent_id": "@a", **step}.items() if value}
+    ended = Run(one, [step], {"count": 3, "flag": "true", "any": "*"}).ended()
+    assert ended["status"] == "failed" and error in ended["error"]["message"], ended["error"]
+
+
+@pytest.mark.parametrize("step, word", [
+    ({"when": "reveiw.success"}, "reveiw"), ({"undo": {"agent_id": "b", "input": "{{boko.output}}"}}, "boko"),
+    ({"input": "{{item}}"}, "for_each"), ({"id": "input"}, "another id"), ({"when": "has(input)"}, "needs a field"),
+])
+def test_an_unknown_name_is_refused_when_the_workflow_is_defined(one, step, word):
+    reply = respond(one, "PUT", "/api/workflows/refused", {"steps": [{"id": "a", "agent_id": "a", **step}]})
+    assert reply.status_code == 400 and word in reply.json()["message"], reply.text
+
+
+# Data flow
+
+
+def test_a_step_without_input_gets_the_initial_input_and_the_outputs_before_it(one):
+    run = Run(one, [{"id": "research", "agent_id": "@a"}, {"id": "other", "wait": {"for_ms": 1}},
+                    {"id": "analyze", "agent_id": "@a", "depends_on": ["research"]},
+                    {"id": "write", "agent_id": "@a", "depends_on": ["analyze"]}], {"topic": "ants"})
+    assert run.do("a", result="six legs") == {"initial": {"topic": "ants"}, "previous_steps": {}}
+    assert run.do("a", result="insects")["previous_steps"] == {"research": "six legs"}
+    assert run.do("a") == {"initial": {"topic": "ants"}, "previous_steps": {"research": "six legs", "analyze": "insects"}}
+
+
+def test_an_adaptive_run_follows_next_actions(one):
+    run = Run(one, agents=["@a", "@b", "@c"], mode="adaptive")
+    run.do("a", result={"next_actions": [run.id + "c"]})
+    assert list(run.do("c", result="done")["previous_steps"]) == ["agent1"]
+    assert (run.ended()["status"], run.ended()["output"]) == ("completed", "done")
+
+
+def test_the_outputs_together_may_exceed_one_write(one):
+    run = Run(one, [{"id": "fetch", "agent_id": "@a", "for_each": "{{input}}"}], list(range(20)))
+    for _ in range(20):
+        run.do("a", result="x" * 100_000)
+    assert run.ended()["output"] == ["x" * 100_000] * 20
+
+
+def test_continue_lets_the_other_elements_finish_and_keeps_their_results(one):
+    run = Run(one, [{"id": "fetch", "agent_id": "@a", "for_each": "{{input}}", "on_fail": "continue", **ONCE},
+                    {"id": "sum", "agent_id": "@b", "input": ["{{fetch.output}}", "{{fetch.errors}}"]}], [7, 8, 9])
+    assert [run.do("a", result="page")["item"], run.do("a", "fail", reason="404")["item"], run.do("a", result="page")["item"]] == [7, 8, 9]
+    assert run.do("b") == [["page", None, "page"], [None, "404", None]]
+    assert run.ended()["status"] == "completed" and "1 of 3" in run.step("fetch")["error"]
+
+
+# Waits
+
+
+def test_one_event_ends_one_wait_and_a_wait_takes_a_pattern(one):
+    run = Run(one, [{"id": "first", "wait": {"topic": "@.*"}}, {"id": "second", "wait": {"topic": "@.>"}, "depends_on": ["first"]}])
+    first = one.emit(bus(f"{run.id}.a"))["id"]
+    poll(lambda: [wait["step"] for wait in run.read()["waiting"] if "an event" in wait["why"]] == ["second"], 30, "the second waits")
+    second = one.emit(bus(f"{run.id}.b.c"))["id"]
+    assert [event["id"] for event in run.ended()["step_results"].values()] == [first, second]
+
+
+def test_silence_fails_a_wait_and_an_approval(one):
+    for step in {"wait": {"topic": "@", "within_ms": 100}}, {"approve": {"within_ms": 100}}:
+        run = Run(one, [{"id": "guard", **step}, {"id": "pay", "agent_id": "@a", "depends_on": ["guard"]}])
+        assert run.ended()["status"] == "failed" and run.step("pay")["status"] == "skipped"
+
+
+# Undo
+
+BOOK = {"id": "book", "agent_id": "@hotel", "undo": {"agent_id": "@release", "input": "{{book.output}}"}, **ONCE}
+
+
+def test_each_finished_element_is_undone_including_one_that_was_in_flight(one):
+    run = Run(one, [{**BOOK, "for_each": "{{input}}", "max_parallel": 3}], [1, 2, 3, 4, 5])
+    tasks = run.claim("hotel", most=3)
+    run.report("hotel", tasks[1], "fail", reason="full")
+    run.report("hotel", tasks[0], result="room 1")
+    poll(lambda: [wait["step"] for wait in run.read()["waiting"]] == ["book.2"], 30, "it waits for the third booking")
+    assert run.claim("release", 0) == [] == run.claim("hotel", 0)
+    run.report("hotel", tasks[2], result="room 3")
+    assert [run.do("release"), run.do("release")] == ["room 3", "room 1"]
+    assert run.ended()["error"]["message"] == "book: full" and run.step("book")["undo_status"] == "completed"
+
+
+def test_a_result_after_the_end_is_undone_too(one):
+    run = Run(one, [{**BOOK, "timeout_ms": 300, "retry": {"attempts": 2, "delays_ms": [60_000]}}])
+    [task] = run.claim("hotel")
+    run.post("cancel")
+    assert run.ended()["status"] == "cancelled"
+    run.report("hotel", task, result="room 1")
+    assert run.do("release") == "room 1"
+    assert run.ended()["status"] == "cancelled"
+
+
+def test_a_failed_undo_is_reported(one):
+    run = Run(one, [BOOK, {"id": "pay", "agent_id": "@bank", "depends_on": ["book"], **ONCE}])
+    run.do("hotel", result="room 1")
+    run.do("bank", "fail", reason="card refused")
+    run.do("release", "fail", reason="hotel unreachable")
+    assert run.ended()["error"]["message"] == "pay: card refused; the undo of book has failed: hotel unreachable"
+    assert (run.step("book")["undo_status"], run.step("book")["undo_error"]) == ("failed", "hotel unreachable")
+
+
+def test_a_cancellation_cannot_be_taken_back_while_the_undo_runs(one):
+    run = Run(one, [BOOK, {"id": "pay", "agent_id": "@bank", "depends_on": ["book"]}])
+    run.do("hotel")
+    run.post("cancel")
+    assert respond(one, "POST", f"/api/executions/{run.id}/resume").status_code == 409
+    run.do("release")
+    assert run.ended()["status"] == "cancelled"
+
+
+def test_a_fork_repeats_the_steps_that_were_undone(one):
+    run = Run(one, [BOOK, {"id": "pay", "agent_id": "@bank", "depends_on": ["book"], **ONCE}])
+    run.do("hotel")
+    run.do("bank", "fail")
+    run.do("release")
+    run.ended()
+    run.post("fork", {"from": "pay"})
+    assert run.claim("hotel") and run.claim("bank", 0) == []
+
+
+@pytest.mark.parametrize("ending", ["cancel", "failure", "deadline"])
+def test_the_end_of_a_parent_cancels_its_child(one, ending):
+    child = f"w{uuid.uuid4().hex}"
+    call(one, "PUT", f"/api/workflows/{child}", {"steps": [{"id": "pay", "agent_id": child}]})
+    run = Run(one, [{"id": "call", "workflow": child}, {"id": "other", "agent_id": "@a", **ONCE}],
+              **{"timeout_ms": 1_000} if ending == "deadline" else {})
+    poll(lambda: call(one, "GET", f"/api/executions?workflow={child}"), 30, "the child has started")
+    if ending == "cancel":
+        run.post("cancel")
+    if ending == "failure":
+        run.do("a", "fail")
+    assert run.ended()["status"] == ("cancelled" if ending == "cancel" else "failed")
+    poll(lambda: call(one, "GET", f"/api/executions?workflow={child}&status=cancelled"), 30, "the child is cancelled")
+    assert call(one, "POST", "/api/tasks/claim", {"agent_id": child, "wait_ms": 0}) == []
+
+
+# Deadlines and lists
+
+
+def test_an_execution_is_undone_and_fails_at_its_deadline(world):
+    [node] = world.launch("a")
+    run = Run(node, [BOOK, {"id": "review", "approve": {}, "depends_on": ["book"]}], timeout_ms=600_000)
+    run.do("hotel", result="room 1")
+    run.post("pause")
+    world.elapse(660)
+    assert run.do("release") == "room 1"
+    assert run.ended()["status"] == "failed" and "timeout_ms" in run.ended()["error"]["message"]
+
+
+def test_a_deadline_that_is_met_changes_nothing_and_an_invalid_one_is_refused(one):
+    steps = [{"id": "a", "wait": {"for_ms": 1}}]
+    assert Run(one, steps, timeout_ms=600_000).ended()["status"] == "completed"
+    for fields in {"timeout_ms": "1h"}, {"timeout_ms": 0}, {"timeuot_ms": 1_000}:
+        assert respond(one, "POST", "/api/executions", {"steps": steps, **fields}).status_code == 400
+
+
+def test_executions_are_found_by_label_and_time(one):
+    def found(query: str) -> list[str]:
+        return [run["id"] for run in call(one, "GET", f"/api/executions?{query}")]
+
+    key, runs = uuid.uuid4().hex, []
+    for value in "ab":
+        runs.append(Run(one, [{"id": "a", "wait": {"for_ms": 5}}], labels={key: value}).ended())
+    first, second = (run["id"] for run in runs)
+    assert found(f"label={key}") == [second, first] and found(f"label={key}=a") == [first] and found(f"label={key}=c") == []
+    assert found(f"label={key}&start_at={runs[1]['started_at']}") == [second]
+    assert found(f"label={key}&end_at={runs[0]['started_at']}") == [first]
