@@ -235,7 +235,9 @@ def packet_loss(directory):
         for (source, target), count in switch.counts().items():
             assert builders.hops(cluster[source], cluster[target]) > 10, "too few hops"
             carried = count.passed + count.lost
-            assert carried > 500 and 0.03 < count.lost / carried < 0.08 and count.overtook > 20, count
+            # Losses are binomial with a rate of 5 %. Five standard deviations fail once in two million links.
+            assert abs(count.lost - 0.05 * carried) < 5 * (0.05 * 0.95 * carried) ** 0.5, count
+            assert carried > 500 and count.overtook > 20, count
             assert count.overflowed == 0
 
 
