@@ -108,6 +108,14 @@ def test_an_unknown_name_is_refused_when_the_workflow_is_defined(one, step, word
     assert reply.status_code == 400 and word in reply.json()["message"], reply.text
 
 
+def test_a_rejection_also_blocks_the_steps_that_depend_on_it_indirectly(one):
+    run = Run(one, [{"id": "review", "approve": {"within_ms": 1}, "on_fail": "notify"}, {"id": "notify", "wait": {"for_ms": 1}},
+                    {"id": "quote", "wait": {"for_ms": 1}}, {"id": "prepare", "agent_id": "@a", "depends_on": ["review"]},
+                    {"id": "pay", "agent_id": "@a", "depends_on": ["prepare", "quote"]},
+                    {"id": "close", "wait": {"for_ms": 1}, "depends_on": ["pay", "notify"]}])
+    assert list(run.ended()["step_results"]) == ["review", "notify", "quote", "close"]
+
+
 # Data flow
 
 
@@ -153,6 +161,12 @@ def test_one_event_ends_one_wait_and_a_wait_takes_a_pattern(one):
     assert [event["id"] for event in run.ended()["step_results"].values()] == [first, second]
 
 
+def test_an_event_from_before_the_start_does_not_end_a_wait_without_a_correlation_id(one):
+    topic = uuid.uuid4().hex
+    one.emit(bus(topic))
+    assert Run(one, [{"id": "a", "wait": {"topic": topic, "within_ms": 100}}]).ended()["status"] == "failed"
+
+
 def test_silence_fails_a_wait_and_an_approval(one):
     for step in {"wait": {"topic": "@", "within_ms": 100}}, {"approve": {"within_ms": 100}}:
         run = Run(one, [{"id": "guard", **step}, {"id": "pay", "agent_id": "@a", "depends_on": ["guard"]}])
@@ -184,6 +198,25 @@ def test_a_result_after_the_end_is_undone_too(one):
     run.report("hotel", task, result="room 1")
     assert run.do("release") == "room 1"
     assert run.ended()["status"] == "cancelled"
+
+
+def test_a_result_after_the_last_timeout_is_undone_and_the_step_stays_failed(one):
+    run = Run(one, [{**BOOK, "timeout_ms": 300}])
+    [task] = run.claim("hotel")
+    assert run.ended()["status"] == "failed"
+    run.report("hotel", task, result="room 1")
+    assert run.do("release") == "room 1"
+    assert run.ended()["error"]["message"] == "book: timeout"
+
+
+def test_a_failed_execution_waits_for_a_child_with_an_undo_only_until_its_timeout(one):
+    child = f"w{uuid.uuid4().hex}"
+    call(one, "PUT", f"/api/workflows/{child}", {"steps": [{"id": "review", "approve": {}}]})
+    run = Run(one, [{"id": "call", "workflow": child, "undo": {"agent_id": "@b"}, "timeout_ms": 500},
+                    {"id": "other", "agent_id": "@a", **ONCE}])
+    run.do("a", "fail")
+    assert run.ended()["status"] == "failed"
+    poll(lambda: call(one, "GET", f"/api/executions?workflow={child}&status=cancelled"), 30, "the child is cancelled")
 
 
 def test_a_failed_undo_is_reported(one):

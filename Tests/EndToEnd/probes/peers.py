@@ -76,8 +76,8 @@ def log_bytes(t):
 @probe("backlogs of queue groups [on disk](retention.md#backlogs-on-disk)", flags=("--log-bytes", "1MiB", "--history-bytes", "16MiB"),
        durable=True)
 def backlog_on_disk(t):
-    create_group(t.node, "builders", "probe")
-    jobs, refusal = publish_until_refused(t.node, "probe", most=20_000)
+    create_group(t.node, "builders", "jobs")
+    jobs, refusal = publish_until_refused(t.node, "jobs", most=20_000)
     assert len(jobs) * 8_000 > 7 * MIB and "--history-bytes" in refusal["message"], refusal
 
 

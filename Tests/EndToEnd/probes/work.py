@@ -171,8 +171,9 @@ def execution_data(t):
     for status in (200, 200, 200, 200, 413):
         complete_next("bob", [0] * 110_000, status)
     t.read("/api/executions/e", *EXECUTION_LISTS)
-    # The results of the steps add up to an output of more than 1,152 KiB.
-    t.send(execute("output", [{"id": "s", "agent_id": "eve", "for_each": "{{input}}"}], [0] * 2))
+    # The results of a child's steps add up to an output of more than 1,152 KiB.
+    t.send(POST("/api/workflows", {"name": "child", "steps": [{"id": "s", "agent_id": "eve", "for_each": "{{input}}"}]}))
+    t.send(execute("output", [{"id": "s", "workflow": "child", "input": "{{input}}"}], [0] * 2))
     for _ in range(2):
         complete_next("eve", "x" * 580 * KIB)
     assert outcome(t, "output") == "failed"

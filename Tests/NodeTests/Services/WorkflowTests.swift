@@ -26,7 +26,7 @@ struct ExpressionTests {
             ("has(input.a.b)", true),
             ("!has(input.x)", true), ("2 in input.list", true), ("'text' in input", true), ("3 in [1, 2]", false),
             ("size(input.text) == 4", true), ("truthy(input.empty)", false), ("truthy(input.text)", true),
-            ("truthy(0)", false), ("input['a'].b.c", true),
+            ("truthy(0)", false), ("false||true", true), ("input['a'].b.c", true),
             ("input.list[1] == 2", true),
             ("!(input.n < 3) && !!input.a.b.c", true), ("input.text < 'bees'", true),
         ])
@@ -39,7 +39,8 @@ struct ExpressionTests {
         arguments: [
             "input.missing == null", "input.n.x == null", "input.list[2] == 1", "input.list[0.5] == 1",
             "input.list.n == 1", "input.text < 3",
-            "input.n == '5'", "input.n != '5'", "input?.missing > 1", "input.n in ['5']", "1 in input.text",
+            "input.n == '5'", "input.n != '5'", "input?.missing > 1", "input.n in ['5']", "input.n in ['5', null]",
+            "1 in input.text",
             "1 in input", "!input.n",
             "input.n && true", "input.missing || true", "size(input.n) == 0", "has(input.missing.x)", "has(input.n.x)",
             "input.n", "null",
@@ -56,7 +57,7 @@ struct ExpressionTests {
         arguments: [
             ("input =", "expected an operator or the end at byte 6"), ("(input", "expected ) at byte 6"),
             ("'text", "does not end"), ("", "expected a value"), ("input.", "expected a name"),
-            ("1 +", "expected an operator"),
+            ("1 +", "expected an operator"), (#"'\u00e9'"#, "or a quote after"),
         ])
     func mistakes(text: String, message: String) {
         #expect { try Expression(text) } throws: { ("\($0)").contains(message) }

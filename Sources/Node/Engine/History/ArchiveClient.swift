@@ -85,7 +85,7 @@ extension Engine {
         (context.rules, context.usage, context.secrets) = (history.rules, history.usage, settings.secrets)
         context.declarations = declarations
         (context.dropped, context.holdsAtErasure) = (history.archive?.dropped ?? EntrySet(), history.holdsAtErasure)
-        (context.holds, context.activeLogs) = (history.hasHolds ? history.holds : nil, Set(nonEmptyLogs))
+        (context.holds, context.activeLogs) = (history.hasHolds && !isLeaving ? history.holds : nil, Set(nonEmptyLogs))
         if history.archive?.duplicates.version != index.lateDuplicatesVersion {
             var all: [EntryName: ArchiveContext.Duplicate] = [:]
             for (copy, original) in index.lateDuplicates where min(copy, original) >= cluster.log.remembered {

@@ -70,6 +70,9 @@ package struct RetentionView: ~Copyable, EngineView {
     /// The size of the events that each queue group holds in this node's archive, by rule. It lags by about a second.
     package var heldBytes: [String: [Int: Int]] { engine.history.archive?.contents?.heldBytes ?? [:] }
 
+    /// The most bytes that `heldBytes` may lack, because the archive has not examined them yet.
+    package var untalliedBytes: Int { engine.history.archive?.contents?.untalliedBytes ?? engine.settings.archiveBytes }
+
     /// Whether this node has all of these entries, in its log or in its archive.
     package func hasAll(_ entries: EntrySet) -> Bool { engine.unreadableEntries(among: entries).isEmpty }
 

@@ -78,10 +78,12 @@ struct Sweep: Sendable {
     private var archived = Shares<Consumer>()
     /// Backlogs may fill half of the archive. Nil for a node without one.
     private let archiveLimit: Int?
+    private let untalliedBytes: Int
 
     init(after last: Totals, stuck: Set<Consumer>, _ tx: borrowing Transaction) {
         (self.last, self.stuck) = (last, stuck)
         archiveLimit = tx.retention.archivedThrough == nil ? nil : tx.settings.archiveBytes / 2
+        untalliedBytes = tx.retention.untalliedBytes
         for (name, rules) in tx.retention.heldBytes {
             let group = Consumer(kind: .group, name: Name(name))
             for (rule, bytes) in rules {
@@ -102,7 +104,9 @@ struct Sweep: Sendable {
     var isOverLimit: Bool { totals.pinned.total > pinnedLimit || totals.reserved.total > reserveLimit }
 
     /// Whether the result can change without any new event or progress.
-    var isProvisional: Bool { !filters.isEmpty || isWaitingToDrop }
+    var isProvisional: Bool {
+        !filters.isEmpty || isWaitingToDrop || untalliedBytes > 0 && !spillable.isEmpty && archiveLimit != nil
+    }
 
     /// The events to spill, by group. A group starts early, so that it is done before its share of the memory is full.
     var toSpill: [Consumer: [Int]] {
@@ -116,7 +120,9 @@ struct Sweep: Sendable {
     }
 
     private func isArchiveFull(for group: Consumer) -> Bool {
-        archiveLimit.map { archived.bytes[group, default: 0] > archived.allowance(of: group, limit: $0) } ?? false
+        archiveLimit.map {
+            archived.bytes[group, default: 0] + untalliedBytes > archived.allowance(of: group, limit: $0)
+        } ?? false
     }
 
     mutating func visit(

@@ -6,7 +6,7 @@ import Kit
 
 /// Finds the events that the parts of one execution wait for, as far as its authors may see them.
 struct EventFinder {
-    /// Without a correlation id, an event counts if it is older than the execution by no more than this, as clocks differ.
+    /// Without a correlation id, an event of another node counts if it is older than the execution by no more than this, as clocks differ.
     static let earlyMs: UInt64 = 2_000
     /// The most events that are considered for one correlation id or topic.
     private static let maximumCandidates = 10_000
@@ -81,7 +81,11 @@ struct EventFinder {
             .reversed()
         tx.meter.charge(steps: all.count / 2)
         let recent = Self.oldestFirst(
-            all.filter { tx.events.stamp(at: $0).milliseconds + Self.earlyMs > since.milliseconds }.suffix(
+            all.filter {
+                let stamp = tx.events.stamp(at: $0)
+                return stamp.replica == since.replica
+                    ? stamp > since : stamp.milliseconds + Self.earlyMs > since.milliseconds
+            }.suffix(
                 Self.maximumCandidates),
             tx)
         onTopic[topic] = recent

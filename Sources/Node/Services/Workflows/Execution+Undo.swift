@@ -30,7 +30,7 @@ extension Execution {
     private func undoParts(ofStep at: Int) -> [Part] {
         guard workflow.steps[at].undo != nil, steps[at].status != .skipped else { return [] }
         return zip(parts(ofStep: at), parts(ofStep: at, isUndo: true)).compactMap { part, undo in
-            guard let value = result(part.name)?.value,
+            guard let value = resultToUndo(part.name),
                 !workflow.steps[at].isApproval || value["approved"] == .bool(true)
             else { return nil }
             return undo

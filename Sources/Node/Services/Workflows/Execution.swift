@@ -20,6 +20,8 @@ struct Execution: Sendable {
         var error: String?
         /// For a failed `for_each`: the reason for each element that has failed, and null for the others.
         var errors: [JSONValue]?
+        /// The failed steps because of which it is skipped, and those whose `on_fail` leads to it.
+        var blockers: Set<Int> = [], handled: Set<Int> = []
         /// Its parts that are not over, in order.
         var open: [Part] = []
         /// The list for whose elements it is done; nil without one.
@@ -181,8 +183,13 @@ struct Execution: Sendable {
 
     /// What came out of a part. Any answer outranks a timeout, and otherwise the result that was written first counts.
     func result(_ part: String) -> PartResult? {
-        results[part]?.filter { $0.value != nil && ($0.childEnding == nil || $0.acts >= acts(part)) }
+        results[part]?.filter { $0.value != nil && !$0.isLate && ($0.childEnding == nil || $0.acts >= acts(part)) }
             .min { ($0.isTimeout ? 1 : 0, $0.stamp) < ($1.isTimeout ? 1 : 0, $1.stamp) }
+    }
+
+    /// The result that an undo has to reverse, even if it came after the part had failed.
+    func resultToUndo(_ part: String) -> JSONValue? {
+        (result(part) ?? results[part]?.filter(\.isLate).min { $0.stamp < $1.stamp })?.value
     }
 
     /// The basis of the claims and the child of a part. An undo also depends on the failure that calls for it.
@@ -219,7 +226,8 @@ struct Execution: Sendable {
         // After a failure, a child that still runs is needed only if its result has to be undone.
         let hasFailed = cause != nil || end?.status == .failed
         return !isCancelled
-            && (!hasFailed || workflow.steps[at].undo != nil || result(part) != nil || claim(part)?.state == .failed)
+            && (!hasFailed || workflow.steps[at].undo != nil && claim(part)?.state == .running || result(part) != nil
+                || claim(part)?.state == .failed)
     }
 
     /// The `ending` of the child from which a part has its outcome.
@@ -241,7 +249,7 @@ struct Execution: Sendable {
                 found.append(Conflict(kind: kind, subject: id.text, detail: part, kept: state, lost: lost))
             }
             for other in (results[part] ?? []) + (voidResults[part] ?? [])
-            where other.value != nil && other.stamp != kept?.stamp && other.atMs >= sinceMs {
+            where other.value != nil && !other.isLate && other.stamp != kept?.stamp && other.atMs >= sinceMs {
                 if !other.agent.isEmpty { note(kept == nil ? .voidResult : .doubleExecution, lost: describe(other)) }
                 if other.isTimeout, kept?.isTimeout == false { note(.overruledTimeout, lost: "timeout") }
             }
@@ -286,8 +294,7 @@ struct Execution: Sendable {
 
     /// The names that the expressions of a part can use. In the undo of an element, the step's output is that of the element.
     func scope(_ part: Part, _ budget: Budget) -> Scope {
-        let undone =
-            part.isUndo && part.index != nil ? result(part.name.dropping(bytes: "undo.".utf8.count))?.value : nil
+        let undone = part.isUndo ? resultToUndo(part.name.dropping(bytes: "undo.".utf8.count)) : nil
         return Scope(budget: budget) { [terms, id, steps, workflow] name in
             switch name {
             case "input": return terms.input
@@ -339,6 +346,7 @@ struct Execution: Sendable {
                 steps[at] = StepView(status: .failed, error: error.message)
             }
             steps[at].basis = basis
+            if steps[at].status != .skipped { steps[at].handled = handledFailures(before: at) }
             guard steps[at].status == .failed else { continue }
             noteExpiredWaits(parts[at], of: at)
             guard workflow.steps[at].onFailure == .fail else { continue }
@@ -447,19 +455,28 @@ struct Execution: Sendable {
         return .object(last.map { (workflow.steps[$0].id, steps[$0].output) })
     }
 
+    private func handledFailures(before at: Int) -> Set<Int> {
+        workflow.steps[at].dependsOn.reduce(into: workflow.steps[at].rescues.filter { steps[$0].status == .failed }) {
+            $0.formUnion(steps[$1].handled)
+        }
+    }
+
     private func view(of at: Int, _ budget: Budget) throws(NodeError) -> StepView {
         let step = workflow.steps[at]
         let before = step.dependsOn.map { (number: $0, view: steps[$0]) }
         guard before.allSatisfy(\.view.isOver) else { return StepView() }
         // A step that handles failures runs if one of those steps has failed. Their other dependents are skipped.
         let isNeeded = step.rescues.isEmpty || step.rescues.contains { steps[$0].status == .failed }
-        let isVoid = before.contains { number, other in
-            guard other.status == .failed, !step.rescues.contains(number) else { return false }
-            if case .step = workflow.steps[number].onFailure { return true }
-            return workflow.steps[number].onFailure == .fail
+        // A failure blocks all later steps, also through skipped ones, until they rejoin the step that has handled it.
+        var blockers = before.reduce(into: Set<Int>()) { $0.formUnion($1.view.blockers) }.subtracting(
+            handledFailures(before: at))
+        for (number, other) in before
+        where other.status == .failed && !step.rescues.contains(number) && workflow.steps[number].onFailure != .goOn {
+            blockers.insert(number)
         }
+        try budget.spend(steps: before.count * blockers.count / 16)
         let isCutOff = !before.isEmpty && before.allSatisfy { $0.view.status == .skipped }
-        guard isNeeded, !isVoid, !isCutOff else { return StepView(status: .skipped) }
+        guard isNeeded, blockers.isEmpty, !isCutOff else { return StepView(status: .skipped, blockers: blockers) }
         if let when = step.when, try !when.holds(in: scope(ofStep: at, budget)) { return StepView(status: .skipped) }
         var view = StepView()
         var parts = [Part(name: step.id, step: at)]
@@ -489,8 +506,8 @@ struct Execution: Sendable {
             guard let template else { return nil }
             if let constant = template.constant { return Name(constant) }
             let value = try template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes)
-            guard value.string != nil || value.double != nil else {
-                throw .evaluation("expected a string or a number as a name or id, found \(value.phrase)")
+            guard value.string?.isEmpty == false || value.double != nil else {
+                throw .evaluation("expected a non-empty string or a number as a name or id, found \(value.phrase)")
             }
             return Name(value.plain)
         }

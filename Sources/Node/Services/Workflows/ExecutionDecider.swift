@@ -218,7 +218,9 @@ struct ExecutionDecider: Sendable {
         guard let claim = execution.claim(part.name) else { return }
         switch (facts.outcomes[part.name], execution.work(part)) {
         case (let outcome?, _): if outcome.isSuccess { return effects.append(settlement(of: part, outcome)) }
-        case (nil, .workflow): return
+        case (nil, .workflow):
+            let untilMs = claim.atMs + execution.workflow.steps[part.step].timeoutMs
+            if untilMs > cluster.nowMs { return wake(at: untilMs) }
         case (nil, let work):
             let untilMs = min(claim.untilMs, execution.cancelledMs.map { $0 + Self.cancelMs } ?? .max)
             guard untilMs > cluster.nowMs else { break }

@@ -219,6 +219,8 @@ struct PartResult: Equatable, JSONRecord {
     var digest = Basis.start
     /// A timer has ended the part. Any other result outranks this one.
     var isTimeout = false
+    /// It came after the part had failed, and counts only for the undo.
+    var isLate = false
     /// For a child's output: its `Execution.ending`, and the `PartClaim.acts` of the part. Further acts make it void.
     var childEnding: Basis?
     var acts = 0
@@ -232,6 +234,7 @@ struct PartResult: Equatable, JSONRecord {
         .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout), .ifSet("child", \.childEnding, .record),
         .field("acts", \.acts, .integer(0...1 << 31)).omitting(json: "0"), .ifSet("reason", \.reason, .text),
         .ifSet("retry_ms", \.retryMs, .count), .flag("final", \.isFinal), .flag("lost", \.isLost),
+        .flag("late", \.isLate),
         .field("usage", \.usage, .record).omitting(json: "[]"),
     ]
 

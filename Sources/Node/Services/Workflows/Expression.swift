@@ -174,7 +174,10 @@ struct Expression: Equatable, Sendable {
         switch comparison {
         case .equal, .unequal: return left.isComparable(with: right) ? left.means(right) == (comparison == .equal) : nil
         case .within:
-            guard let elements = right.elements, elements.isEmpty || elements.contains(where: left.isComparable) else {
+            guard let elements = right.elements,
+                elements.allSatisfy({ $0 == .null })
+                    || elements.contains(where: { $0 != .null && left.isComparable(with: $0) })
+            else {
                 return nil
             }
             return elements.contains { $0.means(left) }
@@ -217,7 +220,7 @@ struct Expression: Equatable, Sendable {
             let symbol = symbol.utf8
             guard at < text.count, text[at] == symbol.first, text[at...].starts(with: symbol) else { return false }
             // `in` is a word, and `input` another.
-            if text[at] >= 0x61, at + symbol.count < text.count, text[at + symbol.count].isInName { return false }
+            if text[at].isInName, at + symbol.count < text.count, text[at + symbol.count].isInName { return false }
             at += symbol.count
             return true
         }
@@ -342,6 +345,9 @@ struct Expression: Equatable, Sendable {
             while at < text.count, text[at] != quote {
                 if text[at] == UInt8(ascii: "\\"), at + 1 < text.count {
                     at += 1
+                    guard #"nt\'""#.utf8.contains(text[at]) else {
+                        throw problem(#"expected n, t, \ or a quote after \"#)
+                    }
                     found.append(text[at] == UInt8(ascii: "n") ? 0x0a : text[at] == UInt8(ascii: "t") ? 0x09 : text[at])
                 } else {
                     found.append(text[at])

@@ -191,12 +191,14 @@ extension Workflows {
             throw .conflict("execution \(known.id.shown) is \(known.status.rawValue); nobody needs this any more")
         }
         // Other steps, and undos, may have followed from the failure.
-        if isCompletion, let claim = known.claim(part), claim.state == .failed {
+        let hasFailed = known.claim(part)?.state == .failed
+        if isCompletion, hasFailed, !isUndoable, let claim = known.claim(part) {
             throw .conflict("\(task.shown) has failed (\(claim.reason ?? "no reason")), and takes no result any more")
         }
         var result = PartResult(token: token, agent: agent)
         switch statement {
-        case .complete(let value, let usage): (result.value, result.usage) = (value ?? .null, usage)
+        case .complete(let value, let usage):
+            (result.value, result.usage, result.isLate) = (value ?? .null, usage, hasFailed)
         case .fail(let failure):
             result.reason = failure.reason ?? "\(agent.shown) failed"
             (result.retryMs, result.isFinal, result.isLost) = (failure.retryMs, !failure.mayRetry, failure.isLost)
@@ -239,7 +241,8 @@ extension Workflows {
             "step", execution.id, execution.terms,
             [
                 ("step", .string(part)), ("agent_id", .name(result.agent)),
-                ("status", .string(result.value == nil ? "failed" : "completed")), ("reason", .optional(result.reason)),
+                ("status", .string(result.value == nil || result.isLate ? "failed" : "completed")),
+                ("reason", .optional(result.reason)),
             ], &tx)
     }
 }

@@ -64,7 +64,7 @@ extension Archive {
                 if tallies[rule]?.add(tally) == nil { tallies[rule] = tally }
             }
         }
-        if !held.isEmpty || !segments[at].held.isEmpty { hasChanged = true }
+        hasChanged = true
         segments[at].held = held
         if !holds.isEmpty { segments[at].tallies = tallies }
         return !holds.isEmpty

@@ -73,7 +73,7 @@ package struct Archive: Sendable {
             case .files(let error): outcome = .failed(error.message)
             case .damaged(let number): outcome = .failed("history/\(Self.fileName(number)) is damaged")
             case .malformed(let error): outcome = .failed("malformed events (\(error))")
-            case .holdsAreUnknown: outcome = .failed("the node is still loading its queue groups")
+            case .holdsAreUnknown: outcome = .failed("the node is starting or stopping")
             }
         }
         let contents = exchange(&hasChanged, with: false) ? contents : nil
@@ -113,6 +113,7 @@ package struct Archive: Sendable {
             found.bytes += segment.size
             found.events += segment.eventCount
             if segment.isDamaged { found.needsRepair = true }
+            if segment.tallies == nil, segment.held.isEmpty { found.untalliedBytes += segment.size }
             for (name, held) in segment.held {
                 found.heldBytes[name, default: [:]].merge(held.bytes, uniquingKeysWith: +)
             }

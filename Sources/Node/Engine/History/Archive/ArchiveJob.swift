@@ -84,7 +84,7 @@ package struct ArchiveContext: Sendable {
     /// Events that may have been archived as canonical before a copy with a lower stamp was known.
     var duplicates: [EntryName: Duplicate] = [:]
     var rules = RetentionRules()
-    /// By group; nil while the node has not loaded its queue groups.
+    /// By group. Nil while the node has not loaded its queue groups, and while it stops, when it could not announce a drop.
     var holds: [String: BacklogHold]? = [:]
     /// The holds when the latest purge or erasure arrived; nil to use the current ones.
     var holdsAtErasure: [String: BacklogHold]?
@@ -139,6 +139,8 @@ package struct ArchiveContents: Sendable {
     package var damagedSegments = 0, droppedEvents = 0
     /// The size of the events that queue groups hold, by group and by rule.
     var heldBytes: [String: [Int: Int]] = [:]
+    /// The size of the segments that are not examined for held events yet.
+    var untalliedBytes = 0
     /// Whether damage was found that is not repaired yet.
     var needsRepair = false
 }
