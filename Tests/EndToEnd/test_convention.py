@@ -73,12 +73,14 @@ def lists(document: dict) -> list[str]:
 
 
 def identity(item: dict) -> str:
-    return str(next(item[key] for key in ("id", "key", "name", "group", "namespace", "agent_id", "topic") if key in item))
+    return str(next(item[key] for key in ("id", "key", "name", "group", "namespace", "agent_id", "topic", "execution_id") if key in item))
 
 
 def test_every_list_can_be_read_page_by_page_at_changing_nodes(make_cluster, openapi):
     nodes = make_cluster(3).start()
     fill(nodes[0])
+    for _ in range(COUNT):
+        nodes[0].post("/api/executions?wait_ms=0", {"steps": [{"id": "review", "approve": {}}]})
     with ExitStack() as streams:
         for n in range(COUNT):
             streams.callback(EventStream(nodes[0], {"topic": "jobs"}, group=f"g{n}", agent=f"a{n}").close)

@@ -142,10 +142,11 @@ def test_a_step_input_that_would_render_24_gigabytes_fails(pair):
 @pytest.mark.parametrize("author, width", [pytest.param("narrow", 2, marks=pytest.mark.soak), ("operator", 3)])
 def test_a_workflow_that_runs_itself_for_each_element_fails(pair, author, width):
     client = pair.operator if author == "operator" else pair.client("mallory", *MINE, "read topic gate")
-    reply = client.request("PUT", "/api/workflows/mine", {"steps": [{"id": "each", "for_each": "input", "workflow": "mine"}]})
+    mine = {"workflow": "mine", "input": "{{input}}"}
+    reply = client.request("PUT", "/api/workflows/mine", {"steps": [{"id": "each", "for_each": "input", **mine}]})
     if reply.status_code not in REFUSED:
-        assert run_after_replication(pair, client, {"workflow": "mine"}, input=[]) == "completed"
-        assert run_after_replication(pair, client, {"workflow": "mine"}, input=[0] * width) in ("refused", "failed")
+        assert run_after_replication(pair, client, mine, input=[]) == "completed"
+        assert run_after_replication(pair, client, mine, input=[0] * width) in ("refused", "failed")
     assert_survives(pair)
 
 
