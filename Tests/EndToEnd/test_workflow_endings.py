@@ -102,6 +102,7 @@ def test_an_error_that_cannot_go_away_fails_the_step_without_any_agent(one, step
 @pytest.mark.parametrize("step, word", [
     ({"when": "reveiw.success"}, "reveiw"), ({"undo": {"agent_id": "b", "input": "{{boko.output}}"}}, "boko"),
     ({"input": "{{item}}"}, "for_each"), ({"id": "input"}, "another id"), ({"when": "has(input)"}, "needs a field"),
+    ({"agent_id": None, "wait": {"topic": "a.>.b"}}, "segments"),
 ])
 def test_an_unknown_name_is_refused_when_the_workflow_is_defined(one, step, word):
     reply = respond(one, "PUT", "/api/workflows/refused", {"steps": [{"id": "a", "agent_id": "a", **step}]})
@@ -281,6 +282,13 @@ def test_a_deadline_that_is_met_changes_nothing_and_an_invalid_one_is_refused(on
     assert Run(one, steps, timeout_ms=600_000).ended()["status"] == "completed"
     for fields in {"timeout_ms": "1h"}, {"timeout_ms": 0}, {"timeuot_ms": 1_000}:
         assert respond(one, "POST", "/api/executions", {"steps": steps, **fields}).status_code == 400
+
+
+def test_repeating_an_id_with_another_timeout_or_other_labels_is_refused(one):
+    body = {"id": uuid.uuid4().hex, "steps": [{"id": "a", "wait": {"for_ms": 1}}]}
+    call(one, "POST", "/api/executions", body)
+    for fields, status in ({}, 200), ({"timeout_ms": 1_000}, 409), ({"labels": {"a": "b"}}, 409):
+        assert respond(one, "POST", "/api/executions", body | fields).status_code == status
 
 
 def test_executions_are_found_by_label_and_time(one):

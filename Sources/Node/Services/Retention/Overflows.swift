@@ -40,14 +40,16 @@ struct Overflow: Equatable, Sendable {
     }
 }
 
-/// Shares the overflows of each node with its peers. Every node stores every pending event, so the node with the least space must
-/// stop the publishers at all of them. An absent node stops nobody.
+/// Replicates each node's overflows. Every node stores every pending event, so all nodes must refuse publishers once one of them is
+/// full. The overflows of absent nodes are ignored.
 struct Overflows: Sendable {
     private static let field = "backlogs"
     /// The maximum number of overflows in one document.
     private static let maximum = 256
 
     var own: [Overflow] = [] { didSet { if own != oldValue { isStale = true } } }
+    /// Set while this node cannot write its overflows. Retrying must not scan all documents in every iteration.
+    private(set) var isUnwritten = false
     /// The backlogs that are full at present peers.
     private(set) var ofPeers: [FullBacklog] = []
     /// Whether `exchange` is due.
@@ -55,7 +57,9 @@ struct Overflows: Sendable {
 
     /// Writes this node's overflows if they have changed, and reads those of its peers.
     mutating func exchange(_ tx: inout Transaction) {
-        isStale = (try? write(&tx)) == nil
+        isUnwritten = (try? write(&tx)) == nil
+        guard isStale else { return }
+        isStale = false
         var backlogs: [FullBacklog] = []
         for document in tx.documents.newest(1_024, prefix: DocumentKind.overflow.prefix) {
             guard let node = document.dropping(prefix: DocumentKind.overflow.prefix).flatMap({ ReplicaID(text: $0) }),

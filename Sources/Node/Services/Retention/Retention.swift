@@ -114,7 +114,7 @@ package struct Retention: Service {
         if sweep != nil, Consumers.with(&tx, { continueSweep(&$0, $1) }) == true, let done = sweep.take() {
             finish(done, &tx)
         }
-        if overflows.isStale {
+        if overflows.isStale || overflows.isUnwritten {
             overflows.exchange(&tx)
             tx.retention.refuse(ownBacklogs + overflows.ofPeers)
         }
@@ -124,7 +124,7 @@ package struct Retention: Service {
             || tx.retention.evictableBlock != nil
         let soon = tx.now.advanced(milliseconds: 1)
         wake = hasMore ? soon : sweepDue.map { max($0, soon) }
-        if !unreported.isEmpty || overflows.isStale { wake = .earliest(wake, tx.now.advanced(milliseconds: 1_000)) }
+        if !unreported.isEmpty || overflows.isUnwritten { wake = .earliest(wake, tx.now.advanced(milliseconds: 1_000)) }
     }
 
     // MARK: - Tracking

@@ -7,7 +7,7 @@ import Gossip
 ///
 /// A node without an archive releases only events that a peer has spilled.
 struct Spill: Sendable {
-    /// The limits of one batch, and the number of events that one event loop iteration releases.
+    /// The limits of one batch, and the maximum number of releases per event loop iteration.
     private static let batchEvents = 16_384, batchBytes = 16 << 20, eventsPerTurn = 4_096
 
     /// The positions that are left to check, and those that the archive is checking or has confirmed. All are ascending.

@@ -221,10 +221,10 @@ struct Sweep: Sendable {
                 isWaitingToDrop = true
             }
         } else if isOverShare || isOversized {
-            let address = tx.retention.withAddress(at: position) { Overflow(consumer, kind: $0, address: $1.array) }
-            guard let address, let filter = consumers.filterToRefuse(address, tx) else { return false }
+            let overflow = tx.retention.withAddress(at: position) { Overflow(consumer, kind: $0, address: $1.array) }
+            guard let overflow, let filter = consumers.filterToRefuse(overflow, tx) else { return false }
             filters[backlog] = filter
-            if isOverShare { pinning[backlog] = address }
+            if isOverShare { pinning[backlog] = overflow }
         }
         totals.hasPending = true
         sizes[backlog.rule].pending += bytes

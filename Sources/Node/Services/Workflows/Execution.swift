@@ -20,8 +20,10 @@ struct Execution: Sendable {
         var error: String?
         /// For a failed `for_each`: the reason for each element that has failed, and null for the others.
         var errors: [JSONValue]?
-        /// The failed steps because of which it is skipped, and those whose `on_fail` leads to it.
-        var blockers: Set<Int> = [], handled: Set<Int> = []
+        /// The failed steps that cause it to be skipped.
+        var blockers: Set<Int> = []
+        /// The failed steps whose handler is this step or one of its ancestors.
+        var handled: Set<Int> = []
         /// Its parts that are not over, in order.
         var open: [Part] = []
         /// The list for whose elements it is done; nil without one.
@@ -47,7 +49,7 @@ struct Execution: Sendable {
         /// For an open part: the agent or topic that its step names, and the correlation id that it waits for.
         var target: Name?
         var correlation: Name?
-        /// Why those could not be computed. The part then fails.
+        /// The error in the template of its target or correlation id. The part then fails.
         var problem: String?
         /// The execution will not complete, but waits for this attempt, because its result would have to be undone.
         var isDraining = false
@@ -407,7 +409,6 @@ struct Execution: Sendable {
     private mutating func conclude(_ failures: [ExecutionEnd]) {
         var undo: [Part] = []
         if isCancelled || !failures.isEmpty {
-
             undo = draining()
             if undo.isEmpty { undo = undoing() }
         }

@@ -120,8 +120,13 @@ struct StepDefinition: JSONRecord {
                 return work = .pause(ms: forMs)
             }
             guard let topic else { throw .invalid(field: "topic", "required, a non-empty string") }
+            let template = try Template(.string(topic))
+            guard template.constant == nil || AddressPattern(Name(topic).canonical) != nil else {
+                throw .invalid(
+                    field: "topic", "expected dot-separated segments, with > only as the last, such as payments.*")
+            }
             work = .event(
-                topic: try Template(.string(topic)),
+                topic: template,
                 correlation: try correlation.map { (value) throws(NodeError) in try Template(value) },
                 withinMs: withinMs)
         }

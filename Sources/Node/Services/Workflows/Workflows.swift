@@ -195,10 +195,13 @@ package struct Workflows: Service {
         try mandate(of: terms, tx).check(workflow, tx)
         if tx.documents.exists(DocumentKind.execution.name(id)) {
             guard let known = try? execution(id, for: tx.caller, tx), known.terms.workflow == name,
-                known.terms.input.means(terms.input),
+                known.terms.input.means(terms.input), known.terms.timeoutMs == terms.timeoutMs,
+                known.terms.labels == terms.labels,
                 definition == nil || known.terms.version == version
             else {
-                throw .conflict("execution \(id.shown) exists with another workflow or input; choose another id")
+                throw .conflict(
+                    "execution \(id.shown) exists with another workflow or input, or other labels or timeout_ms; choose another id"
+                )
             }
         } else {
             try begin(id, terms, &tx)

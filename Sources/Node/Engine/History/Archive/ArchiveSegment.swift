@@ -35,7 +35,7 @@ struct ArchiveSegment: Sendable {
         }
     }
 
-    /// The events in a segment that one queue group holds.
+    /// One queue group's unfinished events in a segment.
     struct Held: Sendable {
         /// The segment's entries that the group had not finished when the events were counted.
         let unsettled: EntrySet
